@@ -12,6 +12,7 @@ RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1
 # Those that test-ascend installs. A part of CI runs the tests of only one.
 LABS ?= $(RELEASES)
 ROUTER := .vllm-router
+ROUTER_RELEASE := vllm-router==0.1.17
 PEERS := .bench-peers
 VERSIONS := .versions
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
@@ -35,9 +36,9 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo test lint unit ci-plan test-part test-all test-long test-browser test-slow test-seeds test-vllm test-ascend test-versions packages docs surface examples bench outages week soak growth lock clean
+.PHONY: demo test lint unit ci-plan test-part test-all test-long test-browser first-day test-slow test-seeds test-vllm test-ascend test-versions packages docs manual surface examples bench outages week soak growth lock clean
 demo: $(VENV)/.demo
-	@$(VENV)/bin/yrnode demo $(ARGS)
+	@$(VENV)/bin/yrnode demo $(or $(ARGS),--relay)
 
 test: $(VENV)/.dev
 	@$(MAKE) --no-print-directory -j2 lint unit
@@ -60,11 +61,15 @@ docs: $(VENV)/.dev
 	$(PY) docs/cluster_file.py
 	$(PY) docs/reference.py
 
+# The manual as a site, in build/manual.
+manual: $(VENV)/.dev
+	$(PY) -m mkdocs build
+
 # Adds the commands, routes, JSON keys and metrics of this checkout to those that tests/interface guards.
 surface: $(VENV)/.dev
 	$(PY) -m tests.interface.record_surface $(ARGS)
 
-# docs/examples.md and docs/changing.md: the output of real stacks during six faults and a rollout. Takes a few minutes.
+# docs/reference/examples.md and docs/guides/changing.md: the output of real stacks during six faults and a rollout. Takes a few minutes.
 examples: $(VENV)/.dev
 	$(PY) -m docs.examples
 	$(PY) -m docs.changing
@@ -74,7 +79,7 @@ lint: $(VENV)/.dev
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/mypy
 	$(VENV)/bin/mypy packaging/tools/*.py
-	MYPYPATH=packaging/tools $(VENV)/bin/mypy --explicit-package-bases docs/*.py
+	MYPYPATH=packaging/tools $(VENV)/bin/mypy --explicit-package-bases docs/*.py docs/site/*.py
 
 unit: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
@@ -83,6 +88,10 @@ unit: $(VENV)/.dev
 # What the commands of the README and the quick start install. Their tests have no network.
 $(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
 	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
+	@touch $@
+
+$(VENV)/router-wheels/.done: | $(VENV)/.dev
+	$(PY) -m pip download -q --disable-pip-version-check --only-binary :all: $(ROUTER_RELEASE) -d $(@D)
 	@touch $@
 
 # The parts of CI are in tests/ci/parts.py. PART names one; without it, the commit decides.
@@ -97,9 +106,13 @@ test-all: lint
 	@$(PY) -m tests.ci all
 
 # Faults on real stacks, and more seeds of the simulations.
-test-long: $(VENV)/.dev $(VENV)/wheels/.done
+test-long: $(VENV)/.dev $(VENV)/wheels/.done $(VENV)/router-wheels/.done
 	@tests/tools/debian_parts.sh $(VENV)/parts
 	$(PYTEST) -n 2 $(BY_FILE) -m "long and not slow and not vllm and not ascend" $(ARGS)
+
+# `yrnode init` and `deploy` on hosts with their own network, files and sshd. Needs root.
+first-day:
+	@$(MAKE) --no-print-directory test-long ARGS="-n 0 -s tests/deploy"
 
 # The web page in Debian's Chromium.
 test-browser:
@@ -115,9 +128,9 @@ test-seeds: $(VENV)/.dev
 # The published router of vLLM.
 $(ROUTER)/bin/vllm-router:
 	$(USABLE_PYTHON) -m venv $(ROUTER)
-	$(ROUTER)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: vllm-router==0.1.17
+	$(ROUTER)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: $(ROUTER_RELEASE)
 
-test-slow: $(VENV)/.dev $(VENV)/.packages $(ROUTER)/bin/vllm-router
+test-slow: $(VENV)/.dev $(VENV)/wheels/.done $(VENV)/router-wheels/.done $(VENV)/.packages $(ROUTER)/bin/vllm-router
 	@tests/tools/debian_parts.sh $(VENV)/parts
 	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router $(PYTEST) -m slow --ignore tests/versions $(ARGS)
 
@@ -139,7 +152,7 @@ $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
 	$(@D)/bin/python -m pip install -q --disable-pip-version-check --require-hashes -r $<
 	@touch $@
 
-test-ascend: $(VENV)/.dev $(VENV)/quickstart/.installed $(LABS:%=$(ASCEND)/%/.installed)
+test-ascend: $(VENV)/.dev $(VENV)/wheels/.done $(VENV)/router-wheels/.done $(VENV)/quickstart/.installed $(LABS:%=$(ASCEND)/%/.installed)
 	YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PYTEST) -m ascend $(ARGS)
 
 # Other versions of the datasystem, of Python and of etcd. Needs micromamba and Debian.
@@ -172,6 +185,13 @@ ifneq ($(filter serve-again-ascend%,$(ONLY)),)
 # Recovery with the newest vllm-ascend alone.
 bench: $(VENV)/.dev $(NEWEST_LAB)
 	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
+else ifeq ($(ONLY),relay)
+# The cost of a chunk, beside vllm-router and the sample proxy.
+bench: $(VENV)/.dev $(ROUTER)/bin/vllm-router $(NEWEST_LAB)
+	@$(PY) -m bench.relay $(ROUTER)/bin/vllm-router $(dir $(NEWEST_LAB))
+else ifeq ($(ONLY),deploy)
+bench: $(VENV)/.dev $(VENV)/wheels/.done
+	@$(PY) -m bench.deploy
 else ifeq ($(ONLY),wrong-answers)
 # Downloads a model of 270 MB, and takes about 40 minutes. `ARGS="--probes 100 --faults nan"` shortens it.
 bench: $(VENV)/.dev $(VLLM)/env.sh
@@ -187,16 +207,16 @@ bench: $(VENV)/.dev
 	@YRNODE_BENCH_PEERS=$(CURDIR)/$(PEERS)/bin $(PY) -m bench --only "$(ONLY)" $(ARGS)
 endif
 
-# Faults under yrnode and two simple probers, judged by clients: docs/outages.md. `ARGS=--help` lists the options.
+# Faults under yrnode and two simple probers, judged by clients: bench/outages/README.md. `ARGS=--help` lists the options.
 outages: $(VENV)/.dev
 	@$(PY) -m bench.outages --only "$(ONLY)" $(ARGS)
 
-# Planned work and dead machines on four nodes and a spare, judged by a client: docs/week.md. Needs root.
+# Planned work and dead machines on four nodes and a spare, judged by a client: bench/week/README.md. Needs root.
 week: $(VENV)/.dev $(ROUTER)/bin/vllm-router
 	@tests/tools/debian_parts.sh $(VENV)/parts
 	@YRNODE_TEST_PARTS=$(PARTS) YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router $(PY) -m bench.week --only "$(ONLY)" $(ARGS)
 
-# Random faults on a real stack for MINUTES, with a report: docs/soak.md.
+# Random faults on a real stack for MINUTES, with a report: bench/README.md.
 MINUTES ?= 20
 soak: $(VENV)/.dev
 	@$(PY) -m bench.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(ARGS)

@@ -16,7 +16,8 @@ etcd:
   tls: /etc/yrnode/certs              # directory of the certificates; create them with `yrnode certs --shared`
 
 datasystem:
-  shared_memory: 64GB                 # change: memory of each machine for the KV cache; leave enough for vLLM
+  shared_memory: 20GB                 # change: memory of each machine for the KV cache; for more, add huge_pages: true
+  node_timeout: 55s                   # so that the worker of a lost machine stalls the other replicas only briefly
 
 groups:                               # change: model, the directory of the weights
   red:
@@ -37,4 +38,5 @@ router:
   address: 10.0.0.100                 # change: an unused address in the subnet of these machines, for all clients
   port: 8000
   kind: vllm-router
+  relay: true                         # requests wait through a fault, and streams continue on another replica
   groups: [red, green, blue]          # any one of them can answer every request

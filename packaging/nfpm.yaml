@@ -33,6 +33,11 @@ contents:
   - {src: packaging/kubernetes/*.yaml, dst: /usr/share/yrnode/kubernetes/, file_info: {mode: 0644}}
   - {src: "*.md", dst: /usr/share/doc/yrnode/, file_info: {mode: 0644}}
   - {src: docs/*.md, dst: /usr/share/doc/yrnode/docs/, file_info: {mode: 0644}}
+  - {src: docs/tutorials/*.md, dst: /usr/share/doc/yrnode/docs/tutorials/, file_info: {mode: 0644}}
+  - {src: docs/guides/*.md, dst: /usr/share/doc/yrnode/docs/guides/, file_info: {mode: 0644}}
+  - {src: docs/reference/*.md, dst: /usr/share/doc/yrnode/docs/reference/, file_info: {mode: 0644}}
+  - {src: docs/explanation/*.md, dst: /usr/share/doc/yrnode/docs/explanation/, file_info: {mode: 0644}}
+  - {src: "${STAGE}/manual/", dst: /usr/share/doc/yrnode/html, type: tree}
   - {src: docs/page.png, dst: /usr/share/doc/yrnode/docs/page.png, file_info: {mode: 0644}}
   # So that links in the documentation work.
   - {src: ../../yrnode, dst: /usr/share/doc/yrnode/packaging, type: symlink}
@@ -55,6 +60,10 @@ contents:
   - {dst: /usr/share/yrnode/kubernetes, type: dir}
   - {dst: /usr/share/doc/yrnode, type: dir}
   - {dst: /usr/share/doc/yrnode/docs, type: dir}
+  - {dst: /usr/share/doc/yrnode/docs/tutorials, type: dir}
+  - {dst: /usr/share/doc/yrnode/docs/guides, type: dir}
+  - {dst: /usr/share/doc/yrnode/docs/reference, type: dir}
+  - {dst: /usr/share/doc/yrnode/docs/explanation, type: dir}
   - {dst: /usr/share/doc/yrnode/systemd, type: dir}
   - {dst: /usr/share/licenses/yrnode, type: dir, packager: rpm}
 overrides:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -18,19 +19,21 @@ ROOT = Path(__file__).resolve().parents[1] / "yrnode"
 LEVELS = (
     {"__main__"},
     {"cli"},
-    {"extras.demo", "extras.collect", "node.container", "extras.importer"},
+    {"extras.deploy"},
+    {"extras.demo", "extras.host_check", "extras.collect", "node.container", "extras.importer"},
     {"api"},
     {"node"},
     {"compat.migration"},
     {"programs"},
     {"programs.base.preflight"},
     {"programs.base.spec", "programs.base.checks", "process.cleanup", "saved_file"},
-    {"process", "telemetry", "store"},
-    {"config", "scheduling", "threads", "timing"},
+    {"process", "runbook", "telemetry", "store"},
+    {"config", "scheduling", "setbacks", "shipped", "threads", "timing"},
     {"interface"},
     {"explain"},
     {"policy"},
-    {"model"},
+    {"model", "relay"},
+    {"relay.rank"},
 )
 FAKE_VLLM = "extras.fake_vllm"
 DEPRECATED = "compat.deprecated"
@@ -240,3 +243,9 @@ def test_a_class_name_is_used_once() -> None:
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 places[node.name].append(module_of(file))
     assert {name: modules for name, modules in places.items() if len(modules) > 1} == {}
+
+
+def test_the_part_in_a_rank_needs_only_the_standard_library() -> None:
+    names = {name for source in read_sources(ROOT / "relay/rank").values() for _, name in imports(source)}
+    others = {name.partition(".")[0] for name in names if not name.startswith("yrnode.relay.rank")}
+    assert others <= sys.stdlib_module_names

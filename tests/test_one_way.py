@@ -11,12 +11,16 @@ from tests.test_layers import FILES, module_of
 
 NAME_THE_INTERPRETER = {
     "yrnode.process.python_command",
+    "yrnode.programs.relay.program",  # with a filtered environment
+    "yrnode.extras.deploy.machine",  # in isolated mode
+    "yrnode.extras.deploy.wheels",  # in isolated mode
+    "yrnode.extras.demo.stack",
     "yrnode.config.programs",
     "yrnode.extras.collect.sources",
     "yrnode.process.standby_template",
     "yrnode.extras.importer.proof.intended",
 }
-"""Only the first module starts the interpreter. The others use its path to find programs, record it or compare it."""
+"""Only the first four start the interpreter. The others use its path to find programs, show it or compare it."""
 
 
 def own_interpreter(source: str) -> Iterator[int]:
@@ -30,6 +34,7 @@ def own_interpreter(source: str) -> Iterator[int]:
 
 
 READ_ANSWERS = {
+    "yrnode.programs.relay.relay_health",  # one line, which asyncio limits
     "yrnode.store.http_responses",
     "yrnode.store.http_transport",
     "yrnode.store.etcd3_client",
@@ -37,10 +42,18 @@ READ_ANSWERS = {
     "yrnode.programs.datasystem.worker_kv",
     "yrnode.process.systemd_job",
     "yrnode.programs.etcd.certificate_authority",
+    "yrnode.extras.deploy.wheels",
+    "yrnode.extras.deploy.on_host.agent",
 }
-"""These modules limit their reads, except for the last two, which run systemd's tools and openssl on this host.
+"""These modules limit their reads, except for the last four, which run the system's own tools.
 Use `process.output` to read the output of other programs."""
-SERVERS = ("yrnode.api", "yrnode.extras.fake_vllm", "yrnode.store.etcd_member")
+SERVERS = (
+    "yrnode.relay.",
+    "yrnode.extras.demo.",
+    "yrnode.api",
+    "yrnode.extras.fake_vllm",
+    "yrnode.store.etcd_member",
+)
 """They read requests, whose length aiohttp or their own reader limits."""
 
 

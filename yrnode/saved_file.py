@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from yrnode.process import json_file
+from yrnode.setbacks import FAILURES
 from yrnode.store import codec
 from yrnode.threads import Lane
 
@@ -52,7 +53,8 @@ class SavedFile(Generic[T]):
 
     def _write_data(self, data: object) -> None:
         try:
-            json_file.write_json(self._path, data)
+            with FAILURES.attempt(f"save {self._path}", OSError):
+                json_file.write_json(self._path, data)
         except OSError as e:
             if self._subject and not self._write_failed:
                 log.warning("cannot save %s to %s: %s", self._subject, self._path, e.strerror)

@@ -22,7 +22,7 @@ from bench.outages.judge import LOADS
 from bench.outages.plan import plan_runs
 from bench.outages.trial import SUPERVISORS, Run, run_trial
 
-PAGE = ROOT / "docs/outages.md"
+PAGE = ROOT / "bench/outages/README.md"
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -32,6 +32,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--layout", choices=LAYOUTS, help="instead of the planned one")
     add("--load", choices=LOADS, help="instead of the planned one")
     add("--supervisors", nargs="+", choices=SUPERVISORS, default=list(SUPERVISORS))
+    add("--relay", action="store_true", help="only yrnode, with a relay and clients that wait")
     add("--jobs", type=int, default=4, help="runs at once; probers that still wait do not count")
     add("--seed", type=int, default=1)
     add("--scale", type=float, default=Timeouts.scale, help="of the long timeouts")
@@ -43,12 +44,17 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--list", action="store_true", help="only list the runs")
     add("--report", action="store_true", help="only print the results in the file")
     add("--docs", action="store_true", help=f"only write the results in the file into {PAGE.name}")
-    return parser.parse_args(argv)
+    args = parser.parse_args(argv)
+    args.supervisors = ["yrnode"] if args.relay else args.supervisors
+    return args
 
 
 def select_runs(args: argparse.Namespace) -> list[Run]:
     planned = (run for run in plan_runs(args.seed) if re.search(args.only, run.name))
-    runs = (replace(run, layout=args.layout or run.layout, load=args.load or run.load) for run in planned)
+    runs = (
+        replace(run, layout=args.layout or run.layout, load=args.load or run.load, has_relay=args.relay)
+        for run in planned
+    )
     return [run for run in runs if run.layout in run.fault.layouts and run.load in run.fault.loads]
 
 

@@ -114,18 +114,21 @@ class Supervisor(Protocol):
 class Deployment:
     """The directory and the cluster file of one trial, with ports of its own."""
 
-    def __init__(self, layout: Layout, settings: Settings, timeouts: Timeouts, load: str) -> None:
+    def __init__(
+        self, layout: Layout, settings: Settings, timeouts: Timeouts, load: str, has_relay: bool = False
+    ) -> None:
         self.layout, self.settings, self.timeouts = layout, settings, timeouts
         # The path is short, because sockets are created in it.
         self.dir = Path(tempfile.mkdtemp(prefix="yro-", dir="/tmp"))
         self.nodes = [f"n{i}" for i in range(layout.nodes)]
-        self.text = self._build_cluster_file(load)
+        self.text = self._build_cluster_file(load, has_relay)
         (self.dir / "cluster.yaml").write_text(self.text)
         cluster = read_file_to_run(self.dir / "cluster.yaml").cluster
         hosts = [specs.create_host(cluster, node, os.environ) for node in self.nodes]
         self.specs: dict[str, ComponentSpec] = {s.name: s for host in hosts for s in specs.build_specs(host)}
         self.ranks = [name for name, spec in self.specs.items() if spec.kind == "rank"]
-        self.urls = [self.specs[name].url for name in (["router"] if layout.routing else self.ranks)]
+        entrances = ["relay"] if has_relay else ["router"] if layout.routing else self.ranks
+        self.urls = [self.specs[name].url for name in entrances]
         """Where clients send their requests."""
 
     def get_faults_dir(self, target: str) -> Path:
@@ -136,7 +139,7 @@ class Deployment:
     def remove(self) -> None:
         shutil.rmtree(self.dir, ignore_errors=True)
 
-    def _build_cluster_file(self, load: str) -> str:
+    def _build_cluster_file(self, load: str, has_relay: bool) -> str:
         first = free_everywhere(self.layout.nodes, 11)
         groups = "".join(
             f"\n  {name}: {json.dumps(self._build_group(name, number, first + 5 + 3 * number, load))}"
@@ -150,7 +153,12 @@ class Deployment:
         if self.layout.routing:
             router = {"node": "n0", "port": first + 4, "script": str(Path(__file__).with_name("router.py"))}
             router |= {"args": {"fake-faults": str(self.get_faults_dir("router"))}, "env": {"PYTHONPATH": str(ROOT)}}
-            more += f"\nrouter: {json.dumps({**router, **self.layout.routing})}"
+            more += f"\nrouter: {json.dumps({**router, **self.layout.routing, 'relay': has_relay})}"
+        elif has_relay:
+            urls = [f"http://{address(node)}:{first + 5}" for node in range(self.layout.nodes)]
+            argv = [sys.executable, str(ROOT / "yrnode/extras/demo/router.py"), str(first + 10), *urls]
+            router = {"node": "n0", "port": first + 4, "kind": "command", "argv": argv}
+            more += f"\nrouter: {json.dumps({**router, 'relay': {'router_port': first + 10}})}"
         text = cluster_of(self.layout.nodes, groups=groups, more=more, at=address, first=first)
         text = text.replace("bin: {", f"bin: {{python: {sys.executable}, ")
         return text if self.settings.has_cache else re.sub("datasystem: .*", "datasystem: false", text)

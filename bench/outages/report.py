@@ -111,7 +111,18 @@ def format_report(data: Mapping[str, Any]) -> str:
         (t.what, t.limit, t.value, ": ".join(filter(None, (verdicts[t.is_met], ", ".join(t.misses)))))
         for t in list_targets(rows, Timeouts(data["scale"]))
     ]
-    head = ("fault", "layout", "load", "false SERVING", "yrnode restarts", "culprit", "yrnode", "guides", "`/health`")
+    head = (
+        "fault",
+        "layout",
+        "load",
+        "false SERVING",
+        "yrnode restarts",
+        "culprit",
+        "failed requests",
+        "yrnode",
+        "guides",
+        "`/health`",
+    )
     errors = [
         f"- {name} could not be measured with {supervisor}: {trial['error']}"
         for name, trials in data["runs"].items()
@@ -140,8 +151,15 @@ def format_cells(row: Row) -> tuple[str, ...]:
         f"**{headline}**" if own.is_headline_late else headline,
         ", ".join(filter(None, (remedy, extra and f"**also {extra}**"))),
         culprit,
+        _count_failed([record]),
         *(_format_outage(row.results.get(supervisor)) for supervisor in ("yrnode", *PEERS)),
     )
+
+
+def _count_failed(records: Iterable[Record]) -> str:
+    outcomes = Counter(request.outcome for record in records for request in record.requests if request.ended_at >= 0)
+    wrong = f", and {outcomes['wrong']} wrong" if outcomes["wrong"] else ""
+    return f"{outcomes['error'] + outcomes['abandoned']}{wrong}"
 
 
 def _count_restarts(restarts: Iterable[Restart]) -> str:
@@ -164,7 +182,16 @@ def _sum_cells(rows: Sequence[Row]) -> tuple[str, ...]:
         sums.append(f"{sum(result.outage_s for result in results):.0f} ({needless})" if results else "")
     culprits = [row.own.is_culprit_right for row in rows if row.own.is_culprit_right is not None]
     headline = f"{sum(row.own.false_headline_s for row in rows):.0f} s"
-    return ("**sum**", "", "", headline, "", f"{sum(culprits)} of {len(culprits)}", *sums)
+    return (
+        "**sum**",
+        "",
+        "",
+        headline,
+        "",
+        f"{sum(culprits)} of {len(culprits)}",
+        _count_failed(row.records["yrnode"] for row in rows),
+        *sums,
+    )
 
 
 def _describe_wins(row: Row) -> list[str]:

@@ -39,7 +39,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     for flag in ("--host", "--fake-faults"):
         parser.add_argument(flag)
-    for flag in ("--port", "--waiting-retry-interval"):
+    for flag in ("--port", "--waiting-retry-interval", "--max-retries"):
         parser.add_argument(flag, type=int)
     for role in ("prefiller", "decoder"):
         parser.add_argument(f"--{role}-hosts", nargs="+")

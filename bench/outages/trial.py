@@ -8,7 +8,7 @@ import os
 import random
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import aiohttp
@@ -56,6 +56,7 @@ class Run:
     layout: str
     load: str
     seed: int
+    has_relay: bool = False
 
     @property
     def name(self) -> str:
@@ -67,7 +68,7 @@ class Trial:
 
     def __init__(self, run: Run, supervisor: str, timeouts: Timeouts, http: aiohttp.ClientSession) -> None:
         self._run, self.timeouts, self.http = run, timeouts, http
-        self.deployment = Deployment(LAYOUTS[run.layout], run.fault.settings, timeouts, run.load)
+        self.deployment = Deployment(LAYOUTS[run.layout], run.fault.settings, timeouts, run.load, run.has_relay)
         self.judge = Judge(http, self.deployment.urls, f"{run.seed} {run.name}")
         self._supervisor = SUPERVISORS[supervisor](self.deployment, http)
         self._record = Record(run.fault.course, len(self.deployment.urls))
@@ -127,7 +128,9 @@ class Trial:
 
     def _start_clients(self) -> None:
         self._has_clients = True
-        self.judge.start(LOADS[self._run.load], len(self.deployment.layout.routing.get("groups", [""])))
+        load = LOADS[self._run.load]
+        load = replace(load, patience_s=self.timeouts.trial_s) if self._run.has_relay else load
+        self.judge.start(load, len(self.deployment.layout.routing.get("groups", [""])))
 
     async def _observe(self, zero: float, injection: asyncio.Future[None], limit_s: float) -> None:
         record, supervisor, disturbed_at = self._record, self._supervisor, 0.0
@@ -148,6 +151,8 @@ class Trial:
                 record.injected_until = record.injected_until or now
             if not (injection.done() and self._has_clients and supervisor.is_ready and self._has_remedy()):
                 disturbed_at = now
+            if self._run.has_relay and any(r.outcome == "open" and r.sent_at < disturbed_at for r in record.requests):
+                continue
             disturbed_at = max([disturbed_at, *(restart.at for restart in record.restarts)])
             if now - disturbed_at >= SETTLE_S:
                 record.is_settled = all(end <= now - SETTLE_S for _, end in list_outages(record))

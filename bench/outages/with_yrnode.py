@@ -15,7 +15,7 @@ from tests.support.node import RunningNode
 
 SERVING_STATES = ("serving", "reduced")
 """Both headlines say that requests are served."""
-SINGLE_COMPONENTS = ("router", "worker", "etcd")
+SINGLE_COMPONENTS = ("router", "relay", "worker", "etcd")
 
 
 class Yrnode:

@@ -81,8 +81,8 @@ def run_week(site: Site, only: str) -> Week:
     site.start()
     site.wait_for_full_strength()
     site.wait("the address", site.list_address_holders)
-    with Client(site.outside, URL, MODEL) as client:
-        week = Week(requests=client.requests)
+    with Client(site.outside, URL, MODEL, site.has_relay) as client:
+        week = Week(requests=client.requests, has_relay=site.has_relay)
         run_steps(site, plan, week)
     observation.read_messages(site, week)
     observation.read_availability(site, week)
@@ -93,8 +93,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.week", description=__doc__)
     parser.add_argument("--only", default="", metavar="REGEX", help="the steps whose name matches")
     parser.add_argument("--keep", action="store_true", help="keep the logs, also if all targets are met")
+    parser.add_argument("--relay", action="store_true", help="with a relay, and a client that keeps its connections")
     args = parser.parse_args()
-    site = Site()
+    site = Site(args.relay)
     print(f"week: the logs are in {site.dir}", file=sys.stderr)
     try:
         week = run_week(site, args.only)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from itertools import pairwise
 
 import aiohttp
 
@@ -14,6 +15,7 @@ from tests.support.steady_client import is_complete
 
 PERIOD_S = 0.25
 TIMEOUT_S = 30.0
+WAITING_TIMEOUT_S = 120.0
 MAX_DURATION_S = 2 * 3600.0
 STREAMED_TOKENS = 40
 OTHER_TOKENS = 8
@@ -24,7 +26,8 @@ PROMPTS = 50
 class Client:
     """Sends from `host` while its `with` block runs, and then waits for the unfinished requests."""
 
-    def __init__(self, host: Namespace, url: str, model: str) -> None:
+    def __init__(self, host: Namespace, url: str, model: str, waits: bool = False) -> None:
+        self._waits = waits
         self.requests: list[Request] = []
         self._host = host
         self._url = f"{url}/v1/completions"
@@ -45,8 +48,9 @@ class Client:
             asyncio.run(self._send_requests())
 
     async def _send_requests(self) -> None:
-        connector = aiohttp.TCPConnector(limit=0, force_close=True)
-        async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as http:
+        connector = aiohttp.TCPConnector(limit=0, force_close=not self._waits)
+        timeout = aiohttp.ClientTimeout(WAITING_TIMEOUT_S if self._waits else TIMEOUT_S)
+        async with aiohttp.ClientSession(connector=connector, timeout=timeout) as http:
             began = time.monotonic()
             tasks: list[asyncio.Task[None]] = []
             while not self._done.is_set() and time.monotonic() - began < MAX_DURATION_S:
@@ -65,14 +69,17 @@ class Client:
         }
         sent_at = time.time()
         outcome = Outcome.FAILED
+        pause_s = 0.0
         try:
             async with http.post(self._url, json=body) as answer:
                 outcome = Outcome.CUT if answer.status == 200 else Outcome.FAILED
-                text = await answer.text()
+                lines = [(time.time(), line) async for line in answer.content if line.strip() and line[:1] != b":"]
+            text = b"".join(line for _, line in lines).decode()
+            pause_s = max((later - earlier for (earlier, _), (later, _) in pairwise(lines)), default=0.0)
             error = f"HTTP {answer.status} {text[-100:]!r}"
             if answer.status == 200 and is_complete(text, is_streamed):
                 outcome = Outcome.ANSWERED
                 error = ""
         except (aiohttp.ClientError, asyncio.TimeoutError, ValueError) as e:
             error = repr(e)
-        self.requests.append(Request(sent_at, time.time(), outcome, error))
+        self.requests.append(Request(sent_at, time.time(), outcome, error, pause_s))

@@ -74,12 +74,14 @@ def count_copies(messages: Sequence[Headline]) -> Iterator[tuple[Headline, int]]
 def list_missed_targets(week: Week) -> Iterator[str]:
     for step in week.steps:
         yield from (f"{step.name}: {problem}" for problem in step.problems)
-        if lost := [request for request in list_lost_requests(week, step) if not is_excused(request, step)]:
+        may_lose = step.ends_relay or not week.has_relay
+        if lost := [r for r in list_lost_requests(week, step) if not (may_lose and is_excused(r, step))]:
             after_s = lost[0].sent_at - (step.fault_at or step.began_at)
             yield f"{step.name}: {len(lost)} more requests lost; the first after {after_s:.1f} s: {lost[0].error}"
     own = compute_availability(week.requests)
     for node, figure in week.availability.items():
-        if abs(figure - own) > AVAILABILITY_POINTS:
+        # Behind a relay, the client only waits while nothing serves.
+        if abs(figure - own) > AVAILABILITY_POINTS and not week.has_relay:
             yield f"availability: {node} reports {figure:.2f} %, and the client has measured {own:.2f} %"
     if len(set(week.availability.values())) > 1:
         yield f"availability: the nodes differ: {week.availability}"

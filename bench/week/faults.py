@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import time
 from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
 
 from bench.week.record import Step
 from bench.week.site import OUTSIDE_ADDRESS, SPARE_AFTER_S, Site, get_address
@@ -17,8 +20,13 @@ HANG_DETECTION_S = 10.0
 RESTART_NOISE_S = 5.0
 OFF_BEFORE_KILL_S = 35.0
 """Longer than the client's timeout, so that the next fault excuses no request that the power-off has stalled."""
+AGREEMENT_S = 5.0
 CUT_S = 30.0
 """Shorter than `network.timeout`, so nothing may restart."""
+
+
+def _parse_time(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
 
 
 @dataclass
@@ -27,6 +35,7 @@ class Faults:
 
     site: Site
     restart_s: float = 0.0
+    lost_at: float = 0.0
 
     def kill_rank(self, step: Step) -> None:
         self.restart_s = self._break_rank(step, "green", signal.SIGKILL)
@@ -68,14 +77,15 @@ class Faults:
         node = next(node for node in site.list_nodes("etcd") if node not in site.list_nodes("router"))
         ranks = site.pids("rank/")
         rule = f"ip daddr != {OUTSIDE_ADDRESS} oif eth0 drop"
+        nft = site.settings["bin"]["nft"]
         hook = "type filter hook output priority 0"
         step.fault_at = time.time()
         step.excused_s = REMOVAL_S
         step.away = (node,)
         step.has_partition = True
-        site.switch.nodes[node].run("nft", f"table ip cut {{ chain out {{ {hook}; {rule}; }}; }}")
+        site.switch.nodes[node].run(nft, f"table ip cut {{ chain out {{ {hook}; {rule}; }}; }}")
         time.sleep(CUT_S)
-        site.switch.nodes[node].run("nft", "delete table ip cut")
+        site.switch.nodes[node].run(nft, "delete table ip cut")
         site.wait_for_full_strength()
         step.problems += [f"{name} was restarted" for name, pid in site.pids("rank/").items() if ranks[name] != pid]
 
@@ -95,8 +105,36 @@ class Faults:
         step.notes.append(f"{node} with {', '.join(roles)}")
         step.fault_at = time.time()
         step.excused_s = REMOVAL_S
+        step.ends_relay = "relay" in roles
         self.site.power_off(node)
         time.sleep(OFF_BEFORE_KILL_S)
+        self.lost_at = step.fault_at
+        for name in self.site.powered:
+            if [incident["state"] for incident in self._list_losses(name, node)] != ["open"]:
+                step.problems.append(f"{name} does not list one open incident for {node}")
+
+    def _list_losses(self, observer: str, dead: str) -> list[dict[str, Any]]:
+        incidents = json.loads(self.site[observer].get("/incidents")[1])
+        recent = (i for i in incidents if _parse_time(i["began_at"]) > self.lost_at - 2 * AGREEMENT_S)
+        return [incident for incident in recent if incident["culprits"][0]["node"] == dead]
+
+    def _compare_lengths(self, step: Step, dead: str) -> None:
+        """In the availability, the second fault divides the loss into several intervals."""
+        site = self.site
+        site.wait("the end of the incident", lambda: not any(site[n].status()["incidents"] for n in site.powered))
+        differences = []
+        for name in site.powered:
+            losses = self._list_losses(name, dead)
+            intervals = json.loads(site[name].get("/availability")[1])["intervals"]
+            own = [i for i in intervals if losses and i["cause"] and i["cause"]["incident"] == losses[0]["name"]]
+            if len(losses) != 1 or not own:
+                step.problems.append(f"{name} has {len(losses)} incidents and {len(own)} intervals for {dead}")
+                return
+            length_s = _parse_time(own[-1]["until"]) - _parse_time(own[0]["since"])
+            differences.append(abs(losses[0]["duration_s"] - length_s))
+        figures = f"an incident of {losses[0]['duration_s']:.0f} s with {losses[0]['requests_in_flight']} in flight"
+        findings = step.problems if max(differences) > AGREEMENT_S else step.notes
+        findings.append(f"{figures}; the availability differs by {max(differences):.1f} s")
 
     def kill_rank_of_other_group(self, step: Step) -> None:
         """Nothing can serve until it is healed."""
@@ -120,6 +158,7 @@ class Faults:
         )
         site.wait_for_full_strength()
         step.notes.append(f"full strength after another {time.time() - step.began_at:.0f} s")
+        self._compare_lengths(step, dead)
         running = {name: pid for name, pid in site.pids().items() if pid}
         step.problems += [f"{name} was restarted" for name, pid in workers.items() if running.get(name) != pid]
         site.power_on(dead)

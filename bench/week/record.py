@@ -18,6 +18,8 @@ class Request:
     ended_at: float
     outcome: Outcome
     error: str = ""
+    pause_s: float = 0.0
+    """The longest one between two events of a stream."""
 
     @property
     def is_lost(self) -> bool:
@@ -50,6 +52,7 @@ class Step:
     excused_s: float = 0.0
     away: tuple[str, ...] = ()
     has_partition: bool = False
+    ends_relay: bool = False
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
@@ -64,4 +67,5 @@ class Week:
     headlines: list[Headline] = field(default_factory=list)
     messages: dict[str, list[Headline]] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
+    has_relay: bool = False
     availability: dict[str, float] = field(default_factory=dict)

@@ -74,12 +74,14 @@ def _build_settings(notify: dict[str, Any]) -> dict[str, Any]:
 class Site(RunningCluster):
     """`settings`: the operator's copy of the cluster file. The nodes keep the file of the first day."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_relay: bool = False) -> None:
+        self.has_relay = has_relay
         self.switch = netns.Switch(NODES)
         self.outside = self.switch.add_host("outside", OUTSIDE_ADDRESS)
         with self.outside.entered():
             self.receiver = WebhookReceiver(OUTSIDE_ADDRESS)
         self.settings = _build_settings(self.receiver.build_settings())
+        self.settings["router"]["relay"] = has_relay
         super().__init__(yaml.safe_dump(self.settings, sort_keys=False), NODES, Machine)
         self["n1"].config.chmod(0o600)
 

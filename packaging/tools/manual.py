@@ -1,4 +1,4 @@
-"""Write the man page yrnode(1) to stdout. docs/reference.py uses the same texts and parsers for docs/commands.md.
+"""Write the man page yrnode(1) to stdout. docs/reference.py uses the same texts and parsers for the manual.
 
 usage: manual.py      (SOURCE_DATE_EPOCH: the date of the page)
 """

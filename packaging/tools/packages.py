@@ -20,6 +20,8 @@ from string import Template
 
 import wheelhouse
 
+from yrnode.extras.deploy import wheels
+
 ROOT = Path(__file__).resolve().parents[2]
 TOOLS = ROOT / "packaging/tools"
 SCRIPTS = ROOT / "packaging/scripts"
@@ -48,7 +50,7 @@ def main() -> None:
             stage_files(stage, source, wheel, version, arch)
             files.append(archive(stage / "wheelhouse", out / f"yrnode-{version}-wheelhouse-{arch}.tar"))
             files += [package(kind, stage, version, arch, out) for kind in SLOTS]
-    sums = [f"{wheelhouse.sha256(file)}  {file.name}\n" for file in files]
+    sums = [f"{wheels.hash_file(file)}  {file.name}\n" for file in files]
     (out / "SHA256SUMS").write_text("".join(sums))
     for file in files:
         print(f"{file.stat().st_size / 1e6:7.1f} MB  {file}")
@@ -68,7 +70,7 @@ def epoch() -> int:
 def copy_source(where: Path, version: str | None) -> str:
     """Copy the sources of the wheel, without build output and caches. Return the version."""
     where.mkdir()
-    for name in ("yrnode", "config"):
+    for name in ("yrnode", "config", "docs", "packaging", "systemd"):
         shutil.copytree(ROOT / name, where / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copyfile(ROOT / name, where / name)
@@ -91,10 +93,11 @@ def build_wheel(source: Path, out: Path) -> Path:
 def stage_files(stage: Path, source: Path, wheel: Path, version: str, arch: str) -> None:
     """Generate the files of a package that are not copied from the repository."""
     stage.mkdir()
-    base = wheelhouse.pins((REQUIREMENTS / "base.txt").read_text())
-    (pip,) = (p for p in wheelhouse.pins((REQUIREMENTS / "packages.txt").read_text()) if p.name == "pip")
+    base = wheels.parse_pins((REQUIREMENTS / "base.txt").read_text())
+    (pip,) = (p for p in wheels.parse_pins((REQUIREMENTS / "packages.txt").read_text()) if p.name == "pip")
     wheelhouse.wheelhouse(wheel, base, pip, arch, WORK, stage / "wheelhouse")
     (stage / "yrnode.1.gz").write_bytes(gzip.compress(run_generator(source, "manual.py"), mtime=0))
+    subprocess.run([sys.executable, "-m", "mkdocs", "build", "-q", "-d", stage / "manual"], cwd=ROOT, check=True)
     for shell in ("bash", "zsh"):
         (stage / f"completion.{shell}").write_bytes(run_generator(source, "completions.py", shell))
     (stage / "setup").write_text(script("setup", "setup", version))
@@ -115,7 +118,7 @@ def run_generator(source: Path, *arguments: str) -> bytes:
 
 def script(kind: str, slot: str, version: str) -> str:
     """Build a self-contained maintainer script. Some of them run while the package's files are not installed."""
-    head = f"#!/bin/sh\nslot={slot}\nversion={version}\npythons='{' '.join(wheelhouse.PYTHONS)}'\n"
+    head = f"#!/bin/sh\nslot={slot}\nversion={version}\npythons='{' '.join(wheels.PYTHONS)}'\n"
     return head + (SCRIPTS / "common.sh").read_text() + (SCRIPTS / f"{kind}.sh").read_text()
 
 

@@ -4,6 +4,8 @@ import asyncio
 import os
 import re
 import signal
+import subprocess
+import sys
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +20,7 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from tests.policy.incident_snapshots import cluster
 from tests.policy.replica_snapshots import add_replica
 from tests.support.node import cluster_text, yrnode
+from tests.support.pages import ROOT
 from tests.support.rank_client import core
 from yrnode.api import event_streams
 from yrnode.api.server import ApiServer
@@ -358,3 +361,28 @@ async def test_a_return_is_shown_in_both_languages_until_the_group_runs_the_revi
         node.state = two.create_snapshot(time.monotonic())
         await tab.until(has_text("[data-key=green]", "修订版本 2"))
         assert await list_texts(tab, ".notice") == []
+
+
+async def test_an_advice_links_to_its_section_of_the_runbook(node, url):
+    node.state = snapshot(view("worker", Tier.CACHE), operator_requests={"serve": OperatorRequest(1, paused=True)})
+    async with chromium("zh-CN") as tab:
+        await tab.go(url)
+        await tab.until("document.querySelector('.advice a[href*=zh]')")
+        await tab.run("document.querySelector('.advice a').click()")
+        await tab.until(has_text("h2:target", "YrnodePausedForLong"))
+        assert await list_texts(tab, "h2:target + p strong") == ["含义"]
+
+
+async def test_the_manual_is_searched_without_a_server(tmp_path):
+    subprocess.run([sys.executable, "-m", "mkdocs", "build", "-q", "-d", tmp_path], cwd=ROOT, check=True)
+    assert not re.findall(r'<(?:script|link)[^>]*"https?:', (tmp_path / "search.html").read_text())
+    async with chromium() as tab:
+        await tab.size(1280, 900)
+        for word, title in (("备用", "节点丢失"), ("spare", "A machine died: Spare nodes")):
+            await tab.go(f"{tmp_path.as_uri()}/search.html?q={word}")
+            await tab.until(has_text("article a", title))
+            await picture(tab, f"manual-{word}")
+        await tab.run("document.querySelector('article a[href*=spare-nodes]').click()")
+        await tab.until(has_text("h2:target", "Spare nodes"))
+        await picture(tab, "manual-page")
+        assert tab.errors == []

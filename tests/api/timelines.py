@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from yrnode.model.availability import AGREED, Interval, IntervalCause, ServingLevel, Timeline
 
-LOST = IntervalCause("node-lost", "node n3 lost its power or its network", ("green",), "n3", incident="green/6")
+LOST = IntervalCause(
+    "node-lost", "node n3 lost its power or its network", ("green",), "n3", incident="green/6", in_flight=31
+)
 KILLED = IntervalCause("killed", "rank/blue/0 on n1 was killed", ("blue", "green"), "n1", "rank/blue/0", "blue/4")
 STOPPED = IntervalCause("stopped", "blue is stopped (stop requested by root on n1: \x1b[31m<b>new rack)", ("blue",))
 

@@ -151,7 +151,7 @@ def test_the_report_shows_sums_wins_and_trials_that_failed(tmp_path, capsys):
     (tmp_path / "out.json").write_text(json.dumps(data))
     assert main(["--report", "--out", str(tmp_path / "out.json")]) == 1
     text = capsys.readouterr().out
-    assert "| engine-spins | single | steady | 12 s, silence | serve | right | 40 | 5 | 330 † |" in text
+    assert "| engine-spins | single | steady | 12 s, silence | serve | right | 30 | 40 | 5 | 330 † |" in text
     assert "| 40 (0) | 5 (0) | 330 (0) |" in text
     assert "`engine-spins` is won by the guides' probe by 35 s" in text
     assert "api-dies/split/idle could not be measured with yrnode: no start" in text

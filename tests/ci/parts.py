@@ -5,7 +5,7 @@ import zlib
 from dataclasses import dataclass
 
 CORE = "core"
-ROTATION = ("incidents", "changes", "health", "lab", "stacks-1", "stacks-2", "versions")
+ROTATION = ("incidents", "changes", "health", "lab", "stacks-1", "stacks-2", "versions", "first-day")
 """CI runs one of these after the core. A part joins once it has passed twice in a fresh clone."""
 KINDS = ("ascend", "vllm", "slow", "long")
 """A test is of the first kind that it is marked with, and else fast."""
@@ -68,8 +68,10 @@ RUNS = (
     Run("incidents", "long", "test-long", 2, folders=("simulation/",)),
     Run("changes", "long", "test-long", 2, folders=("node/revisions/", "upgrade/", "compat/", "interface/")),
     Run("health", "long", "test-long", 3, folders=("health/", "systemd/", "node/container/", "extras/", "docs/")),
+    Run("first-day", "long", "test-long", folders=("deploy/",)),
     Run("lab", "ascend", "test-ascend", 2, mark="ci"),
     Run("lab", "ascend", "test-ascend", mark="ci_store", release=WITH_STORE[-1]),
+    Run("lab", "vllm", "test-vllm", mark="ci"),
     *divide("stacks", 3, "long", "test-long", 3),
     Run("versions", "slow", "test-versions", folders=("versions/",)),
     Run("simulations", "slow", "test-slow", 2, folders=("simulation/",)),

@@ -20,6 +20,9 @@ with open({log!r}, "a") as log:
 """
 ARGUMENTS = {
     "check": ("check",),
+    "init": ("init", "--model", "."),
+    "deploy": ("deploy", "--dry-run", "--packages", "nowhere"),
+    "files": ("files", "written"),
     "render": ("render",),
     "import": ("import", "serve.sh"),
     "status": ("status",),

@@ -73,7 +73,7 @@ async def test_a_past_incident_shows_where_the_time_went(file: Path, node: FakeN
         code, out, _ = await run_command(*command.split(), "--config", file)
         assert code == 0
         assert all(text in out for text in ("closed", "3 min 20 s", "rank/serve/1 on n1 exited with code 1"))
-        assert "time spent: detect 0.5 s, stop 9.5 s, start 3 min, remainder 10.0 s" in out
+        assert "time spent: detect 0.5 s, stop 9.5 s, start 3 min, wait for other nodes 10.0 s" in out
 
 
 async def test_events_by_name(file: Path) -> None:

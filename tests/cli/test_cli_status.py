@@ -72,7 +72,10 @@ def test_an_obstacle_is_shown_once_and_its_command_is_in_the_first_ten_lines() -
         "last attempt: rank/serve/0 on n0 hung (no token)",
         "obstacle: serve: healing paused (new switch)",
     ]
-    assert lines[8:] == ["command: yrnode resume serve", "runbook: YrnodePausedForLong"]
+    assert lines[8:] == [
+        "command: yrnode resume serve",
+        "runbook: YrnodePausedForLong (yrnode help yrnodepausedforlong)",
+    ]
 
 
 def test_hundreds_of_equal_problems_do_not_hide_another_one() -> None:
@@ -91,7 +94,7 @@ def test_hundreds_of_equal_nodes_are_one_row_after_those_that_differ() -> None:
     assert list_rows(status, "NODE") == [
         "NODE STATE SERVE PROBLEMS",
         "n7 up ready differs: version 9.9.8",
-        "n9 absent unknown node-lost",
+        "n9 unreachable - -",
         "n0 and 397 more up ready -",
     ]
 

@@ -91,7 +91,7 @@ def test_check_reports_each_error_on_its_own_line(run_main, tmp_path):
     assert found["errors"] == err.splitlines()
     code, _, err = run_main("status", "--config", file)
     assert code == 2
-    assert err.endswith("(and 1 more: yrnode check)\n")
+    assert "(and 1 more: yrnode check --config " in err
 
 
 def test_check_of_a_node_that_is_not_in_the_file(run_main, tmp_path, monkeypatch):

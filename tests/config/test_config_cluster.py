@@ -17,7 +17,7 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "config"
 ALL_KEYS = """\
 cluster: glm5-pd
 nodes:
-  p0: {address: 10.0.0.1, nic: enp67s0f0np0}
+  p0: {address: 10.0.0.1, nic: enp67s0f0np0, ssh: admin@p0}
   p1: {address: 10.0.0.2}
   p2: {address: 10.0.0.3}
   p3: {address: 10.0.0.4}
@@ -147,7 +147,7 @@ def test_the_example_with_all_keys_uses_every_key(full: Cluster) -> None:
         for key in type(part).model_fields.keys() - part.model_fields_set
     }
     # These are set for another node or check, or exclude `nodes`.
-    assert left == {"Node.nic", "Etcd.external", "CheckSettings.stall_timeout", "Service.part_of"}
+    assert left == {"Node.nic", "Node.ssh", "Etcd.external", "CheckSettings.stall_timeout", "Service.part_of"}
 
 
 def test_values_are_converted(full: Cluster) -> None:

@@ -195,7 +195,7 @@ def test_a_node_overrides_its_group(table: str, of_group: str, of_node: str, fir
 
 
 def test_the_manual_lists_the_flags_that_false_switches_off() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "spellings.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "reference/cluster-file.md").read_text("utf-8")
     assert [flag for flag in ON_BY_DEFAULT if f"`{flag}`" not in page] == []
 
 

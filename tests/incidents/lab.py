@@ -23,7 +23,7 @@ WORKERS = tuple(f"{name} worker" for name in NODES)
 
 
 def row(failure: str, *, has_timeout: bool = False, **settings: Any) -> Callable[[Any], Any]:
-    """Mark the test of a row of docs/failures.md. `settings` replace those of its file."""
+    """Mark the test of a row of docs/reference/failures.md. `settings` replace those of its file."""
     variants = [pytest.param(settings, id="short", marks=pytest.mark.long)]
     if has_timeout:
         variants.append(pytest.param(settings | {"short_times": ""}, id="default", marks=pytest.mark.slow))

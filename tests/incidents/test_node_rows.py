@@ -16,6 +16,13 @@ OTHERS = ("n0", "n1")
 LOST = Incident("node-lost", "n2", "decode", action_needed=True)
 
 
+def expect_loss(lab: ObservedMachines) -> None:
+    """The incident begins before `network.timeout` stops the group."""
+    lab.expect("not-serving", LOST, on=OTHERS)
+    lab.wait("the stop", lambda: lab["n1"].status()["groups"]["decode"]["state"] == "stopping", 120)
+    lab.expect("not-serving", LOST, on=OTHERS)
+
+
 @row("a machine runs neither yrnode nor its ranks (connection refused)")
 def test_a_machine_without_processes(lab: ObservedMachines) -> None:
     lab["n2"].kill_everything()
@@ -44,7 +51,7 @@ def test_a_killed_control_group(lab: ObservedMachines, with_daemon: bool) -> Non
 @row("a machine fails, or its network is cut (no answer)", has_timeout=True)
 def test_a_power_failure(lab: ObservedMachines) -> None:
     lab.power_off("n2")
-    lab.expect("not-serving", LOST, on=OTHERS)
+    expect_loss(lab)
     assert not [problem for problem in lab["n0"].status()["problems"] if "peers" in problem["message"]]
     with lab.hold_starts("vllm"):
         lab.power_on("n2")
@@ -55,7 +62,7 @@ def test_a_power_failure(lab: ObservedMachines) -> None:
 @row("a machine fails, or its network is cut (no answer)")
 def test_a_cut_network(lab: ObservedMachines) -> None:
     lab.switch.cut("n2")
-    lab.expect("not-serving", LOST, on=OTHERS)
+    expect_loss(lab)
     lab.expect("unknown", Problem("etcd-unavailable"), on=("n2",))
     with lab.hold_starts("vllm"):
         lab.switch.mend("n2")
@@ -69,7 +76,7 @@ def test_a_cut_network(lab: ObservedMachines) -> None:
 def test_a_lost_address(lab: ObservedMachines) -> None:
     lab.switch.nodes["n2"].run("ip", "address", "del", f"{address(2)}/24", "dev", "eth0")
     lab.wait("the report", lambda: "node-conflict" in lab["n2"].status()["nodes"]["n2"]["problems"])
-    lab.expect("not-serving", LOST, on=OTHERS)
+    expect_loss(lab)
     with lab.hold_starts("vllm"):
         lab.switch.nodes["n2"].run("ip", "address", "add", f"{address(2)}/24", "dev", "eth0")
         lab.expect("not-serving", Incident("node-lost", "n2", "decode", "recovered on n2"))
@@ -79,7 +86,7 @@ def test_a_lost_address(lab: ObservedMachines) -> None:
 @row("a machine fails, or its network is cut (no answer)", has_timeout=True)
 def test_a_cut_that_also_ends_the_worker(lab: ObservedMachines) -> None:
     lab.switch.cut("n2")
-    lab.expect("not-serving", LOST, on=OTHERS)
+    expect_loss(lab)
     lab.wait_for_smaller_ring()
     with lab.hold_starts("dscli"), lab.hold_starts("vllm"):
         lab.switch.mend("n2")
@@ -90,8 +97,13 @@ def test_a_cut_that_also_ends_the_worker(lab: ObservedMachines) -> None:
 @row("a machine fails, or its network is cut (no answer)")
 def test_no_node_is_ready_while_the_router_cannot_add_the_ranks(lab: ObservedMachines) -> None:
     rule = ("ipproto", "tcp", "dport", str(RANK_PORT), "prohibit")
-    lab.switch.nodes["n0"].run("ip", "rule", "add", *rule)
-    lab.run("n1", "restart", "decode")
+    # With the rule before the restart, the router's test could fail first.
+    with lab.hold_starts("vllm"):
+        lab.run("n1", "restart", "decode")
+        lab.wait(
+            "the removal", lambda: sum(b["state"] == "in" for b in lab["n0"].status()["router"]["backends"]) == 1
+        )
+        lab.switch.nodes["n0"].run("ip", "rule", "add", *rule)
     lab.expect("not-serving", Problem("not-routed", "router on n0", action_needed=True))
     lab.switch.nodes["n0"].run("ip", "rule", "del", *rule)
     lab.run_advice("n0", "yrnode restart")
@@ -101,9 +113,9 @@ def test_no_node_is_ready_while_the_router_cannot_add_the_ranks(lab: ObservedMac
 @row("a machine fails, or its network is cut (no answer)")
 def test_a_machine_that_stays_off_is_fenced_and_removed(lab: ObservedMachines) -> None:
     lab.power_off("n2")
-    lab.expect("not-serving", LOST, on=OTHERS)
+    expect_loss(lab)
     lab.run_advice("n0", "yrnode fence")
-    lab.expect("not-serving", LOST, on=OTHERS)
+    expect_loss(lab)
     file = lab["n0"].config
     file.write_text(re.sub(r"  n2: .*\n|, n2: 1|, nodes: {n2: .*?}}}", "", file.read_text()))
     lab.run("n0", "apply")
@@ -115,9 +127,10 @@ def test_a_machine_that_stays_off_is_fenced_and_removed(lab: ObservedMachines) -
 @row("a machine fails, or its network is cut (no answer)", changes=(("[n0],", "[n1],"),))
 def test_no_node_is_ready_without_the_node_of_the_router(lab: ObservedMachines) -> None:
     lab.power_off("n0")
-    # Only a member of a group can restart it, so the incident is opened when the node is back.
-    lab.expect("not-serving", Problem("node-lost", "n0", action_needed=True), on=("n1", "n2"))
+    lab.expect(
+        "not-serving", Incident("node-lost", "n0", "prefill, router on n0", action_needed=True), on=("n1", "n2")
+    )
     with lab.hold_starts("vllm"):
         lab.power_on("n0")
-        lab.expect("not-serving", Incident("node-lost", "n0", "prefill", "recovered on n0"))
+        lab.expect("not-serving", Incident("node-lost", "n0", "prefill, router on n0", "recovered on n0"))
     lab.expect_recovery("n0 worker", "n0 router", "n0 rank/prefill/0")

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def row(failure: str) -> Callable[[Any], Any]:
-    """Mark the test of a row of docs/failures.md."""
+    """Mark the test of a row of docs/reference/failures.md."""
 
     def mark(test: Any) -> Any:
         test.failure = failure

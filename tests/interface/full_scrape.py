@@ -18,6 +18,7 @@ from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import StartTimes
 from yrnode.model.standby import StandbyState, StandbyStatus
+from yrnode.model.traffic import RelayCounts
 from yrnode.model.weights import WeightStatus
 from yrnode.telemetry.metrics import Metrics
 
@@ -30,6 +31,7 @@ def list_snapshots():
         standbys={R0: StandbyStatus(next(iter(StandbyState)), 7, 1024)},
         resources=(ResourceUse(Resource.HOST_TASKS, 10, 100, "the host"),),
         notify=NotifyStatus(attempts={("ops", "sent"): 1}),
+        relay_counts=RelayCounts(),
         weights={"serve": WeightStatus(1024, 512)},
         start_times=StartTimes(ranks={R0: (RankStart("r1", position=StartMarker(StartPhase.WEIGHTS, 50)),)}),
     )

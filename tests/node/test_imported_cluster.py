@@ -1,4 +1,4 @@
-"""The guides' scripts for three machines, imported and started by the commands of docs/migrating.md.
+"""The guides' scripts for three machines, imported and started by the commands of docs/guides/migrating.md.
 
 Each machine has its own network, mounts and processes, so all use the default paths and ports.
 """
@@ -153,14 +153,14 @@ def prepare_cluster(machines):
     notes = first.run("yrnode import run_*.sh > cluster.yaml")
     # What the notes and comments request: this host has no CANN, and the etcd beside yrnode is 3.5.1.
     first.run(f"sed -i -E 's|^env_from:.*|bin: {{etcd: {ETCD_34}}}|' cluster.yaml")
-    first.run(find_documented("docs/migrating.md", "cp cluster.yaml"))
+    first.run(find_documented("docs/guides/migrating.md", "cp cluster.yaml"))
     assert "yrnode certs" in first.run("yrnode run", 2)
-    create = find_documented("docs/migrating.md", "yrnode certs")
+    create = find_documented("docs/guides/migrating.md", "yrnode certs")
     assert f": {create}\n" in notes
     for command in re.findall(r"^  (.*)", first.run(create), re.MULTILINE):
         first.run(command)
     for address in list(ADDRESSES.values())[1:]:
-        first.run(find_documented("docs/migrating.md", "scp").replace("ADDRESS", address))
+        first.run(find_documented("docs/guides/migrating.md", "scp").replace("ADDRESS", address))
     for machine in machines.values():
         assert "etcd access: with a client certificate" in machine.run("yrnode check --quick")
 
@@ -181,7 +181,7 @@ def start_cluster(machines):
 
 
 def test_etcd_accepts_a_write_only_with_the_certificates(machines):
-    documented = find_documented("docs/install.md", "etcdctl").partition(" get ")[0]
+    documented = find_documented("docs/guides/certificates.md", "etcdctl").partition(" get ")[0]
     client = machines["n1"]
     for address in ADDRESSES.values():
         for options in (f"{address}:2379", f"https://{address}:2379 --cacert=/etc/yrnode/certs/ca.crt"):

@@ -87,8 +87,8 @@ def test_the_copied_files_exist_and_suffice_to_build_the_wheel() -> None:
         '"(.*)" = "yrnode/',
     )
     needs = [re.findall(key, project) for key in keys]
-    assert needs == [["README.md"], ["LICENSE"], ["yrnode"], ["config"]]
-    assert {name for (name,) in needs} <= set(named)
+    assert all(needs)
+    assert {name.split("/")[0] for names in needs for name in names} <= set(named)
 
 
 # the host's unit

@@ -11,11 +11,12 @@ from typing import Any
 
 import packages
 import pytest
-import wheelhouse
 
 from tests.support.pages import FILE, ROOT, list_code_lines, list_links
 from tests.support.prometheus import load
 from yrnode.config.cluster import Cluster
+from yrnode.extras.deploy.wheels import PYTHONS, Pin, Platform, hash_file, parse_pins, select_wheels
+from yrnode.model.errors import CommandFailed
 
 NFPM = load(ROOT / "packaging/nfpm.yaml")
 UNIT = (ROOT / "systemd/yrnode.service").read_text()
@@ -27,7 +28,7 @@ def sources() -> list[str]:
 
 
 def test_each_file_is_in_the_repository_or_made_by_the_build() -> None:
-    made = {"wheelhouse/", "setup", "yrnode.1.gz", "completion.bash", "completion.zsh"}
+    made = {"manual/", "wheelhouse/", "setup", "yrnode.1.gz", "completion.bash", "completion.zsh"}
     made |= {f"{kind}-{slot}" for kind, slots in packages.SLOTS.items() for slot in slots}
     asked = {s.removeprefix("${STAGE}/") for s in sources() if s.startswith("${STAGE}/")}
     assert asked == made
@@ -70,10 +71,8 @@ def list_broken_references(page: str, text: str, packager: str) -> list[str]:
     """List the files that an installed page refers to, but that are not installed."""
     there = installed(packager)
     found = {os.path.join(os.path.dirname(page), link.partition("#")[0] or page) for link in list_links(text)}
-    if not page.endswith(("ARCHITECTURE.md", "decisions.md")):
-        # These two describe the source.
-        named = {name for line in list_code_lines(text) for name in FILE.findall(line)}
-        found |= {f"{SHARE}/{name}" for name in named if not name.startswith(SOURCE_ONLY)}
+    named = {name for line in list_code_lines(text) for name in FILE.findall(line)}
+    found |= {f"{SHARE}/{name}" for name in named if not name.startswith(SOURCE_ONLY)}
     whole = {path: resolved(path) for path in found}
     return sorted(
         path for path, at in whole.items() if at not in there and not any(f.startswith(at + "/") for f in there)
@@ -83,11 +82,13 @@ def list_broken_references(page: str, text: str, packager: str) -> list[str]:
 @pytest.mark.parametrize("packager", packages.SLOTS)
 def test_installed_pages_refer_only_to_installed_files(packager: str) -> None:
     pages = {p: p.removeprefix(SHARE + "/") for p in installed(packager) if p.endswith(".md")}
-    assert {"README.md", "README.zh-CN.md", "docs/containers.md"} <= set(pages.values())
+    assert {"README.md", "README.zh-CN.md", "docs/guides/containers.md"} <= set(pages.values())
     assert {
         p: missing
         for p, own in pages.items()
-        if (missing := list_broken_references(p, (ROOT / own).read_text(), packager))
+        # These two describe the source.
+        if own not in ("ARCHITECTURE.md", "CONTRIBUTING.md")
+        and (missing := list_broken_references(p, (ROOT / own).read_text(), packager))
     } == {}
 
 
@@ -116,7 +117,9 @@ def test_the_directories_are_those_of_the_unit_and_of_the_defaults() -> None:
 
 
 def test_the_effect_of_a_purge_is_documented() -> None:
-    (row,) = re.findall(r"^\| `dpkg -P yrnode` \| (.*) \|$", (ROOT / "docs/install.md").read_text(), re.MULTILINE)
+    (row,) = re.findall(
+        r"^\| `dpkg -P yrnode` \| (.*) \|$", (ROOT / "docs/guides/install.md").read_text(), re.MULTILINE
+    )
     assert "rm -rf /var/log/yrnode\n" in script("deb", "postrm")
     kept = "[ -n \"$(find /run/yrnode -name '*.json' 2>/dev/null)\" ] || rm -rf /run/yrnode\n"
     assert kept in script("deb", "postrm")
@@ -126,13 +129,13 @@ def test_the_effect_of_a_purge_is_documented() -> None:
 
 def test_the_wheels_are_for_the_pythons_that_yrnode_runs_with() -> None:
     assert 'requires-python = ">=3.10,<3.14"' in (ROOT / "pyproject.toml").read_text()
-    assert wheelhouse.PYTHONS == ("3.10", "3.11", "3.12", "3.13")
+    assert PYTHONS == ("3.10", "3.11", "3.12", "3.13")
     assert "pythons='3.10 3.11 3.12 3.13'\n" in script("setup")
 
 
 def test_the_build_requirements_include_the_runtime_pins() -> None:
     base, build = (
-        {(p.name, p.marker): p for p in wheelhouse.pins((ROOT / f"packaging/requirements/{name}.txt").read_text())}
+        {(p.name, p.marker): p for p in parse_pins((ROOT / f"packaging/requirements/{name}.txt").read_text())}
         for name in ("base", "packages")
     )
     assert {key: build.get(key) for key in base} == base
@@ -166,7 +169,7 @@ def run_find_python(tmp_path: Path, found: str, **named: str) -> subprocess.Comp
     )
 
 
-@pytest.mark.parametrize("found", wheelhouse.PYTHONS)
+@pytest.mark.parametrize("found", PYTHONS)
 def test_the_default_python_is_used_if_it_is_supported(tmp_path: Path, found: str) -> None:
     done = run_find_python(tmp_path, found)
     assert (done.returncode, done.stdout.strip(), done.stderr) == (0, str(tmp_path / "python3"), "")
@@ -198,12 +201,12 @@ def test_a_python_is_named_by_a_variable_or_in_the_file(tmp_path: Path) -> None:
 def test_pins_are_read_with_markers_and_hashes() -> None:
     first = "A_b==1 \\\n    --hash=sha256:aa \\\n    --hash=sha256:bb\n"
     second = "c==2 ; python_version < '3.11' \\\n    --hash=sha256:cc\n"
-    assert wheelhouse.pins(first + second) == [
-        wheelhouse.Pin("a-b", "1", "", ("aa", "bb")),
-        wheelhouse.Pin("c", "2", "python_version < '3.11'", ("cc",)),
+    assert parse_pins(first + second) == [
+        Pin("a-b", "1", "", ("aa", "bb")),
+        Pin("c", "2", "python_version < '3.11'", ("cc",)),
     ]
     with pytest.raises(ValueError, match="no pin with hashes: d==1"):
-        wheelhouse.pins("d==1\n")
+        parse_pins("d==1\n")
 
 
 def wheel(where: Path, name: str, *requires: str) -> Path:
@@ -216,10 +219,9 @@ def wheel(where: Path, name: str, *requires: str) -> Path:
 
 def test_only_transitive_runtime_dependencies_are_selected(tmp_path: Path) -> None:
     def names(python: str) -> list[Any]:
-        found = wheelhouse.needed(own, at_hand, wheelhouse.environment(python, "arm64"))
+        found = select_wheels(["a>=1", 'x; extra == "dev"'], None, Platform(python, "aarch64"), tmp_path)
         return [w.name.split("-")[0] for w in found]
 
-    own = wheel(tmp_path, "own", "a>=1", 'x; extra == "dev"')
     at_hand = [
         wheel(tmp_path, "a", "b; python_version < '3.11'", "c; platform_machine == 'aarch64'"),
         wheel(tmp_path, "b"),
@@ -228,6 +230,15 @@ def test_only_transitive_runtime_dependencies_are_selected(tmp_path: Path) -> No
     ]
     assert names("3.10") == ["a", "b", "c"]
     assert names("3.11") == ["a", "c"]
-    at_hand.pop(2)
-    with pytest.raises(ValueError, match="c is needed"):
+    at_hand[2].rename(tmp_path / "c-1-cp311-cp311-manylinux2014_x86_64.whl")
+    with pytest.raises(CommandFailed, match=r"lacks a wheel of c for Python 3\.11 on aarch64"):
         names("3.11")
+
+
+def test_a_wheel_with_another_hash_is_not_selected(tmp_path: Path) -> None:
+    file = wheel(tmp_path, "a")
+    arguments = ["a"], [Pin("a", "1", "", (hash_file(file),))], Platform("3.11", "x86_64"), tmp_path
+    assert select_wheels(*arguments) == [file]
+    wheel(tmp_path, "a", "b")
+    with pytest.raises(CommandFailed, match="lacks the locked wheel of a "):
+        select_wheels(*arguments)

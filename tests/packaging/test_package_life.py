@@ -16,6 +16,7 @@ from tests.packaging.host import CONFIG, KINDS, SETUP, Deb, Host, Rpm
 from tests.support.etcd import PARTS
 from tests.support.prometheus import PROMTOOL, needs_promtool
 from yrnode import __version__
+from yrnode.extras.deploy.wheels import PYTHONS, hash_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -201,7 +202,7 @@ def test_the_setup_works_with_each_supported_python(built: Path, host: Host) -> 
     """Only versions that are installed on this machine are tested."""
     install(host, built, Deb())
     tried = []
-    for version in wheelhouse.PYTHONS:
+    for version in PYTHONS:
         for path in (
             f"/usr/bin/python{version}",
             *map(str, Path.home().glob(f".pyenv/versions/{version}.*/bin/python3")),
@@ -255,7 +256,7 @@ def test_builds_are_reproducible_and_both_architectures_have_the_same_files(buil
     assert (again / "SHA256SUMS").read_text().count("\n") == 7
     for line in (again / "SHA256SUMS").read_text().splitlines():
         digest, name = line.split()
-        assert wheelhouse.sha256(built / name) == digest, name
+        assert hash_file(built / name) == digest, name
     names = {}
     for arch, machine in wheelhouse.MACHINES.items():
         deb = built / f"yrnode_{__version__}-1_{arch}.deb"

@@ -26,7 +26,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.replacement import Machine, Replacement, Replacements
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.snapshot import Snapshot, StartTimes
 from yrnode.model.versions import ClusterVersion
 from yrnode.node import state
 from yrnode.node.decisions import decide_actions
@@ -83,6 +83,11 @@ WRITING = {
     ),
     G.UPDATE_NODES: add_node(
         snapshot(group=replace(serve(record(nodes=(ME, "gone"))), kind=GroupKind.CACHE)), PROTOCOL_VERSION
+    ),
+    G.OPEN_INCIDENT: snapshot(
+        view(RANKS[0], ComponentState.STARTING),
+        group=serve(record(cause=Cause(Reason.OPERATOR, "restart"), began_at=NodeTime())),
+        start_times=StartTimes(groups={"serve": 3.0}),
     ),
     G.CLOSE_INCIDENT: snapshot(
         group=serve(record(incident=Incident("serve/1", NodeTime(), (DEATH,))), ready_since=0.0)

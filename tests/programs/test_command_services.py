@@ -248,7 +248,7 @@ def test_references_and_files_without_services_may_be_stored(create_host, text):
 
 
 def test_the_example_of_the_documentation_is_valid(create_host):
-    (example,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/services.md").read_text(), re.DOTALL)
+    (example,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/guides/services.md").read_text(), re.DOTALL)
     assert {"service/redis", "service/exporter"} <= by_name(create_host(HEAD + example)).keys()
 
 

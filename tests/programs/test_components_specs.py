@@ -332,11 +332,11 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
         by_name(create_host(with_router("kind: command, argv: /bin/sh")))["router"],
     ]
     specs += [by_name(create_host(THREE))[name] for name in ("etcd", "worker")]
-    # Only a rank with sleep mode and a router with several models have those checks.
+    # Only a rank with sleep mode or a relay, and a router with several models have those checks.
     assert {s.kind: tuple(c.name for c in s.checks) for s in specs} == {
-        kind: tuple(check.name for check in program.checks if check.name not in ("sleep", "models"))
+        kind: tuple(check.name for check in program.checks if check.name not in ("sleep", "models", "resume"))
         for kind, program in PROGRAMS.items()
-        if kind != "service"
+        if kind not in ("service", "relay")
     }
 
 
@@ -367,7 +367,7 @@ def test_unknown_checks_are_rejected_on_every_node(create_host: HostOf) -> None:
         assert e.value.lines == (
             "checks.rank.progres: there is no such check; write one of "
             "rank.process, rank.processes, rank.health, rank.engine, rank.progress, rank.generate, "
-            "rank.sleep, rank.canary, rank.cache, rank.answers, rank.speed, rank.template",
+            "rank.sleep, rank.canary, rank.cache, rank.answers, rank.speed, rank.resume, rank.template",
             "checks.node.disk: there is no such check; write one of " + ", ".join(ALL_CHECKS),
             "checks.rank.canary.stall_timeout: this check does not have it; remove it",
         )

@@ -167,6 +167,7 @@ def main() -> None:
     for hosts, ports in (("--prefiller-hosts", "--prefiller-ports"), ("--decoder-hosts", "--decoder-ports")):
         parser.add_argument(hosts, nargs="+", default=["localhost"])
         parser.add_argument(ports, nargs="+", type=int, default=[8001])
+    parser.add_argument("--max-retries", type=int)
     parser.add_argument("--max-waiting-retries", type=int, default=3)
     parser.add_argument("--waiting-retry-interval", type=float, default=10)
     parser.add_argument("--fake-remove-waits", action="store_true", help="answer a removal when all are idle")

@@ -17,7 +17,8 @@ import pytest
 
 from tests.support.cluster import RunningCluster
 from tests.support.node import RunningNode
-from yrnode.cli.client import CONTROL_SOCKET, UnixConnection
+from yrnode.cli.client import UnixConnection
+from yrnode.config.paths import CONTROL_SOCKET
 
 _TOOLS = ("ip", "bridge", "nsenter", "unshare")
 
@@ -38,9 +39,10 @@ def _set_namespace(descriptor: int) -> None:
 class Namespace:
     """Held open by a process that only sleeps."""
 
-    def __init__(self) -> None:
+    def __init__(self, of_pid: str = "") -> None:
+        """A new one, or that of a process."""
         # cat echoes a line when it is inside, and ends with this process
-        argv = ["unshare", "--net", "--", "cat"]
+        argv = [*(("nsenter", "-t", of_pid) if of_pid else ("unshare",)), "--net", "--", "cat"]
         self._holder = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
         assert self._holder.stdin
         assert self._holder.stdout
@@ -78,8 +80,8 @@ class Switch:
         for i, name in enumerate(names):
             self.add_host(name, address(i))
 
-    def add_host(self, name: str, host_address: str) -> Namespace:
-        host = self.nodes[name] = Namespace()
+    def add_host(self, name: str, host_address: str, of_pid: str = "") -> Namespace:
+        host = self.nodes[name] = Namespace(of_pid)
         self._middle.run("ip", "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", str(host.pid))
         self._middle.run("ip", "link", "set", name, "master", "br0", "up")
         host.run("ip", "link", "set", "lo", "up")

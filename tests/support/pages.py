@@ -29,3 +29,11 @@ def list_anchors(text: str) -> set[str]:
     """The anchors of the headings, as code hosting sites create them."""
     headings = re.findall(r"^#+ +(.+?) *$", _BLOCK.sub("", text), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def list_pages() -> list[Path]:
+    """The manual, and the notes beside the code."""
+    below = (
+        page for top in ("docs", "yrnode", "bench", "packaging", "tests/tools") for page in (ROOT / top).rglob("*.md")
+    )
+    return sorted([*ROOT.glob("*.md"), *below])

@@ -32,10 +32,10 @@ _NEW_NET = 0x40000000
 class SystemdHost:
     """`bind`: directories that it shares with this host. All others are temporary copies."""
 
-    def __init__(self, *bind: Path) -> None:
+    def __init__(self, *bind: Path, init: str = "systemd") -> None:
         self.dir = Path(tempfile.mkdtemp(prefix="yrbox-", dir="/tmp"))
         paths = dict.fromkeys(str(p) for p in (ROOT, Path(sys.base_prefix), *bind))
-        env = {**os.environ, "YRNODE_BOX_BIND": " ".join(paths)}
+        env = {**os.environ, "YRNODE_BOX_BIND": " ".join(paths), "YRNODE_BOX_INIT": init}
         started = subprocess.run(
             [SCRIPT, "start", self.dir], env=env, capture_output=True, text=True, timeout=60, check=False
         )

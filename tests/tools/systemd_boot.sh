@@ -8,6 +8,7 @@
 # YRNODE_BOX_BIND="path ..."   paths to bind read-write: others are copies of the host's, /tmp, /run and /dev/shm empty
 # YRNODE_BOX_CGROUP=v2|hybrid  v2 (default): one cgroup2 tree. hybrid: v1 controllers plus unified, where the host
 #                              has v1 mounts
+# YRNODE_BOX_INIT=none          no systemd: PID 1 only reaps orphans, as in a container
 # The network is a private namespace with only lo. /proc/sys is read-only inside.
 set -euo pipefail
 
@@ -64,6 +65,7 @@ stage2() {  # in the new namespaces: build the root, pivot, become systemd
     >"$R/etc/systemd/system/testbox.target"
   mkdir -p "$R/t.old"; cd "$R"; pivot_root . t.old
   umount -l /t.old; rmdir /t.old
+  [ "${YRNODE_BOX_INIT:-}" != none ] || exec env -i bash -c ': >/run/no-init; sleep 1d & wait'
   exec env -i container=testbox PATH=/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 \
     "$SYSTEMD" --system --unit=testbox.target --show-status=no
 }
@@ -97,6 +99,7 @@ start() {
   echo $! >"$D/pid"
   for n in $(seq 200); do
     [ -d "/proc/$(cat "$D/pid")" ] || { cat "$D/log" >&2; die "PID 1 ended"; }
+    ! in_box "$D" test -e /run/no-init 2>/dev/null || return 0
     if in_box "$D" test -S /run/systemd/private 2>/dev/null; then
       c=$(in_box "$D" systemctl is-system-running --wait || true)
       case $c in running|degraded) echo "$c"; return 0;; esac
@@ -110,7 +113,7 @@ stop() {
   local D=$1 n c
   [ -e "$D/pid" ] || return 0
   D=$(cd "$D" && pwd)
-  in_box "$D" systemctl poweroff 2>/dev/null || true
+  if in_box "$D" test -e /run/no-init; then kill -9 "$(inner "$D")"; else in_box "$D" systemctl poweroff; fi 2>/dev/null || true
   for n in $(seq 300); do [ -d "/proc/$(cat "$D/pid")" ] || break; sleep 0.05; done
   [ ! -d "/proc/$(cat "$D/pid")" ] || kill -9 "$(cat "$D/pid")"
   for c in $(cat "$D/cgs"); do

@@ -5,8 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from yrnode.api.timestamps import format_timestamp
+from yrnode.api.traffic import Reports, build_relays
 from yrnode.explain.availability.present_roles import list_single_points
-from yrnode.explain.availability.report import compute_availability, select_window, sum_seconds
+from yrnode.explain.availability.report import (
+    compute_availability,
+    list_requests_in_flight,
+    select_window,
+    sum_seconds,
+)
 from yrnode.explain.incidents.overview import Overview
 from yrnode.model.availability import Interval, IntervalCause, ServingLevel, Timeline
 from yrnode.model.snapshot import Snapshot
@@ -24,16 +30,20 @@ DEFAULT_WINDOW_S = 7 * 86400
 
 
 def build_availability(
-    cluster: str, timeline: Timeline, since: float, until: float, *, is_synced: bool
+    cluster: str, timeline: Timeline, since: float, until: float, *, is_synced: bool, reports: Reports | None = None
 ) -> AvailabilityJson:
     """`since`, `until`: wall seconds."""
     window = select_window(timeline, since, until)
+    counts = list_requests_in_flight(window)
     return {
         "cluster": cluster,
         "since": format_timestamp(window[0].since if window else until),
         "until": format_timestamp(until),
         "percent": _round_percent(compute_availability(window)),
         "percent_without_planned": _round_percent(compute_availability(window, counts_planned=False)),
+        "requests_in_flight": sum(filter(None, counts)),
+        "incidents_without_count": counts.count(None),
+        "relays": build_relays(reports or {}),
         "serving_s": round(sum_seconds(window, ServingLevel.SERVING), 1),
         "reduced": _build_disturbed_time(window, ServingLevel.REDUCED),
         "not_serving": _build_disturbed_time(window, ServingLevel.NOT_SERVING),
@@ -74,6 +84,7 @@ def _build_cause(cause: IntervalCause) -> IntervalCauseJson:
         "node": cause.node,
         "component": cause.component,
         "incident": cause.incident or None,
+        "requests_in_flight": cause.in_flight,
     }
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from yrnode.api.cards import select_lines
 from yrnode.api.timestamps import format_age, format_local_time
 from yrnode.model.text import sanitize_text
+from yrnode.runbook import make_anchor
 
 if TYPE_CHECKING:
     from yrnode.interface.cards import CardJson, CardLineJson
@@ -56,4 +57,6 @@ def format_line(line: CardLineJson, now: str) -> str:
         return f"{label} since {time}: {text}" if text else f"{label} {time}, {format_age(at, now)} ago"
     if line["role"] == "fact":
         return f"{label} {text}"
-    return f"{label}: {text}" if line["role"] in ("field", "runbook") else text
+    if line["role"] == "runbook":
+        return f"{label}: {text} (yrnode help {make_anchor(text)})"
+    return f"{label}: {text}" if line["role"] == "field" else text

@@ -132,6 +132,9 @@ class CardWriter:
 
     def _write_incident(self, incident: IncidentFactsJson, level: str, lines: list[CardLineJson]) -> CardJson:
         details = [_create_line("detail", detail) for detail in self._list_details(*incident["culprits"])]
+        # A daemon before version 0.3.0 has no such key.
+        if request := incident.get("deadly_request"):
+            details.append(_create_line("field", request, self._choose("caused by request", "引发故障的请求")))
         title = self._describe_culprits(incident)
         return _create_card("incident", incident["name"], level, title, details + lines)
 

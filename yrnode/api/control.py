@@ -203,7 +203,7 @@ REQUESTS = {
         for verb in CONTROL_VERBS
     },
     "drain": Route(
-        "begin the drain of this node", _with_requester(_request_drain), "control.DrainImpactJson", body=DrainRequest
+        "begin the drain of a node", _with_requester(_request_drain), "control.DrainImpactJson", body=DrainRequest
     ),
     "apply": _revision_route(
         "make a text the current revision",

@@ -15,6 +15,7 @@ from yrnode.api.incidents import build_cluster_status
 from yrnode.api.timestamps import WallClock, format_local_time
 from yrnode.explain.incidents.chinese import FAULT_NOTICES_ZH, translate
 from yrnode.explain.incidents.overview import build_overview
+from yrnode.explain.incidents.situation import NODE_ABSENT
 from yrnode.model.notification import ALL_CLEAR, Notification, Situation
 from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import Snapshot
@@ -34,6 +35,9 @@ def write_notification_text(notification: Notification, snapshot: Snapshot, lang
     clock = WallClock(snapshot.now, snapshot.now + snapshot.wall_offset_s)
     status = build_cluster_status(build_overview(snapshot), snapshot, clock)
     notices = [notice for notice in build_config_status(snapshot)["notices"] if notice["kind"] in FAULT_NOTICES_ZH]
+    if not any(action.startswith(NODE_ABSENT) for action in notification.previous.actions):
+        # A replacement is news only in the message that follows the loss.
+        notices = [notice for notice in notices if notice["kind"] != "replaced"]
     list_lines = _list_chinese_lines if language == "zh" else _list_english_lines
     lines = list_lines(notification, status, notices, clock.format(snapshot.now))
     return "\n".join(line and shorten_text(sanitize_text(line), MAX_LINE_LENGTH) for line in lines)

@@ -16,6 +16,7 @@ from yrnode.config.ports import find_peer_port
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.node import background
+from yrnode.setbacks import FAILURES
 from yrnode.store.credentials import ReloadingContext
 from yrnode.telemetry.events import EventLog
 
@@ -58,7 +59,8 @@ class PeerListener:
             if self._node in cluster.nodes and (port := find_peer_port(cluster, self._node)):
                 host = cluster.nodes[self._node].address
                 try:
-                    listener = socket.create_server((host, port))
+                    with FAILURES.attempt("listen on api.peer_port", OSError):
+                        listener = socket.create_server((host, port))
                 except OSError as e:
                     if e.errno == errno.EADDRINUSE and not was_in_use:
                         was_in_use = True

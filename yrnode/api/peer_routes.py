@@ -9,7 +9,6 @@ POST /verify/{check,counts,prompt}?name=    one step of `yrnode verify` for one 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
 
@@ -90,7 +89,7 @@ class PeerRoutes:
         return await self._collections.send_output(request, command)
 
     async def _get_traffic(self, _: web.Request) -> web.Response:
-        return web.json_response(asdict(self._node.metrics.traffic.build_report(time.monotonic())))
+        return web.json_response(asdict(self._node.report_traffic()))
 
     def _create_rank(self, request: web.Request) -> RankToVerify:
         spec = self._find_spec(request)

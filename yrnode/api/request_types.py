@@ -41,7 +41,7 @@ class Route:
 
 @dataclass(frozen=True)
 class ControlRequest:
-    target: Annotated[str, MinLen(1), Doc("what the command of this name takes; for `drain`, this node")]
+    target: Annotated[str, MinLen(1), Doc("what the command of this name takes; for `drain`, a node")]
     reason: Annotated[str, Doc("why, for the events")] = ""
     dry_run: Annotated[bool, Doc("only return what it affects")] = False
 

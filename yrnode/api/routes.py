@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from aiohttp import web
 from annotated_types import Ge, Le
 
-from yrnode.api import availability, cache_stats, event_streams, request_limits, traffic, web_page
+from yrnode.api import availability, cache_stats, event_streams, request_limits, runbook_page, traffic, web_page
 from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
 from yrnode.api.rejected_requests import RejectionLog
@@ -31,6 +31,7 @@ from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MI
 from yrnode.interface.doc import Doc
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import Event
+from yrnode.model.layout import RELAY
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.policy.published_health import list_routed_groups
 from yrnode.policy.routing.shared_address import find_unserved_reason
@@ -250,8 +251,8 @@ def _get_incidents(request: web.Request) -> web.Response:
             return web.json_response([{**i, "card": web_page.write_history_card(i)} for i in incidents])
         return web.json_response(incidents)
     for incident in incidents:
-        if incident["name"] == name:
-            timeline = [event.to_dict() for event in build_timeline(name, events)]
+        if name in (incident["name"], *incident["includes"]):
+            timeline = [event.to_dict() for event in build_timeline(incident["name"], events)]
             return web.json_response({**incident, "timeline": timeline})
     raise UsageError(f"no incident {ascii(name)[:80]} on this node; yrnode incidents lists them")
 
@@ -259,6 +260,7 @@ def _get_incidents(request: web.Request) -> web.Response:
 async def _get_availability(request: web.Request) -> web.Response:
     node = request.app[NODE]
     await node.refresh_availability()
+    reports = await node.collect_traffic() if RELAY in node.create_snapshot().names.component_nodes else {}
 
     def build_response() -> web.Response:
         now = time.time()
@@ -267,7 +269,9 @@ async def _get_availability(request: web.Request) -> web.Response:
         is_synced = node.create_snapshot().cluster_synced
         name = node.identity.cluster
         return web.json_response(
-            availability.build_availability(name, node.build_timeline(), since, until, is_synced=is_synced)
+            availability.build_availability(
+                name, node.build_timeline(), since, until, is_synced=is_synced, reports=reports
+            )
         )
 
     return await request.app[LIMITS].run_in_turn(build_response)
@@ -300,6 +304,13 @@ def _get_page(request: web.Request) -> web.Response:
         "Referrer-Policy": "no-referrer",
     }
     return web.Response(text=text, content_type="text/html", headers=headers)
+
+
+async def _get_runbook(request: web.Request) -> web.Response:
+    text = await asyncio.to_thread(runbook_page.render_runbook, "zh" if request.query.get("lang") == "zh" else "en")
+    return web.Response(
+        text=text, content_type="text/html", headers={"Content-Security-Policy": runbook_page.CONTENT_POLICY}
+    )
 
 
 async def _get_logs(request: web.Request) -> web.Response:
@@ -462,5 +473,8 @@ READ_ROUTES = {
         required=("name",),
     ),
     "GET /": Route("the web page", _in_turn(_get_page), text_type="text/html"),
+    "GET /runbook": Route(
+        "the runbook", _get_runbook, query={"lang": Annotated[str, Doc("zh for Chinese")]}, text_type="text/html"
+    ),
     "GET /openapi.json": Route("the OpenAPI document of the port or the socket", _get_document, dict[str, Any]),
 }

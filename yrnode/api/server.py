@@ -30,6 +30,7 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.process.cleanup.ports import find_holder
 from yrnode.process.paths import find_status
 from yrnode.scheduling import wait_turn
+from yrnode.setbacks import FAILURES
 
 if TYPE_CHECKING:
     from yrnode.interface.control import LocationJson
@@ -141,7 +142,8 @@ class ApiServer:
             await wait_turn(SOCKET_CHECK_PERIOD_S)
             try:
                 if await asyncio.to_thread(_get_inode, self._path) is None:
-                    await self._open_control_socket(factory)
+                    with FAILURES.attempt("create its control socket", Exception):
+                        await self._open_control_socket(factory)
                     log.warning("control socket %s was removed; created it again", self._path)
                 last_error = ""
             except Exception as e:
@@ -157,9 +159,11 @@ class ApiServer:
 
     async def _retry_port(self, factory: ConnectionFactory) -> None:
         while "port" not in self._servers:
+            FAILURES.add("listen on api.listen", f"{self._host}:{self.port} is in use")
             await asyncio.sleep(PORT_RETRY_S)
             with contextlib.suppress(UsageError, OSError):
                 await self._open_port(factory)
+        FAILURES.end("listen on api.listen")
         message = f"{self._host}:{self.port} is free again"
         self._node.events.emit("yrnode", EventType.API_LISTENING, Cause(Reason.RECOVERED, message))
 

@@ -26,6 +26,7 @@ from yrnode.policy.cluster import versions
 from yrnode.policy.cluster.operator_requests import find_pending_restarts
 from yrnode.policy.components import component as component_policy
 from yrnode.policy.group import prerequisites
+from yrnode.policy.ranks.stuck_starts import find_failing_gate
 
 if TYPE_CHECKING:
     from yrnode.interface.status import (
@@ -113,9 +114,10 @@ def describe_component_cause(component: ComponentView, snapshot: Snapshot) -> st
     awaited = component_policy.describe_start_blockers(component, snapshot)
     if component.state is ComponentState.STARTING and component.exit_cause is None:
         for name in component.missing_gates[:1]:
-            # Only a detail that names other nodes: "connection refused" is normal now, but reads like a fault.
+            # "Connection refused" is normal now, but reads like a fault.
             result = component.checks[name].last_result
-            awaited.append(f"check {name} ({result.detail})" if result.measurements.get("waits") else f"check {name}")
+            is_telling = result.measurements.get("waits") or name == find_failing_gate(component, snapshot.now)
+            awaited.append(f"check {name} ({result.detail})" if is_telling else f"check {name}")
     return "; ".join(filter(None, (text, f"waits for {', '.join(awaited)}" if awaited else "")))
 
 

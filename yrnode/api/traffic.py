@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import zip_longest
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
@@ -16,7 +16,14 @@ from yrnode.model.traffic import STEP_S, WINDOW_S, Flow, NodeTraffic, Traffic, s
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, list_decode_groups
 
 if TYPE_CHECKING:
-    from yrnode.interface.traffic import EndpointJson, TrafficFiguresJson, TrafficJson, TrafficStepJson
+    from yrnode.interface.traffic import (
+        EndpointJson,
+        RelayCountsJson,
+        Relays,
+        TrafficFiguresJson,
+        TrafficJson,
+        TrafficStepJson,
+    )
 
 Reports = Mapping[str, NodeTraffic | str]
 """By node: its report, or why there is none."""
@@ -48,8 +55,14 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
         "window_s": WINDOW_S,
         "total": total,
         "groups": {name: _build_figures(measured.get(name), rates.get(name)) for name in cluster.groups},
+        "relays": build_relays(reports),
         "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
     }
+
+
+def build_relays(reports: Reports) -> Relays:
+    known = ((node, report.relay) for node, report in sorted(reports.items()) if not isinstance(report, str))
+    return {node: cast("RelayCountsJson", asdict(counts)) for node, counts in known if counts}
 
 
 def _list_known(reports: Reports) -> Iterator[NodeTraffic]:

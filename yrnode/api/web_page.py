@@ -19,6 +19,7 @@ from yrnode.explain.incidents import chinese
 from yrnode.model.event import Event, EventType
 from yrnode.model.grouping import group_pairs
 from yrnode.model.units import format_time_span
+from yrnode.runbook import make_anchor
 
 if TYPE_CHECKING:
     from yrnode.interface.cards import CardJson, CardLineJson
@@ -168,6 +169,8 @@ def _format_value(line: CardLineJson) -> str:
 def _render_advice(line: CardLineJson) -> str:
     label = escape(line["label"])
     text = escape(line["text"])
+    if line["role"] == "runbook":
+        text = f'<a href="runbook#{make_anchor(line["text"])}">{text}</a>'
     if line["role"] != "commands":
         return f'<p class="soft">{label}: {text}</p>' if label else f"<p>{text}</p>"
     place = f'<p class="soft">only on {label}:</p>' if label else ""

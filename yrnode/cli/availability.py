@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from yrnode.api.timestamps import format_local_time
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.client import DaemonClient, locate_daemon
+from yrnode.cli.status_tables import build_relay_table
 from yrnode.cli.table import format_seconds, format_table, print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import sanitize_text
@@ -54,7 +55,11 @@ def format_report(report: AvailabilityJson, count: int) -> list[str]:
     window = " to ".join(
         f"{datetime.fromisoformat(at).astimezone():%F %T}" for at in (report["since"], report["until"])
     )
-    lines = [f"{title}: {_describe_percent(report)} from {window}", *notes, "", *_format_totals(report)]
+    lines = [f"{title}: {_describe_percent(report)} from {window}", *_describe_requests(report), *notes]
+    lines += ["", *_format_totals(report)]
+    if relays := report.get("relays"):
+        table = build_relay_table(relays)
+        lines += ["", *format_table(table.columns, table.rows)]
     disturbed = [interval for interval in reversed(report["intervals"]) if interval["state"] != "serving"]
     if rows := [_format_interval(interval) for interval in disturbed[:count]]:
         lines += ["", *format_table(("began", "length", "state", "kind", "affected", "cause"), rows)]
@@ -69,6 +74,15 @@ def _describe_percent(report: AvailabilityJson) -> str:
     unplanned = report["percent_without_planned"]
     note = "" if unplanned in (None, report["percent"]) else f" ({unplanned:g} % without planned outages)"
     return f"{report['percent']:g} % available{note}"
+
+
+def _describe_requests(report: AvailabilityJson) -> list[str]:
+    """A daemon before version 0.3.0 has no such keys."""
+    count = report.get("requests_in_flight", 0)
+    parts = [str(count)] if count else []
+    if unknown := report.get("incidents_without_count", 0):
+        parts.append(f"an unknown number in {unknown} incident{'s' if unknown > 1 else ''}")
+    return [f"requests in flight on what was lost: {', and '.join(parts)}"] if parts else []
 
 
 def _format_totals(report: AvailabilityJson) -> list[str]:

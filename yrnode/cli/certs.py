@@ -18,13 +18,11 @@ from yrnode.config.local_node import find_interface
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
 from yrnode.model.grouping import group_pairs
-from yrnode.programs.etcd.certificate_authority import CA_KEY, is_other_authority, issue_certificates
+from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, is_other_authority, issue_certificates
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import CertificatesJson
 
-SHARED = "all"
-"""The directory of the shared files in that of the CA. No node can have this name."""
 CREATED = "Created a new CA: nodes with files of an earlier CA cannot connect until they have the new files."
 RENEWED = "Renewed with the existing CA."
 OTHER_CA = (

@@ -26,4 +26,7 @@ def format_changes(changes: Sequence[Mapping[str, Any]]) -> list[str]:
 def print_progress(args: argparse.Namespace, *lines: str) -> None:
     """With JSON, stdout has one object only."""
     for line in lines:
-        print(sanitize_text(line), file=sys.stderr if args.output == "json" else sys.stdout, flush=True)
+        # One write, so that the lines of several threads do not mix.
+        print(
+            f"{sanitize_text(line)}\n", end="", file=sys.stderr if args.output == "json" else sys.stdout, flush=True
+        )

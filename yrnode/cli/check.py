@@ -6,33 +6,31 @@ import argparse
 import json
 import os
 import sys
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from yrnode.cli.client import CONTROL_SOCKET, DaemonClient, locate_daemon
+from yrnode.cli.changes import print_progress
+from yrnode.cli.client import DaemonClient, locate_daemon
+from yrnode.cli.host_options import add_host_options, read_supplies
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result
-from yrnode.compat.migration.format_mark import reject_later_format
-from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.config.cluster import Cluster
+from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
 from yrnode.config.roles import build_roles
 from yrnode.explain.availability.single_points import find_single_points
+from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import sanitize_text
-from yrnode.process.lock import is_node_locked
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import node_differences, secret_files
-from yrnode.programs import specs as components
 from yrnode.programs.base.checks.address import check_address
-from yrnode.programs.base.preflight.directories import is_node_running
-from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.preflight.finding import Finding
 from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
 from yrnode.programs.etcd import host_checks
-from yrnode.programs.vllm.preflight import rank_devices, vllm_config
-from yrnode.store.connect import check_client_settings
+from yrnode.programs.vllm.preflight import rank_devices
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import FileCheckJson, FindingJson, HostCheckJson
@@ -46,6 +44,12 @@ _WIDTH = max(map(len, _SEVERITIES))
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--schema", action="store_true", help="only print the JSON schema of the cluster file")
     parser.add_argument("--quick", action="store_true", help="do not let vLLM check the groups, which takes 30 s")
+    parser.add_argument(
+        "--all",
+        action="store_true",
+        help="check and compare all hosts over ssh; on a running node, compare through its daemon",
+    )
+    add_host_options(parser, "with --all")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -57,7 +61,10 @@ def run(args: argparse.Namespace) -> int:
     try:
         found = read_file_as_applied(args)
         cluster = found.cluster
-        findings, notes = _check_host(cluster, args)
+        uses_ssh = args.all and not _has_daemon(args)
+        findings, notes = (_check_all_hosts(found, args), []) if uses_ssh else _check_host(cluster, args)
+        if args.all and not uses_ssh:
+            notes.append("the other nodes are only compared; to check them over ssh: yrnode deploy --dry-run")
         findings += (Finding.warning("cluster file", line) for line in found.warnings)
         findings += secret_files.check_secret_files(file, cluster)
         findings += _check_single_points(cluster)
@@ -85,9 +92,17 @@ def run(args: argparse.Namespace) -> int:
     title = f"{file}: valid: cluster {cluster.cluster}, nodes {nodes}, groups {groups}"
     print_result(args, result, [title, *notes, *format_findings(findings)])
     sys.stdout.flush()
-    for line in blockers:
+    # On a terminal they have just been shown.
+    for line in () if args.output == "text" and _share_one_output() else blockers:
         print(sanitize_text(line), file=sys.stderr)
     return 1 if blockers else 0
+
+
+def _share_one_output() -> bool:
+    try:
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except OSError:
+        return False
 
 
 def _check_single_points(cluster: Cluster) -> list[Finding]:
@@ -120,6 +135,26 @@ def format_findings(findings: list[Finding]) -> list[str]:
     return lines
 
 
+def _has_daemon(args: argparse.Namespace) -> bool:
+    try:
+        return DaemonClient(locate_daemon(args), STATUS_TIMEOUT_S).get("/livez")[0] == 200
+    except (CommandFailed, UsageError):
+        return False
+
+
+def _check_all_hosts(file: ClusterFile, args: argparse.Namespace) -> list[Finding]:
+    from yrnode.extras.deploy.fleet import HostsFailed
+    from yrnode.extras.deploy.site import open_site
+
+    try:
+        with open_site(file, read_supplies(args), partial(print_progress, args)) as site:
+            found = [*site.check_hosts(site.nodes, is_quick=args.quick), *site.compare_hosts()]
+            # The report has the name before each message.
+            return [replace(f, message=f.message.replace(f": {f.name}: ", ": ", 1)) for f in found]
+    except HostsFailed as e:
+        return [Finding.blocker("hosts", line) for line in e.lines]
+
+
 def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Finding], list[str]]:
     """The findings, and notes for the operator. Raises UsageError if the cluster cannot run."""
     try:
@@ -129,27 +164,14 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
         if args.node or os.environ.get("YRNODE_NODE"):
             raise
         return _report_unchecked_host(cluster, str(e), is_node=bool(list_local_nodes(cluster))), []
-    # Only the node itself needs the scripts, such as those of CANN.
     is_here = find_interface(cluster.nodes[node].address) is not None
-    host = components.create_host(cluster, node, os.environ, [s for s in cluster.env_from if is_here or s.exists()])
-    reject_later_format(host.directories.state_dir)
-    specs = components.build_specs(host)
+    context = create_context(cluster, node, is_here=is_here)
+    host, specs = context.host, context.specs
     notes = [*describe_proxy_variables(host, specs), *preflight.describe_variables(host, specs)]
     if not is_here:
         problem = check_address(cluster, node).detail
         return _report_unchecked_host(cluster, problem, is_node=node in list_saved_nodes(cluster)), notes
-    check_client_settings(cluster)
-    has_daemon = _is_daemon_running(host)
-    context = PreflightContext(host, specs, has_daemon or is_node_running(host))
-    findings = preflight.run_all_checks(
-        context, (lambda _: _check_other_nodes(cluster, args)) if has_daemon else None
-    )
-    if problem := describe_old_processes(host.owner):
-        findings.append(Finding.blocker("earlier yrnode", problem))
-    if not args.quick:
-        # In this thread, so that Ctrl-C also ends vLLM's process.
-        findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))
-    return findings, notes
+    return check_node(context, lambda _: _check_other_nodes(cluster, args), is_quick=args.quick), notes
 
 
 def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> list[Finding]:
@@ -157,14 +179,6 @@ def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> 
     create = Finding.blocker if is_node else Finding.warning
     found = [host_checks.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
     return [*found, create("this host", f"only the file was checked: {problem}")]
-
-
-def _is_daemon_running(host: Host) -> bool:
-    try:
-        return is_node_locked(host.directories.state_dir)
-    except OSError:
-        # Another user's lock cannot be read, but its socket shows that the daemon runs or has run.
-        return (host.directories.run_dir / CONTROL_SOCKET).exists()
 
 
 def _check_other_nodes(cluster: Cluster, args: argparse.Namespace) -> list[Finding]:

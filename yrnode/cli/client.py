@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from yrnode.config.paths import CONTROL_SOCKET
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.process.lock import LOCK_FILE, is_node_locked
 
@@ -32,8 +33,6 @@ MAX_RESPONSE_BYTES = 64 * 1024**2
 STREAM_TIMEOUT_S = 45.0
 """The daemon sends a comment every 15 s."""
 _SEARCH_TIMEOUT_S = 2.0
-CONTROL_SOCKET = "yrnode.sock"
-"""The control socket's name in run_dir."""
 
 
 class DaemonUnreachable(CommandFailed):

@@ -74,6 +74,7 @@ def _format_text(text: str) -> list[str]:
 
 def _format_history(revisions: list[dict[str, Any]], config: ConfigJson) -> list[str]:
     rows = []
+    valid = {revision["number"]: revision["id"] for revision in revisions}
     for revision in reversed(revisions):
         changes = [f"{change['key']} {format_change(change)}" for change in revision["changes"] or ()]
         changes += ["a script of env_from was edited"] if revision["scripts_edited"] else []
@@ -81,6 +82,8 @@ def _format_history(revisions: list[dict[str, Any]], config: ConfigJson) -> list
             target["name"] for target in config["targets"] if target["revision"] == revision["number"]
         )
         number = f"{revision['number']} (current)" if revision["id"] == config["id"] else revision["number"]
+        if revision["id"] != valid[revision["number"]]:
+            number, users, changes = "-", {}, [f"replaced by another file as revision {number}"]
         applied_at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(revision["applied_at"]))
         rows.append((number, applied_at, revision["applied_by"], ", ".join(users), shorten_names(changes)))
     return format_table(("revision", "applied", "by", "used by", "changes"), rows)

@@ -114,8 +114,10 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         effect = _EFFECTS[verb]
     elif impact["components"]:
         effect = f"{verb}s {format_components(impact)}"
+    elif impact.get("applies_without_components"):
+        effect = f"{verb}s ranks on other nodes" if impact.get("ranks") else "affects no component of this node"
     else:
-        effect = "affects no component of this node" if impact.get("applies_without_components") else "nothing to do"
+        effect = "nothing to do"
     lines = [f"{verb} {impact['target']}: {effect}", *format_extent(impact)]
     if verb in ("start", "restart") and impact["components"] and "typical_s" in impact:
         lines.append(format_start_time(impact["typical_s"]))
@@ -184,7 +186,8 @@ def confirm_request(
     impact = client.post(path, {**body, "dry_run": True})
     print_progress(args, *format_impact(impact))
     # A node without ranks can be stopped, but has nothing to drain.
-    applies_anyway = args.verb == "drill" or (args.verb != "drain" and impact.get("applies_without_components"))
+    is_own_drain = args.verb == "drain" and not args.target
+    applies_anyway = args.verb == "drill" or (not is_own_drain and impact.get("applies_without_components"))
     if args.dry_run or not (impact["components"] or applies_anyway or impact.get("obstacles")):
         print_json(args, impact)
         return False

@@ -23,13 +23,13 @@ from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
 from yrnode.api.server import ApiServer
 from yrnode.api.status import list_unready_reasons
-from yrnode.cli.client import CONTROL_SOCKET
 from yrnode.compat.deprecated.reload import handle_sighup
 from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
+from yrnode.config.paths import CONTROL_SOCKET
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.revision import name_revision

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import shlex
 import signal
 import sys
@@ -18,6 +19,7 @@ from yrnode.cli.status import format_text
 from yrnode.cli.table import format_table, print_result
 from yrnode.cli.verify import run_verification
 from yrnode.extras.demo.stack import MAX_NODES, DemoStack
+from yrnode.extras.demo.surviving_stream import stream_through_kill
 from yrnode.model.errors import EXIT_USAGE, CommandFailed, UsageError
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.vllm.client.verification import VerificationReport
@@ -39,6 +41,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--once", action="store_true", help="start, verify, print the result, and stop")
     parser.add_argument("--nodes", type=int, default=1, metavar="N", help="number of nodes, on loopback addresses")
     parser.add_argument("--model", metavar="DIR", help="run the vLLM in PATH with this model, not the fake vLLM")
+    parser.add_argument("--relay", action="store_true", help="add a relay, and kill the ranks during a stream")
     parser.add_argument("extra", nargs="*", metavar="-- FLAG", help="with --model: more flags for vllm serve")
 
 
@@ -47,6 +50,8 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError(f"--nodes {args.nodes}: write a number from 1 to {MAX_NODES}")
     if args.model and args.nodes > 1:
         raise UsageError("--model runs on one node; remove --nodes")
+    if args.relay and (args.model or args.once or args.nodes > 1):
+        raise UsageError("--relay runs without --model, --nodes and --once; remove one of them")
     if args.extra and not args.model:
         raise UsageError("flags for vllm serve need --model")
     if args.model and not Path(args.model).is_dir():
@@ -54,10 +59,10 @@ def run(args: argparse.Namespace) -> int:
 
     for number in _SIGNALS:
         signal.signal(number, signal.default_int_handler)
-    stack = DemoStack(Path(args.model) if args.model else None, args.extra, args.nodes)
+    stack = DemoStack(Path(args.model) if args.model else None, args.extra, args.nodes, args.relay)
     timeout_s = READY_TIMEOUT_WITH_MODEL_S if args.model else READY_TIMEOUT_S + READY_TIMEOUT_PER_NODE_S * args.nodes
     try:
-        return _run_once(stack, args, timeout_s) if args.once else _run_until_interrupted(stack)
+        return _run_once(stack, args, timeout_s) if args.once else _run_until_interrupted(stack, args.relay)
     finally:
         _ignore_signals()
         stack.stop()
@@ -145,10 +150,10 @@ def _check_daemons(stack: DemoStack) -> None:
         raise error(daemon.get_last_line())
 
 
-def _run_until_interrupted(stack: DemoStack) -> int:
+def _run_until_interrupted(stack: DemoStack, has_relay: bool) -> int:
     stack.start()
     try:
-        _show_status(stack)
+        _show_status(stack, _show_stream(stack) if has_relay else [])
     except KeyboardInterrupt:
         _ignore_signals()
         _print_progress("yrnode demo: stopping")
@@ -165,7 +170,31 @@ def _find_program() -> Sequence[str]:
     return [str(script)] if script.name == "yrnode" else build_yrnode_command()
 
 
-def _show_status(stack: DemoStack) -> None:
+def _show_stream(stack: DemoStack) -> list[str]:
+    """Return the lines that were printed."""
+    _print_progress(f"yrnode demo: starting in {stack.dir}")
+    (status,) = _wait_until_ready(stack, time.monotonic() + READY_TIMEOUT_S).values()
+    if not status["ready"]:
+        return []
+
+    def kill_ranks() -> None:
+        for name, component in status["components"].items():
+            if name.startswith("rank/"):
+                os.kill(component["pid"], signal.SIGKILL)
+
+    text = ""
+    try:
+        for part in stream_through_kill(f"{status['router']['url']}/v1", kill_ranks):
+            print(part, end="", flush=True)
+            text += part
+    except (OSError, LookupError) as e:
+        raise CommandFailed(f"demo: the stream broke off: {e}") from None
+    finally:
+        print()
+    return [*text.splitlines(), ""]
+
+
+def _show_status(stack: DemoStack, heading: Sequence[str]) -> None:
     """Show the status of all nodes, or the daemons' logs if stdout is not a terminal."""
     locations = _locate_daemons(stack)
     offsets = dict.fromkeys(stack.daemons, 0)
@@ -178,7 +207,7 @@ def _show_status(stack: DemoStack) -> None:
     while True:
         _check_daemons(stack)
         if sys.stdout.isatty():
-            lines = [*hints, "to stop: Ctrl-C"]
+            lines = [*heading, *hints, "to stop: Ctrl-C"]
             for client in clients:
                 with contextlib.suppress(CommandFailed):
                     lines += ["", *format_text(client.get_json("/status"))]

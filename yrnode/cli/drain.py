@@ -1,4 +1,4 @@
-"""`yrnode drain`: removes this node's ranks from the router, waits for their requests to finish, and stops them."""
+"""`yrnode drain`: removes a node's ranks from the router, waits for their requests to finish, and stops them."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from yrnode.cli.control import add_request_options, confirm_request, format_exte
 from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed
 from yrnode.model.event import EventType
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 
@@ -23,11 +24,14 @@ if TYPE_CHECKING:
 
 _POLL_PERIOD_S = 0.5
 _RESULTS = (EventType.DRAINED, EventType.DRAIN_TIMEOUT)
+_CANCELLED = "drain: cancelled by another request, see yrnode events"
+_NOT_STOPPED = "drain: not stopped in time; it continues, see yrnode status"
 _MAX_STOP_S = 300.0
 """How long the ranks may take to stop after the drain."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("target", nargs="?", metavar="NODE", help="the node to drain (default: this one)")
     add_time_option(parser, "--timeout", "5m", "stop after this time even if requests are unfinished")
     add_request_options(parser)
 
@@ -36,23 +40,28 @@ def run(args: argparse.Namespace) -> int:
     """Return 0 if all requests were finished, 1 if some were aborted. The drain continues if this command ends."""
     client = DaemonClient(locate_daemon(args))
     last_seq = max((int(event["seq"]) for event in client.get_json("/events?since=0")), default=0)
-    node = client.get_json("/status")["node"]
+    own = client.get_json("/status")["node"]
+    node = args.target or own
+    args.target = "" if node == own else node
     path = "/control/drain"
     body = {"target": node, "reason": args.reason, "timeout_s": args.timeout}
-    if not confirm_request(args, client, path, body, lambda impact: _format_impact(impact, args.timeout)):
+    if not confirm_request(args, client, path, body, lambda impact: _format_impact(impact, args.timeout, own)):
         return 0
     result: DrainImpactJson = client.post(path, body)
     exit_code = report_saved("drain", result)
-    event = _wait_until_stopped(client, result["components"], last_seq, args)
-    finished = event["type"] == EventType.DRAINED
-    outcome: DrainResultJson = {**result, "finished": finished, "reason": event["message"]}
-    print_result(args, outcome, [sanitize_text(f"{node}: stopped; {event['message']}")])
+    if args.target:
+        finished, message = _wait_for_other_node(client, args)
+    else:
+        event = _wait_until_stopped(client, result["components"], last_seq, args)
+        finished, message = event["type"] == EventType.DRAINED, event["message"]
+    outcome: DrainResultJson = {**result, "finished": finished, "reason": message}
+    print_result(args, outcome, [sanitize_text(f"{node}: stopped; {message}")])
     return exit_code if finished else 1
 
 
-def _format_impact(impact: dict[str, Any], timeout_s: float) -> list[str]:
+def _format_impact(impact: dict[str, Any], timeout_s: float, own: str) -> list[str]:
     node = impact["target"]
-    names = impact["components"]
+    names = impact["components"] if node == own else [f"the ranks of {node}"]
     risks = [f"  {risk}" for risk in impact.get("risks", ())]
     if not names:
         return [f"drain {node}: nothing to do", *risks]
@@ -92,9 +101,33 @@ def _wait_until_stopped(
         if event is not None and all(state in ("stopped", "failed") for state in states):
             return event
         if event is None and not drain and last_progress:
-            raise CommandFailed("drain: cancelled by another request, see yrnode events")
+            raise CommandFailed(_CANCELLED)
         time.sleep(_POLL_PERIOD_S)
-    raise CommandFailed("drain: not stopped in time; it continues, see yrnode status")
+    raise CommandFailed(_NOT_STOPPED)
+
+
+def _wait_for_other_node(client: DaemonClient, args: argparse.Namespace) -> tuple[bool, str]:
+    """Its events are not known here, but a drain that ends before its time limit has finished all requests."""
+    limit = time.monotonic() + args.timeout
+    finished = False
+    while time.monotonic() < limit + _MAX_STOP_S:
+        status: StatusJson = client.get_json("/status")
+        request = status["operator_requests"].get(args.target)
+        phases = {
+            name: phase for name, phase in status["nodes"][args.target]["phases"].items() if name != CACHE_GROUP
+        }
+        if status["nodes"][args.target]["state"] == "absent":
+            raise CommandFailed(f"drain: {args.target} no longer reports; see yrnode status")
+        if request and not request["should_run"]:
+            if not request["reason"].startswith("drain"):
+                raise CommandFailed(_CANCELLED)
+            finished = finished or time.monotonic() < limit - _POLL_PERIOD_S
+            if all(phase in ("stopped", "failed") for phase in phases.values()):
+                return finished, "all requests finished" if finished else "time limit reached; requests may be cut"
+        elif any(status["cluster_groups"][name]["state"] not in ("draining", "stopped") for name in phases):
+            raise CommandFailed(_CANCELLED)
+        time.sleep(_POLL_PERIOD_S)
+    raise CommandFailed(_NOT_STOPPED)
 
 
 def _format_progress(drain: DrainJson) -> str:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 _DEFAULT_COUNT = 20
 _STEPS = {
     "detected": "detect",
+    "machine-present": "wait for a machine",
     "recovery-ended": "engine recovery",
     "stopped": "stop",
     "cleaned-up": "clean",
@@ -90,10 +91,10 @@ def print_incident(args: argparse.Namespace, client: DaemonClient) -> Timeline:
 
 
 def describe_steps(incident: CurrentIncidentJson | PastIncidentJson) -> list[str]:
-    """The measured steps, and the phases of the start that ended last. The remainder includes other nodes."""
+    """The measured steps, and the phases of the start that ended last."""
     ends = {step: incident["phases"][phase] for phase, step in _STEPS.items() if phase in incident["phases"]}
     if ends and incident["duration_s"] - max(ends.values()) >= 1:
-        ends["remainder"] = incident["duration_s"]
+        ends["wait for other nodes"] = incident["duration_s"]
     steps = []
     previous_s = 0.0
     for step, end_s in ends.items():
@@ -116,6 +117,8 @@ def _format_list(incidents: Incidents) -> list[str]:
         length = format_incident_length(incident)
         rows.append((incident["name"], incident["state"], began, length, incident["cause"]))
         lines = describe_steps(incident)
+        if request := incident.get("deadly_request"):
+            lines.insert(0, f"caused by request {request}")
         # The newest incident of a series has its patterns.
         if (repetition := incident.get("repetition")) and incident["name"] not in compared:
             compared.update(repetition["incidents"])

@@ -5,18 +5,24 @@ import contextlib
 import itertools
 import json
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from importlib import import_module
 from typing import NoReturn
 
 from yrnode import __version__
+from yrnode.cli.help import EXAMPLES, explain_name, format_overview, list_keys
 from yrnode.compat.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
-from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
+from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, SeveralFailures, UsageError
+from yrnode.model.text import sanitize_text
 
 COMMANDS = {
     "run": ("run", "run the yrnode daemon in the foreground"),
     "demo": ("demo", "run a complete stack in a temporary directory"),
+    "init": ("init", "look at hosts and a model, and write a cluster file for them"),
+    "deploy": ("deploy", "bring the hosts of a cluster file to serving over ssh; also add hosts and upgrade yrnode"),
+    "files": ("files", "write out the systemd unit, example cluster files, alerts and the dashboard"),
     "check": ("check", "validate the cluster file, and check whether this host can run its part of it"),
     "certs": (
         "certs",
@@ -38,7 +44,7 @@ COMMANDS = {
     "restart": ("control", "restart a component, a group, or all, with the revision that it runs"),
     "pause": ("control", "suspend automatic starts, stops and restarts"),
     "resume": ("control", "resume automatic starts, stops and restarts"),
-    "drain": ("drain", "remove this node's ranks from the router, finish their requests, and stop them"),
+    "drain": ("drain", "remove a node's ranks from the router, finish their requests, and stop them"),
     "fence": ("control", "declare a node powered off, so that the others no longer wait for it"),
     "recover-etcd": ("recover_etcd", "start a new etcd on this node, if the machines of the old one are dead"),
     "notify": ("notify", "show whether notifications arrive, or send a test message"),
@@ -62,6 +68,10 @@ class CommandParser(argparse.ArgumentParser):
     def __init__(self, prog: str, description: str) -> None:
         super().__init__(prog=prog, description=description, allow_abbrev=False)
 
+    def format_help(self) -> str:
+        example = EXAMPLES.get(self.get_default("verb"))
+        return super().format_help() + (f"\nexample:\n  {example}\n" if example else "")
+
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{self.prog}: {message}; see {self.prog} --help")
 
@@ -74,8 +84,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         code = _run_command(argv)
         sys.stdout.flush()
     except UsageError as e:
-        more = f" (and {len(e.lines) - 1} more: yrnode check)" if len(e.lines) > 1 else ""
-        return _report_error(f"{e.lines[0] if e.lines else 'usage'}{more}", EXIT_USAGE, argv)
+        return _report_error(e.lines[0] if e.lines else "usage", EXIT_USAGE, argv)
+    except SeveralFailures as e:
+        return _report_error(str(e), 1, argv, e.lines)
     except CommandFailed as e:
         return _report_error(str(e), 1, argv)
     except BrokenPipeError:
@@ -95,7 +106,7 @@ def _run_command(argv: list[str]) -> int:
         raise UsageError(f"yrnode: a command is missing: {', '.join(COMMANDS)}; see yrnode --help")
     name = argv[0]
     if name in ("-h", "--help", "help"):
-        print(_format_help())
+        print(_format_help(" ".join(argv[1:]) if name == "help" else ""))
         return 0
     if name in ("-V", "--version", "version"):
         print(f"yrnode {__version__}")
@@ -107,7 +118,19 @@ def _run_command(argv: list[str]) -> int:
         args = parse_arguments(create_parser(name), argv[1:])
     except SystemExit as e:  # after --help
         return int(e.code or 0)
-    return int(args.run(args))
+    try:
+        return int(args.run(args))
+    except UsageError as e:
+        raise _summarize_error(e, args) from None
+
+
+def _summarize_error(error: UsageError, args: argparse.Namespace) -> UsageError:
+    """One line, with the command that shows the others for the same file."""
+    if len(error.lines) < 2:
+        return error
+    file = args.file if args.verb in ("apply", "deploy") and args.file else args.config
+    command = f"yrnode check --config {shlex.quote(file)}" if file else "yrnode check"
+    return UsageError(f"{error.lines[0]} (and {len(error.lines) - 1} more: {command})")
 
 
 def create_parser(name: str) -> CommandParser:
@@ -130,15 +153,19 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     options.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
-def _format_help() -> str:
-    width = max(map(len, COMMANDS))
-    commands = "\n".join(f"  {name:<{width}}  {text}" for name, (_, text) in COMMANDS.items())
-    return (
-        "usage: yrnode COMMAND [options]\n\n"
-        "yrnode supervises etcd, the openYuanrong datasystem worker, vLLM ranks and a router on each node.\n\n"
-        f"{commands}\n\n"
-        "Options of a command: yrnode COMMAND --help. Exit codes: 0 success, 1 failure, 2 wrong usage."
-    )
+def _format_help(name: str) -> str:
+    if not name or name.startswith("-") or name == "help":
+        return format_overview({command: text for command, (_, text) in COMMANDS.items()})
+    parts = [create_parser(name).format_help().rstrip()] if name in COMMANDS or name in HIDDEN_COMMANDS else []
+    parts += explain_name(name)
+    if not parts:
+        from difflib import get_close_matches
+
+        keys = list_keys()
+        similar = get_close_matches(name, {*COMMANDS, *keys, *(key.rpartition(".")[2] for key in keys)}, 1)
+        advice = f"did you mean {similar[0]}?" if similar else "see yrnode --help"
+        raise UsageError(f'yrnode help: "{name}" is no command, key or section of the runbook; {advice}')
+    return "\n\n".join(parts)
 
 
 def _discard_output() -> None:
@@ -158,10 +185,10 @@ def _open_standard_files() -> None:
             setattr(sys, name, open(fd, mode, closefd=False))  # noqa: SIM115  open until the process ends
 
 
-def _report_error(text: str, code: int, argv: Sequence[str]) -> int:
+def _report_error(text: str, code: int, argv: Sequence[str], parts: Sequence[str] = ()) -> int:
     line = " ".join(text.splitlines())
     with contextlib.suppress(OSError):
-        print(line, file=sys.stderr, flush=True)
+        print("\n".join(map(sanitize_text, parts)) or line, file=sys.stderr, flush=True)
         if "-ojson" in argv or ("-o", "json") in itertools.pairwise(argv):
             print(json.dumps({"error": line}), flush=True)
     return code

@@ -39,9 +39,12 @@ def _format_tests(answer: NotifyJson) -> Iterator[str]:
 def _format_deliveries(answer: NotifyJson) -> list[str]:
     rows = []
     for name, receiver in answer["receivers"].items():
-        at = receiver["accepted_at"]
+        at, message = receiver["accepted_at"], receiver["state"].replace("-", " ")
+        # A daemon before version 0.3.0 has no such key.
+        if (receiver.get("tested_at") or 0.0) > (at or 0.0):
+            at, message = receiver["tested_at"], "a test"
         accepted = at and time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
-        rows.append((name, receiver["kind"], receiver["state"].replace("-", " "), accepted, receiver["error"]))
+        rows.append((name, receiver["kind"], message, accepted, receiver["error"]))
     return format_table(("receiver", "kind", "last message", "last accepted", "error"), rows)
 
 

@@ -16,10 +16,11 @@ from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.control import add_request_options, describe_unfinished, report_saved, require_confirmation
 from yrnode.cli.table import print_json
+from yrnode.model.cause import Reason
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import Tier
-from yrnode.model.revision import RolloutState
+from yrnode.model.revision import ConfigChange, RolloutState
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.units import format_time_span
 from yrnode.policy.revisions import rollout_order
@@ -76,7 +77,7 @@ def _name_target(target: TargetJson) -> str:
 
 def _parse_tier(target: TargetJson) -> Tier:
     """yrnode 0.1.0 reports none. Its targets are serving groups, or have the name of their tier."""
-    tiers = {tier.value: tier for tier in Tier if "tier" in target or tier is not Tier.SERVICE}
+    tiers = {tier.value: tier for tier in Tier if "tier" in target or tier not in (Tier.SERVICE, Tier.RELAY)}
     return tiers.get(target.get("tier", target["name"]), Tier.ENGINE)
 
 
@@ -98,6 +99,7 @@ def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
             is_pending=target["pending"],
             is_removed=target["removed"],
             has_returned=target["returned"] is not None,
+            changes=tuple(ConfigChange(c["key"], c["old_value"], c["new_value"]) for c in target["changes"]),
             needed_by=tuple(target.get("needed_by", ())),
         )
         for target in config["targets"]
@@ -275,9 +277,10 @@ class Rollout:
                     self._print(f"{name}: {event['message']}")
             self._print_once(restarting)
         for problem in status["problems"]:
-            if problem["advice"]["action_needed"]:
+            if problem["advice"]["action_needed"] or problem["kind"] in (Reason.START_STUCK, Reason.LOGGED_ERROR):
+                detail = f" ({problem['detail']})" if problem["detail"] else ""
                 # The text of a problem may change every second.
-                self._print_once(f"  problem: {problem['text']}", key=f"{problem['kind']} {problem['node']}")
+                self._print_once(f"  problem: {problem['text']}{detail}", key=f"{problem['kind']} {problem['node']}")
 
     def _raise_failure(self, target: TargetJson, status: StatusJson) -> None:
         name = _name_target(target)

@@ -83,6 +83,7 @@ def _speed_up_imports() -> Iterator[None]:
 
 
 def _run_init(args: argparse.Namespace) -> int:
+    from yrnode.config.paths import INSTALL_DIR, INSTALLED_COMMAND
     from yrnode.node.container.init_process import WATCHDOG_S, InitProcess
     from yrnode.process.python_command import build_yrnode_command
     from yrnode.telemetry.log import configure_logging
@@ -94,4 +95,7 @@ def _run_init(args: argparse.Namespace) -> int:
     if watchdog_s < MIN_WATCHDOG_S:
         raise UsageError(f"yrnode run: --watchdog: {args.watchdog} is too short; use {MIN_WATCHDOG_S:g}s or more")
     configure_logging()
-    return InitProcess(build_yrnode_command(*sys.argv[1:]), watchdog_s).run()
+    # Through the link, the next daemon has the version that is installed by then.
+    is_installed = sys.prefix.startswith(f"{INSTALL_DIR}/venvs/")
+    command = [str(INSTALLED_COMMAND)] if is_installed else build_yrnode_command()
+    return InitProcess([*command, *sys.argv[1:]], watchdog_s).run()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from yrnode.api.timestamps import format_age, format_local_time
 from yrnode.cli.table import format_bytes, format_seconds, format_table
+from yrnode.model.cause import Reason
 from yrnode.model.grouping import group_pairs
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.text import MAX_NAMES, shorten_names
+from yrnode.model.traffic import RelayCounts
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
@@ -53,8 +56,16 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
     rows += [("all", *_format_figures(traffic["total"]))] if len(groups) > 1 else []
     columns = "req/s", "tokens/s", "errors/s", "running", "waiting", "first token", "per token", "KV cache"
     yield StatusTable(("last minute", *columns), rows)
+    yield build_relay_table(traffic.get("relays", {}))
     by_reason = group_pairs((reason, node) for node, reason in traffic["missing_nodes"].items())
     yield StatusTable(("not counted", "reason"), [(shorten_names(nodes), why) for why, nodes in by_reason.items()])
+
+
+def build_relay_table(relays: Mapping[str, Mapping[str, object]]) -> StatusTable:
+    keys = [key.name for key in fields(RelayCounts)]
+    return StatusTable(
+        ("relay since its start", *keys), [(node, *map(counts.get, keys)) for node, counts in relays.items()]
+    )
 
 
 def _format_figures(figures: TrafficFiguresJson) -> Iterator[object]:
@@ -74,7 +85,7 @@ def build_group_table(status: StatusJson) -> StatusTable:
         # Without a report from a node, it is not known whether the group waits for it.
         is_waiting = group["state"] not in ("ready", "unknown")
         waits_for = shorten_names(awaited) if is_waiting else ""
-        rows.append((name, group["state"], group["generation"], group["revision"], waits_for))
+        rows.append((name, _describe_group_state(name, status), group["generation"], group["revision"], waits_for))
     return StatusTable(("group", "state", "generation", "revision", "waits for"), rows)
 
 
@@ -115,11 +126,10 @@ def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
     for name, node in nodes.items():
         peer = status["peers"].get(name)
         differences = [f"differs: {text}" for text in peer["differences"]] if peer else []
-        cells[name] = (
-            describe_node_state(name, status),
-            *map(node["phases"].get, groups),
-            "; ".join(node["problems"] + differences),
-        )
+        # The state of a lost node says it all.
+        phases = {} if _is_lost(name, status) else node["phases"]
+        problems = [kind for kind in node["problems"] if kind != Reason.NODE_LOST]
+        cells[name] = describe_node_state(name, status), *map(phases.get, groups), "; ".join(problems + differences)
     equal_nodes = group_pairs((row, name) for name, row in cells.items())
     shared = {row: equal for row, equal in equal_nodes.items() if len(equal) > MAX_NAMES}
     rows = [(name, *row) for name, row in cells.items() if row not in shared]
@@ -130,7 +140,20 @@ def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
 def describe_node_state(name: str, status: StatusJson) -> str:
     # A daemon of version 0.1.0 has no spares.
     is_spare = "spares" in status["config"] and name in status["config"]["spares"]["nodes"]
-    return status["nodes"][name]["state"] + (" (spare)" if is_spare else "")
+    state = "unreachable" if _is_lost(name, status) else status["nodes"][name]["state"]
+    return state + (" (spare)" if is_spare else "")
+
+
+def _is_lost(name: str, status: StatusJson) -> bool:
+    return status["nodes"][name]["state"] == "absent" and Reason.NODE_LOST in status["nodes"][name]["problems"]
+
+
+def _describe_group_state(name: str, status: StatusJson) -> str:
+    """The cache works without the workers of lost nodes, whose phases are unknown."""
+    state = status["cluster_groups"][name]["state"]
+    unready = [node for node, found in status["nodes"].items() if found["phases"].get(name, "ready") != "ready"]
+    is_explained = name == CACHE_GROUP and unready and all(_is_lost(node, status) for node in unready)
+    return f"without {shorten_names(unready)}" if state == "unknown" and is_explained else state
 
 
 def build_component_table(status: StatusJson, names: Iterable[str]) -> StatusTable:

@@ -1,5 +1,6 @@
-"""The cluster file as a frozen model. The docstrings of its keys become docs/cluster-file.md."""
+"""The cluster file as a frozen model. The docstrings of its keys become docs/reference/cluster-file.md."""
 
+import re
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, Literal
@@ -18,12 +19,16 @@ from yrnode.config.service import Service
 from yrnode.config.spares import Spares, SparesOrList
 from yrnode.model.limits import DAY_S
 from yrnode.model.revision import Effect
-from yrnode.model.versions import SECOND_VERSION
+from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION
 
 CHECK_PATTERN = r"^[a-z]+\.[a-z0-9_-]+$"
 """Only the form. The programs know which checks exist."""
 _CheckName = Annotated[str, Field(pattern=CHECK_PATTERN)]
+SSH_PATTERN = r"^[A-Za-z0-9_][A-Za-z0-9_.@:/-]*$"
 NIC_PATTERN = r"^[^\s/:]{1,15}$"
+_SshTarget = Annotated[
+    str, require(re.compile(SSH_PATTERN).fullmatch, '"{}" is no name for ssh; write one such as admin@npu1')
+]
 MaxDelay = Annotated[PositiveDuration, require(lambda s: s <= DAY_S, "it is longer than a day; write 24h or less")]
 
 
@@ -59,6 +64,9 @@ class Node(Model):
 
     address: Annotated[Address, Effect.CLUSTER_STOP]
     """Its IPv4 address, at which the other nodes reach it."""
+    ssh: Annotated[_SshTarget | None, AddedIn(THIRD_VERSION), Effect.NOW] = None
+    """Its name for `ssh`, such as `admin@npu1`, which only `yrnode deploy` and `check --all` use. The address when
+    left out."""
     nic: Annotated[str, Field(pattern=NIC_PATTERN)] | None = None
     """Its network interface. The interface that has the address when left out."""
     env: Env = Field(default={})
@@ -118,7 +126,8 @@ class Network(Model):
 
     timeout: PositiveDuration = Field(default="45s", validate_default=True)
     """A node that does not answer for this time counts as lost, and its groups stop. A shorter interruption restarts
-    nothing. Should be less than `datasystem.node_dead_timeout`."""
+    no rank, but with replicas it may restart the node's worker. Should be less than
+    `datasystem.node_dead_timeout`."""
     check_addresses: bool = True
     """Look for other machines with this node's address, and for addresses of other nodes on this machine. Write false
     if nodes share a machine, or if the network answers ARP requests in their place."""

@@ -385,6 +385,28 @@ def get_router_url(cluster: Cluster, node: str = "") -> str:
     return urls.get(node) or shared or next(iter(urls.values()), "")
 
 
+def get_router_host(cluster: Cluster, router: Router, node: str) -> str:
+    """Return where the router itself listens. Decode ranks connect to the layerwise proxy."""
+    address = cluster.nodes[node].address
+    if router.relay is None or router.kind == "layerwise-proxy":
+        return address
+    if router.kind == "command" or not address.startswith("127."):
+        return "127.0.0.1"
+    # Each of several nodes on one host needs a second loopback address.
+    _, second, rest = address.split(".", 2)
+    return f"127.{int(second) ^ 128}.{rest}"
+
+
+def get_inner_router_url(cluster: Cluster, node: str) -> str:
+    """Return the URL at which a node reaches its own router without the relay."""
+    router = cluster.router
+    return f"http://{get_router_host(cluster, router, node)}:{router.own_port}" if router else ""
+
+
+def resumes_streams(cluster: Cluster, group: str) -> bool:
+    return cluster.router is not None and cluster.router.resumes_streams and group in list_router_groups(cluster)
+
+
 def get_api_settings(cluster: Cluster, node: str) -> Api:
     """Return the settings of a node's HTTP interface."""
     return cluster.nodes[node].api or cluster.api

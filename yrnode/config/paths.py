@@ -12,6 +12,12 @@ from yrnode.config.limits import MAX_BYTES
 
 DEFAULT_FILE = "/etc/yrnode/cluster.yaml"
 DEFAULT_RUN_DIR = Path("/run/yrnode")
+CONTROL_SOCKET = "yrnode.sock"
+"""The control socket's name in run_dir."""
+INSTALL_DIR = Path("/usr/lib/yrnode")
+"""Of the packages and of `yrnode deploy`. Each version has a directory in `venvs`, and `venv` links to one."""
+INSTALLED_COMMAND = INSTALL_DIR / "venv/bin/yrnode"
+PROGRAMS_DIR = INSTALL_DIR / "programs/bin"
 MAX_SOCKET_PATH_BYTES = 107
 _RUN_DIR = re.compile(r"^run_dir: *([\w./-]+) *(?:#.*)?$", re.MULTILINE)
 

@@ -50,6 +50,8 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
         uses += list_group_port_usages(cluster, name, node)
     if cluster.router and node in cluster.router.all_nodes:
         add(cluster.router.port, "the router", "router", "port")
+        if cluster.router.own_port != cluster.router.port:
+            add(cluster.router.own_port, "the router behind the relay", "router", "relay", "router_port")
     api = layout.get_api_settings(cluster, node)
     api_path = ("nodes", node, "api") if cluster.nodes[node].api else ("api",)
     add(api.port, "yrnode's HTTP interface", *api_path, "listen")

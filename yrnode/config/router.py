@@ -2,12 +2,13 @@
 
 from typing import Annotated, Literal
 
-from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
+from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema
 
 from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User
+from yrnode.config.relay import Relay, parse_switch
 from yrnode.model.revision import Effect
-from yrnode.model.versions import SECOND_VERSION
+from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
 
@@ -65,6 +66,12 @@ class Router(Model):
     groups: Seq[str] = ()
     """The groups that serve the requests, if there are no prefill and decode groups. Of those with the same served
     model names, any one is enough. For command also the encoders. The only group when left out."""
+    relay: Annotated[
+        Relay | None,
+        BeforeValidator(parse_switch, json_schema_input_type=Relay | bool | None),
+        AddedIn(THIRD_VERSION),
+    ] = None
+    """`true`, or a mapping with settings: requests wait through faults, and streams continue on another rank."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root,
     otherwise the user that runs yrnode."""
@@ -85,6 +92,28 @@ class Router(Model):
     @property
     def decode_groups(self) -> tuple[str, ...]:
         return _list_group_names(self.decode)
+
+    @property
+    def resumes_streams(self) -> bool:
+        """The layerwise proxy lets decode begin a request, before prefill can reject its earlier tokens."""
+        return self.relay is not None and self.kind != "layerwise-proxy"
+
+    @property
+    def own_port(self) -> int:
+        """Of the router itself."""
+        if self.relay is None:
+            return self.port
+        return self.relay.router_port or self.port + self.may_share_address
+
+    @property
+    def relay_host(self) -> str:
+        """The relay takes the address that clients had. Empty for the node's."""
+        return "" if self.kind == "command" else str(self.args.get("host") or "")
+
+    @property
+    def may_share_address(self) -> bool:
+        """Whether it may listen at the same address as its relay."""
+        return self.kind in ("layerwise-proxy", "command") or "host" in self.args
 
     @property
     def is_sample_proxy(self) -> bool:

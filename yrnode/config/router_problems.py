@@ -4,11 +4,13 @@ from collections.abc import Iterator
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
+from yrnode.config.relay import Relay
 from yrnode.config.routed_groups import list_roles
 from yrnode.config.router import Router
 from yrnode.config.served_models import collect_api_keys, describe_slash_difference, divide_by_model
 from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.config.yaml import KeyPath, KeyProblem
+from yrnode.model.layout import RELAY
 
 _WRONG_ROLES = {"prefill": "consumer", "decode": "producer"}
 
@@ -16,6 +18,8 @@ _WRONG_ROLES = {"prefill": "consumer", "decode": "producer"}
 def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
     if router.address is not None:
         yield from _check_address(router.address, router.nodes, cluster)
+    if router.relay is not None:
+        yield from _check_relay(cluster, router, router.relay)
     places = _locate_groups(router)
     problems = [*_check_names(cluster, places), *_check_roles(cluster, router), *_check_program(router)]
     yield from problems
@@ -34,6 +38,20 @@ def _check_address(address: str, nodes: tuple[str, ...], cluster: Cluster) -> It
         yield path, f"it is the address of node {owner}; write an unused one of the same subnet"
     elif address.startswith("127."):
         yield path, "a loopback address cannot move between machines; write an unused one of their subnet"
+
+
+def _check_relay(cluster: Cluster, router: Router, relay: Relay) -> Iterator[KeyProblem]:
+    path = ("router", "relay")
+    if router.kind == "command" and relay.router_port is None:
+        yield path, "it takes router.port; give the command another port, and write that as relay: {router_port: N}"
+    elif router.may_share_address and router.own_port == router.port:
+        yield (*path, "router_port"), "the relay has this port; write another one"
+    if "port" in router.args and router.kind != "command":
+        yield ("router", "args", "port"), "the relay would not find the router; write router.relay.router_port"
+    if relay.max_body > relay.max_bytes:
+        yield path, "max_body is larger than max_bytes; write a smaller max_body"
+    if RELAY in cluster.groups or RELAY in cluster.nodes:
+        yield path, f"a group or a node has the name {RELAY}; rename it"
 
 
 def _locate_groups(router: Router) -> dict[KeyPath, str]:

@@ -22,9 +22,9 @@ from yrnode.config.service import ADDRESS_PLACEHOLDER
 from yrnode.config.yaml import KeyPath, KeyProblem
 from yrnode.model.layout import KEEPALIVED, name_service
 
-_TARGETS = frozenset({"all", "cache", "etcd", "worker", "router"})
+RESERVED_NAMES = frozenset({"all", "cache", "etcd", "worker", "router"})
 """Targets of commands such as `yrnode stop`. No node and no group can have these names."""
-_RESERVED_GROUPS = _TARGETS | {"rank", "node"}
+_RESERVED_GROUPS = RESERVED_NAMES | {"rank", "node"}
 _NOT_HEADLESS = (
     *("data-parallel-external-lb", "data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb"),
     *FAULT_TOLERANCE_FLAGS,
@@ -89,7 +89,10 @@ def _find_contradictions(cluster: Cluster) -> Iterator[KeyProblem]:
 
 
 def _check_names(cluster: Cluster) -> Iterator[KeyProblem]:
-    reserved_names = {"group": cluster.groups.keys() & _RESERVED_GROUPS, "node": cluster.nodes.keys() & _TARGETS}
+    reserved_names = {
+        "group": cluster.groups.keys() & _RESERVED_GROUPS,
+        "node": cluster.nodes.keys() & RESERVED_NAMES,
+    }
     for kind, names in reserved_names.items():
         for name in names:
             yield (f"{kind}s", name), f"{name} has a meaning of its own; give the {kind} another name"

@@ -6,6 +6,7 @@ from typing_extensions import TypedDict
 
 from yrnode.explain.availability.single_points import Risk, RiskEffect
 from yrnode.interface.doc import Doc
+from yrnode.interface.traffic import Relays
 from yrnode.model.availability import ServingLevel
 
 
@@ -16,6 +17,9 @@ class IntervalCauseJson(TypedDict):
     node: Annotated[str, Doc("the node of the culprit")]
     component: Annotated[str, Doc("the component that was the culprit")]
     incident: Annotated[str | None, Doc("the name of the incident")]
+    requests_in_flight: Annotated[
+        int | None, Doc("those on what was lost, at the last reading before; null if unknown")
+    ]
 
 
 class IntervalJson(TypedDict):
@@ -37,7 +41,10 @@ class AvailabilityJson(TypedDict):
     since: Annotated[str, Doc("the beginning of the window, but not before that of the history")]
     until: Annotated[str, Doc("the end of the window")]
     percent: Annotated[float | None, Doc("of the known time, the part in which requests were served")]
-    percent_without_planned: Annotated[float | None, Doc("the same, if planned outages are left out")]
+    percent_without_planned: Annotated[float | None, Doc("the percentage without the planned outages")]
+    requests_in_flight: Annotated[int, Doc("the requests that were on what was lost, in all incidents")]
+    incidents_without_count: Annotated[int, Doc("how many incidents that sum lacks")]
+    relays: Relays
     serving_s: Annotated[float, Doc("the time at full strength")]
     reduced: Annotated[DisturbedTimeJson, Doc("requests were served, but a part was missing")]
     not_serving: Annotated[DisturbedTimeJson, Doc("requests were not served")]

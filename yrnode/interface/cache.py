@@ -22,11 +22,11 @@ class TokensJson(TypedDict):
 
 class HitRatesJson(TypedDict):
     local_win: Annotated[float | None, Doc("local hit rate within the window, 0 to 1; null without requests")]
-    local_total: Annotated[float | None, Doc("the same since the start of the rank")]
+    local_total: Annotated[float | None, Doc("the local hit rate since the start of the rank")]
     ext_win: Annotated[float | None, Doc("share of the local misses that the external cache had, in the window")]
-    ext_total: Annotated[float | None, Doc("the same since the start of the rank")]
+    ext_total: Annotated[float | None, Doc("the external hit rate since the start of the rank")]
     eff_win: Annotated[float | None, Doc("hit rate of both caches together within the window")]
-    eff_total: Annotated[float | None, Doc("the same since the start of the rank")]
+    eff_total: Annotated[float | None, Doc("the effective hit rate since the start of the rank")]
     tokens: Annotated[TokensJson, Doc("the counts that the rates are computed from")]
 
 

@@ -7,8 +7,9 @@ from typing_extensions import NotRequired, TypedDict
 from yrnode.interface.cache import CacheJson, HitRatesJson
 from yrnode.interface.control import DrainImpactJson
 from yrnode.interface.doc import Doc
-from yrnode.interface.revisions import AppliedJson, ChangeJson, ComparisonJson, RolloutPlanJson
+from yrnode.interface.revisions import AppliedJson, ChangeEffectJson, ChangeJson, ComparisonJson, RolloutPlanJson
 from yrnode.interface.status import ComponentSummaryJson, ErrorJson
+from yrnode.interface.traffic import EndpointJson
 from yrnode.model.lifecycle import Tier
 
 
@@ -18,7 +19,7 @@ class FindingJson(TypedDict):
     message: Annotated[str, Doc("what was found")]
     needed: Annotated[str, Doc("what is needed instead")]
     advice: Annotated[str, Doc("what helps")]
-    command: NotRequired[Annotated[str, Doc("a shell command that cures it, and is safe to repeat")]]
+    command: NotRequired[Annotated[str, Doc("a shell command that fixes it, and is safe to repeat")]]
 
 
 class FileCheckJson(TypedDict):
@@ -42,6 +43,23 @@ class CertificatesJson(TypedDict):
     directory: Annotated[str, Doc("where the CA and all files are")]
     valid_until: Annotated[str, Doc("the last day of the CA")]
     copy: Annotated[dict[str, str], Doc("by node, the command that copies its files")]
+
+
+class WrittenFilesJson(TypedDict):
+    files: Annotated[list[str], Doc("their paths")]
+
+
+class InitJson(TypedDict):
+    file: Annotated[str, Doc("the new cluster file")]
+    notes: Annotated[list[str], Doc("what was chosen, and why")]
+    blockers: Annotated[list[str], Doc("what the hosts still lack, one line each")]
+
+
+class DeploymentJson(TypedDict):
+    steps: Annotated[dict[str, list[str]], Doc("by node, what the plan does there")]
+    changes: Annotated[list[ChangeEffectJson], Doc("how the file differs from the running revision")]
+    warnings: Annotated[list[str], Doc("of the checks and of the plan")]
+    endpoints: Annotated[list[EndpointJson], Doc("for clients; empty after a dry run")]
 
 
 class AdditionsJson(TypedDict):

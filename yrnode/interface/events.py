@@ -25,6 +25,7 @@ RECORD_KEYS: dict[type, dict[str, Doc]] = {
         "affected": Doc("what it has interrupted"),
         "duration_s": Doc("its length, so far"),
         "merged": Doc("other incidents with the same culprit"),
+        "deadly_request": Doc("the ID and the client of the request that caused it, if known"),
         "phases": Doc("seconds from its beginning to each step of the recovery"),
     },
     Incident: {
@@ -34,6 +35,8 @@ RECORD_KEYS: dict[type, dict[str, Doc]] = {
         "certainty": Doc("how certain they are"),
         "is_final": Doc("false while only the first fault that was noticed is known"),
         "typical_start_s": Doc("how long the start usually takes"),
+        "lost_node": Doc("the machine, if this is the incident of its loss"),
+        "in_flight": Doc("the requests on what was lost; null if unknown"),
     },
     NodeTime: {
         "node": Doc("the node whose clock was read"),

@@ -70,6 +70,11 @@ class IncidentFactsJson(TypedDict):
     certainty: Annotated[str, Doc("how certain the culprits are", Certainty)]
     affected: Annotated[list[str], Doc("groups, and single components as `NAME on NODE`")]
     duration_s: Annotated[float, Doc("its length, so far")]
+    requests_in_flight: Annotated[
+        int | None, Doc("those on what was lost, at the last reading before; null if unknown")
+    ]
+    deadly_request: Annotated[str | None, Doc("the ID and the client of the request that caused it, if known")]
+    includes: Annotated[list[str], Doc("the incidents that have become parts of this one")]
     phases: Annotated[dict[str, float], Doc("seconds from its beginning to each step of the recovery")]
     state: Annotated[str, Doc("unknown if this node did not see its end", ("open", "closed", "unknown"))]
     began_at: Annotated[str, Doc("when it began")]

@@ -11,6 +11,7 @@ class ReceiverJson(TypedDict):
     kind: Annotated[str, Doc("the chat provider")]
     state: Annotated[str, Doc("the state of the headline in its last message; empty before the first")]
     accepted_at: Annotated[float | None, Doc("when it last accepted a message that was no test, as Unix time")]
+    tested_at: Annotated[float | None, Doc("when it last accepted a test of this daemon, as Unix time")]
     error: Annotated[str, Doc("why the test has failed, or without a test the last message; else empty")]
 
 

@@ -42,6 +42,9 @@ Starts = dict[str, RankStartsJson]
 COMMAND_OUTPUTS: dict[str, Any] = {
     "demo --once": commands.DemoJson,
     "check": commands.HostCheckJson | commands.FileCheckJson,
+    "init": commands.InitJson,
+    "deploy": commands.DeploymentJson,
+    "files": commands.WrittenFilesJson,
     "certs": commands.CertificatesJson,
     "render": commands.RenderedNodeJson,
     "render --all": list[commands.RenderedNodeJson],

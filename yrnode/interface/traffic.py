@@ -23,11 +23,26 @@ class EndpointJson(TypedDict):
     models: Annotated[list[str], Doc("the model names that it accepts")]
 
 
+class RelayCountsJson(TypedDict):
+    answered: Annotated[int, Doc("requests with a complete answer, which may be a rejection by vLLM")]
+    delayed: Annotated[int, Doc("of the answered, those that waited or were sent again before their answer began")]
+    resumed: Annotated[int, Doc("of the answered, the streams that continued after a break")]
+    refused: Annotated[int, Doc("because of a limit, or as deadly")]
+    lost: Annotated[int, Doc("streams that could not continue, and requests that only got errors")]
+    waiting: Annotated[int, Doc("those that wait now")]
+
+
+Relays = Annotated[
+    dict[str, RelayCountsJson], Doc("by node that was reached: the counts since the start of its relay")
+]
+
+
 class TrafficJson(TypedDict):
     endpoints: Annotated[list[EndpointJson], Doc("where clients send their requests")]
     window_s: Annotated[float, Doc("the period of the rates and times")]
     total: Annotated[TrafficFiguresJson, Doc("all groups. A request through prefill and decode counts once")]
     groups: Annotated[dict[str, TrafficFiguresJson], Doc("by group")]
+    relays: Relays
     missing_nodes: Annotated[dict[str, str], Doc("by node whose ranks are not counted, why not")]
 
 

@@ -27,7 +27,8 @@ class ServingLevel(OpenEnum):
 
 @dataclass(frozen=True)
 class IntervalCause(Extensible):
-    """`kind`, `node` and `component` are those of a `Cause`. `affected`: the groups, or the router."""
+    """`kind`, `node` and `component` are those of a `Cause`. `affected`: the groups, or the router.
+    `in_flight`: that of the incident."""
 
     kind: Name
     text: Text
@@ -35,6 +36,7 @@ class IntervalCause(Extensible):
     node: Name = ""
     component: Name = ""
     incident: Name = ""
+    in_flight: Count | None = None
 
 
 @dataclass(frozen=True)

@@ -77,6 +77,13 @@ class Reason(OpenEnum):
     RESOURCE_LOW = "resource-low"  # open files, threads, memory or another resource is nearly used up
     HOST_FAULT = "host-fault"  # a component cannot start, and a check of the host has found a possible cause
     NOTIFY_FAILED = "notify-failed"  # a notification was not accepted, or cannot be sent
+    HOST_CHANGED = "host-changed"  # a periodic check of the host has found what will end or prevent the service
+    DEGRADED = "degraded"  # yrnode has dropped something, or fails to do something again and again
+    START_STUCK = "start-stuck"  # a starting process answers, but one of its checks keeps failing
+    LOGGED_ERROR = "logged-error"  # an error in a log that may explain such a start
+    SLOW_REPLICA = "slow-replica"  # much slower than its equals under a like load
+    IDLE_REPLICA = "idle-replica"  # without requests, while a replica has a queue
+    DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
 
@@ -91,6 +98,13 @@ REASON_SUBSTITUTES = {
     Reason.MODEL_COLLAPSED: Reason.CHECK_FAILED,
     Reason.WRONG_ANSWERS: Reason.CHECK_WARNING,
     Reason.HOST_FAULT: Reason.CHECK_WARNING,
+    Reason.HOST_CHANGED: Reason.CHECK_WARNING,
+    Reason.DEGRADED: Reason.CHECK_WARNING,
+    Reason.START_STUCK: Reason.CHECK_WARNING,
+    Reason.LOGGED_ERROR: Reason.CHECK_WARNING,
+    Reason.SLOW_REPLICA: Reason.CHECK_WARNING,
+    Reason.IDLE_REPLICA: Reason.CHECK_WARNING,
+    Reason.DEADLY_REQUEST: Reason.CHECK_WARNING,
     Reason.NOTIFY_FAILED: Reason.CHECK_WARNING,
 }
 """For each reason that version 0.1.0 does not know: one with which it decides the same (`substitutes.py`)."""

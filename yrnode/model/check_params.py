@@ -88,6 +88,7 @@ class SpeedParams(PromptParams):
 class ProcessesParams(EnginesParams):
     log_file: str  # an engine that has exited may have left its exception there
     alone: bool  # all ranks of the group are on this node
+    uses_ray: bool  # its workers are not among its own processes
 
 
 class SleepParams(EnginesParams):
@@ -105,3 +106,11 @@ class ProgressParams(EnginesParams, TimingParams):
     router_period_s: NotRequired[float]  # of the router's test request, only behind a router
     seats: int  # with so many running requests, a rank counts as full
     balances_by_variable: bool  # a variable is set that only earlier releases of vllm-ascend read
+
+
+class ResumeParams(PromptParams):
+    working_dir: str
+
+
+class RelayParams(TypedDict):
+    sockets: list[str]

@@ -35,6 +35,9 @@ class Measurements(TypedDict, total=False):
     foreign_members: float  # `quorum`: how many other nodes belong to another etcd cluster, if they are its majority
     stale_s: float  # `liveness`: since when the file has not changed, although it can be written
     timed_out: float  # flag of any check: its probe was ended at the timeout
+    no_verdict: float  # flag of any check: yrnode could not carry it out, or has discarded its result
+    answered: float  # flag of a check of a URL: it fails although the server has answered
+    resting_s: float  # `processes`: for how long a starting rank has not loaded or compiled, in steps of 5 s
     missed: float  # `canary`: test requests in a row without an answer
     refused: float  # flag of `canary`: the server rejects the test request, but answers
     invalid_body: float  # flag of `canary`: the status is 200, but the body is no answer

@@ -22,3 +22,11 @@ class RequestRejected(Exception):
 
 class CommandFailed(Exception):
     """The command did not do what it should. One line that says why and what to do. The command line exits with 1."""
+
+
+class SeveralFailures(CommandFailed):
+    """With one line for each, such as for each host."""
+
+    def __init__(self, *lines: str) -> None:
+        super().__init__("; ".join(lines))
+        self.lines = lines

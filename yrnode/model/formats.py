@@ -1,7 +1,7 @@
 """The format of what yrnode stores in `state_dir`, in the event log and in etcd, and how it may grow.
 
 A later version may add fields to a record and members to an `OpenEnum`. This version keeps both, and writes them
-back. Every other change needs a higher `FORMAT`. See docs/upgrading.md.
+back. Every other change needs a higher `FORMAT`. See compat/README.md.
 """
 
 from __future__ import annotations

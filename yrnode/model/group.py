@@ -122,7 +122,7 @@ class Phase(OpenEnum):
 class PhaseReport:
     """The phase that a node has published. `detail`: what it waits for. `ended`: how the last generation ended
     there, while the record needs reports. `awaits_probes`, `fails_probes`: of the check `answers`, until the revision
-    is the good one."""
+    is the good one. `is_stuck`: see `policy/ranks/stuck_starts.py`."""
 
     generation: Count
     phase: Phase
@@ -132,6 +132,7 @@ class PhaseReport:
     ended: tuple[FaultReport, ...] = ()
     awaits_probes: bool = False
     fails_probes: bool = False
+    is_stuck: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "detail")
@@ -148,5 +149,6 @@ class GroupOperation(str, Enum):
     ASSIGN_REVISION = "assign-revision"  # write the current revision into a record that has none
     UPDATE_NODES = "update-nodes"  # record the nodes that have joined or left the cache
     MARK_GOOD = "mark-good"  # record that the running revision has served, or is the one to return to
+    OPEN_INCIDENT = "open-incident"  # add an incident to the record of a planned restart that takes too long
     CLOSE_INCIDENT = "close-incident"  # remove the incident from the record
     PUBLISH_PHASE = "publish-phase"

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from yrnode.model.cause import Cause
 from yrnode.model.formats import Extensible, OpenEnum
-from yrnode.model.limits import Delay, Name, WallTime
+from yrnode.model.limits import Count, Delay, Name, Text, WallTime
 from yrnode.model.revision import RevisionReport
 
 
@@ -36,10 +36,10 @@ class Certainty(OpenEnum):
 
 @dataclass(frozen=True)
 class Incident(Extensible):
-    """One interruption of a group, `serve/5`, or of a single component, `b/1234`.
+    """One interruption of a group, `serve/5`, of a single component, `b/1234`, or of a machine, `b/lost-77`.
 
     `culprits`: until `is_final`, only the cause that was noticed first. `typical_start_s`: for nodes that have not
-    measured it themselves.
+    measured it themselves. `in_flight`: the requests of clients that it has hit, if known.
     """
 
     name: Name
@@ -48,6 +48,8 @@ class Incident(Extensible):
     certainty: Certainty = Certainty.CERTAIN
     is_final: bool = True
     typical_start_s: Delay | None = None
+    lost_node: Name = ""
+    in_flight: Count | None = None
 
     def __post_init__(self) -> None:
         if not self.culprits:
@@ -77,6 +79,19 @@ class ComponentIncident:
 
 
 @dataclass(frozen=True)
+class DeadlyRequest:
+    """One that all relays refuse. `fingerprint`: a hash of its body. `incident`: that of its last crash."""
+
+    fingerprint: Name
+    request_id: Name
+    client: Name
+    incident: Name
+
+    def __str__(self) -> str:
+        return f"{self.request_id} of client {self.client}"
+
+
+@dataclass(frozen=True)
 class NodeHealth:
     """What only a node itself can observe. `routed_groups`: those that its router passes requests to; None without a
     router, and until a new daemon has read the backends."""
@@ -88,6 +103,9 @@ class NodeHealth:
     holds_router_address: bool = False
     unreachable_replicas: tuple[Name, ...] = ()
     """Those that its router lacks because they fail this node's probes."""
+    lost_machines: tuple[IncidentSummary, ...] = ()
+    """Only one node publishes them."""
+    deadly_requests: tuple[DeadlyRequest, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -114,3 +132,4 @@ class IncidentSummary(Extensible):
     duration_s: float = 0.0
     merged: tuple[Name, ...] = ()
     phases: dict[str, float] = field(default_factory=dict, hash=False)
+    deadly_request: Text = ""

@@ -11,6 +11,8 @@ from functools import cached_property
 from yrnode.model.blocks import BlockKind
 
 ROUTER = "router"
+RELAY = "relay"
+"""In front of the router, and a part of its rollouts."""
 ETCD_COMPONENT = "etcd"
 CACHE_GROUP = "cache"
 """The group of all datasystem workers, which share one hash ring in etcd."""

@@ -22,6 +22,7 @@ class Tier(str, Enum):
     SERVICE = "service"
     ENGINE = "engine"
     ROUTER = "router"
+    RELAY = "relay"
 
     @property
     def order(self) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from yrnode.model.layout import ROUTER, GroupLayout, RouterLayout
+from yrnode.model.layout import RELAY, ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.replacement import Replacement, Replacements, SpareSettings
 from yrnode.model.revision import ConfigChange, RevisionCheck, RolloutState
@@ -28,6 +28,10 @@ class RestartSettings:
 def name_process_digest(target: str) -> str:
     """Return the key of the digest that leaves out what can change without a restart."""
     return f"{target} process"
+
+
+RELAY_DIGEST = f"{ROUTER} {RELAY}"
+"""The key of the digest of the relay alone."""
 
 
 @dataclass(frozen=True)
@@ -131,6 +135,24 @@ class RevisionView:
         key = name_process_digest(target)
         has_live_keys = one in self.rendered and key in self.rendered[one].digests
         return self.is_different(key if has_live_keys else target, one, other)
+
+    def keeps_relay(self, one: str, other: str) -> bool:
+        """Whether a relay goes on while its router changes between two revisions."""
+        return (
+            one in self.rendered
+            and RELAY_DIGEST in self.rendered[one].digests
+            and not self.is_different(RELAY_DIGEST, one, other)
+        )
+
+    def must_replace(self, spec: ComponentSpec) -> bool:
+        """Whether the component has to stop before its target gets the assigned revision."""
+        target = spec.rollout_target
+        if spec.tier is not Tier.RELAY or not self.is_outdated(target):
+            return self.is_outdated(target)
+        assigned = self.assigned.get(target, "")
+        return not (
+            self.keeps_relay(self.installed.get(target, ""), assigned) and self.rendered[assigned].list_specs(target)
+        )
 
     def get_layout(self, revision: str, group: str) -> GroupLayout | None:
         return self.rendered[revision].layouts.get(group) if revision in self.rendered else None

@@ -22,7 +22,7 @@ class StatePlace(Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class RolloutTarget:
-    """A target as one revision has it. One that is no group has a single component, with the same name."""
+    """A target as one revision has it. One that is no group has a component of the same name."""
 
     tier: Tier
     """Its place in the order of a rollout."""
@@ -68,6 +68,12 @@ class TargetStatus:
     changes: tuple[ConfigChange, ...] = ()
     needed_by: tuple[str, ...] = ()
     """The groups that need this service in the current revision."""
+
+    @property
+    def order(self) -> int:
+        """Its place in a rollout. A relay is removed before the part of it that is in the ranks."""
+        ends_relay = any((change.key, change.new_value) == ("router.relay", None) for change in self.changes)
+        return (Tier.SERVICE if ends_relay and self.tier is Tier.ROUTER else self.tier).order
 
     @property
     def label(self) -> str:

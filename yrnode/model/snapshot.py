@@ -13,7 +13,7 @@ from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, Ope
 from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
-from yrnode.model.incident import FaultReport, Incident, NodeTime
+from yrnode.model.incident import DeadlyRequest, FaultReport, Incident, IncidentSummary, NodeTime
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
@@ -27,6 +27,7 @@ from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
+from yrnode.model.traffic import RelayCounts
 from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 
@@ -249,6 +250,7 @@ class WriteRejection:
     since: float
     message: str
     advice: tuple[str, ...] = ()
+    attempts: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True)
@@ -320,6 +322,8 @@ class NodeView:
 
     # ClusterSync
     cluster: ClusterState = field(default_factory=ClusterState)
+    last_ready_at: Mapping[str, float] = field(default_factory=dict)
+    """By serving group: when one of its nodes last reported that it has become ready."""
     cluster_synced: bool = False
     """The cluster state is complete and up to date, and this node's lease is valid."""
     synced_at: float = 0.0
@@ -360,6 +364,16 @@ class NodeView:
     # `record_node_check`
     node_checks: Mapping[str, CheckHistory] = field(default_factory=dict)
     """Checks of the host, such as free disk space."""
+    # `record_findings`
+    findings: Mapping[str, Mapping[str, Failure]] = field(default_factory=dict)
+    """By source and subject. Only shown."""
+    # TrafficWatch
+    requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()
+    """The last readings, oldest first: their time, and the count of each group that was known. Only shown."""
+    # RelayLink
+    relay_counts: RelayCounts | None = None
+    deadly_requests: tuple[DeadlyRequest, ...] = ()
+    """Those that this node's relay has found."""
     # DirectoryMonitor
     mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
     """The latest of each directory."""
@@ -406,6 +420,8 @@ class NodeView:
     # IncidentTracker
     component_incidents: Mapping[str, Incident] = field(default_factory=dict)
     """The open ones of this node, by component."""
+    lost_machines: Mapping[str, IncidentSummary] = field(default_factory=dict)
+    """By node, until its roles serve again."""
     converted_times: Mapping[NodeTime, float] = field(default_factory=dict)
     """The beginnings of open incidents. They are converted once, so that setting a clock changes no duration."""
     unrouted_since: Mapping[str, float] = field(default_factory=dict)

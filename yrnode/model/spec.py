@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TypeVar, cast
 
 from yrnode.model.check_result import CheckName
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
 from yrnode.model.versions import is_before
@@ -171,6 +172,8 @@ class ComponentSpec:
     """For a rank and etcd: how many words of `argv` are those of `bin`."""
     stack_dir: Path | None = None
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
+    resumption: Mapping[str, str] = field(default_factory=dict)
+    """For a rank behind a relay: the settings of the part that runs inside vLLM."""
     earlier_commands: tuple[EarlierCommand, ...] = ()
     """The oldest one is first."""
 
@@ -194,7 +197,7 @@ class ComponentSpec:
     @property
     def rollout_target(self) -> str:
         """What changes its revision as a whole."""
-        return self.group or self.cache_group or self.name
+        return ROUTER if self.tier is Tier.RELAY else self.group or self.cache_group or self.name
 
     @property
     def program(self) -> tuple[str, ...]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 
+MAX_GAP_S = 15.0
+"""A busy node may miss a reading, and a queue may be empty for a moment."""
 WINDOW_S = 60.0
 STEP_S = 30.0
 """Of the history."""
@@ -25,6 +27,7 @@ class Flow:
     token_gaps: float = 0.0
     token_gaps_s: float = 0.0
     first_tokens: Mapping[str, float] = field(default_factory=dict)
+    prompt_tokens: float = 0.0
 
     def __add__(self, other: Flow) -> Flow:
         own = self.first_tokens
@@ -35,6 +38,7 @@ class Flow:
             self.token_gaps + other.token_gaps,
             self.token_gaps_s + other.token_gaps_s,
             {**own, **{bound: own.get(bound, 0.0) + count for bound, count in other.first_tokens.items()}},
+            self.prompt_tokens + other.prompt_tokens,
         )
 
     def __mul__(self, factor: float) -> Flow:
@@ -45,6 +49,7 @@ class Flow:
             self.token_gaps * factor,
             self.token_gaps_s * factor,
             {bound: count * factor for bound, count in self.first_tokens.items()},
+            self.prompt_tokens * factor,
         )
 
     def drop_fastest(self, count: float) -> Flow:
@@ -78,6 +83,11 @@ class Traffic:
     waiting: int
     cache_usage: float
 
+    @property
+    def has_clients(self) -> bool:
+        """The test requests of other nodes come one at a time, and have a single token."""
+        return self.running + self.waiting > 1 or self.rates.tokens - self.rates.requests >= 1
+
 
 def sum_traffic(parts: Iterable[Traffic]) -> Traffic | None:
     """None without any part."""
@@ -93,8 +103,25 @@ def sum_traffic(parts: Iterable[Traffic]) -> Traffic | None:
 
 
 @dataclass(frozen=True)
+class RelayCounts:
+    """The requests of a relay since its start, and those that wait now. See `RelayCountsJson`."""
+
+    answered: int = 0
+    delayed: int = 0
+    resumed: int = 0
+    refused: int = 0
+    lost: int = 0
+    waiting: int = 0
+
+
+def sum_relay_counts(parts: Sequence[Mapping[str, int]]) -> RelayCounts:
+    return RelayCounts(*(sum(int(part.get(key.name, 0)) for part in parts) for key in fields(RelayCounts)))
+
+
+@dataclass(frozen=True)
 class NodeTraffic:
     """What one node has measured, by group. `history`: requests, tokens and errors per second, newest step first."""
 
     groups: Mapping[str, Traffic]
     history: Mapping[str, tuple[tuple[float, float, float], ...]]
+    relay: RelayCounts | None = None

@@ -1,4 +1,4 @@
-"""Read the traffic of other nodes through their peer API, and only when a client asks for it."""
+"""Read the traffic of other nodes through their peer API, and only on demand."""
 
 from __future__ import annotations
 
@@ -29,6 +29,10 @@ PERIOD_PER_NODE_S = 0.1
 """Each node costs the event loop a TLS handshake, however many clients ask."""
 
 
+def compute_period_s(nodes: int) -> float:
+    return max(MIN_PERIOD_S, PERIOD_PER_NODE_S * nodes)
+
+
 class PeerTraffic:
     def __init__(self, node: str, http: aiohttp.ClientSession, credentials: Credentials) -> None:
         self._node = node
@@ -40,12 +44,14 @@ class PeerTraffic:
         self._read_at = -math.inf
 
     async def read_reports(self, cluster: Cluster, absent: Collection[str]) -> dict[str, NodeTraffic | str]:
-        """By other node with an API server: its report, or why there is none."""
-        nodes = [n for n in cluster.nodes if n != self._node and any(s.port for s in list_node_servers(cluster, n))]
+        """By other node with an API server or a relay: its report, or why there is none."""
+        relays = cluster.router.all_nodes if cluster.router and cluster.router.relay else ()
+        others = (node for node in cluster.nodes if node != self._node)
+        nodes = [n for n in others if n in relays or any(s.port for s in list_node_servers(cluster, n))]
         if self._context is None:
             return dict.fromkeys(nodes, NO_CERTIFICATES)
         async with self._lock:
-            if time.monotonic() - self._read_at >= max(MIN_PERIOD_S, PERIOD_PER_NODE_S * len(nodes)):
+            if time.monotonic() - self._read_at >= compute_period_s(len(nodes)):
                 self._reports = await self._read_nodes(cluster, [n for n in nodes if n not in absent], self._context)
                 self._read_at = time.monotonic()
         return {node: self._reports.get(node, "yrnode does not report there") for node in nodes}

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 
 from yrnode.model.snapshot import WriteRejection
+from yrnode.setbacks import Setbacks
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected
 
 log = logging.getLogger("yrnode.node")
@@ -21,18 +20,11 @@ PERMISSION_DENIED = 7
 """The status code of gRPC."""
 
 
-@dataclass(frozen=True)
-class RejectedWrite:
-    """The times of its first and last attempt, in monotonic seconds, and the last error."""
+class RejectedWrites(Setbacks):
+    """They block restarts, so they are shown sooner than other failures, and with the commands that help."""
 
-    first_at: float
-    last_at: float
-    error: StoreRejected
-
-
-class RejectedWrites:
     def __init__(self) -> None:
-        self._writes: dict[str, RejectedWrite] = {}
+        super().__init__(ABANDONED_S)
 
     @contextlib.contextmanager
     def observe(self, name: str) -> Iterator[None]:
@@ -43,24 +35,18 @@ class RejectedWrites:
             # The next attempt uses another lease or store version.
             raise
         except StoreRejected as e:
-            now = time.monotonic()
-            previous = self._writes.get(name)
-            if previous is None:
+            if self.add(name, e).count == 1:
                 log.warning("etcd rejected %s: %s; retrying", name, e)
-            self._writes[name] = RejectedWrite(previous.first_at if previous else now, now, e)
             raise
-        self._writes.pop(name, None)
-
-    def clear(self) -> None:
-        self._writes = {}
+        self.end(name)
 
     def find_lasting(self, now: float, grant_commands: Sequence[str]) -> WriteRejection | None:
         """Return the oldest write that is still rejected. `grant_commands`: give a role all rights that it needs."""
-        self._writes = {name: write for name, write in self._writes.items() if now - write.last_at < ABANDONED_S}
-        for name, write in self._writes.items():
+        for name, write in self.list_recent(now).items():
             if write.last_at - write.first_at >= LASTING_S:
-                advice = tuple(grant_commands) if write.error.code == PERMISSION_DENIED else ()
-                return WriteRejection(write.first_at, f"{name}: {write.error}", advice)
+                is_denied = isinstance(write.error, StoreRejected) and write.error.code == PERMISSION_DENIED
+                advice = tuple(grant_commands) if is_denied else ()
+                return WriteRejection(write.first_at, f"{name}: {write.error}", advice, write.count)
         return None
 
 

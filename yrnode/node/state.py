@@ -205,6 +205,8 @@ class NodeState(NodeView):
         """Set the cluster state that was read from etcd."""
         previous = self.cluster
         self.cluster = cluster
+        if names := list(phase.list_groups_with_new_ready_node(previous, cluster)):
+            self.last_ready_at = {**self.last_ready_at, **dict.fromkeys(names, now)}
         for group in self.groups.values():
             reports = cluster.phase_reports(group.name)
             if group.ready_since is not None and reports is previous.phase_reports(group.name):

@@ -16,11 +16,13 @@ from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.components import etcd_member, services
 from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
+from yrnode.policy.components.routers import list_parts
 from yrnode.policy.components.start_blockers import find_revision_blocker
-from yrnode.policy.ranks import wrong_answers
+from yrnode.policy.ranks import stuck_starts, wrong_answers
 from yrnode.policy.ranks.engine_recovery import find_engine_fault
 from yrnode.policy.ranks.excuses import is_explained_by_recovery
 from yrnode.policy.revisions.report import build_revision_report
+from yrnode.policy.revisions.withdrawal import is_serving
 from yrnode.policy.routing import ladder
 from yrnode.policy.routing.backends import find_failed_replicas
 from yrnode.policy.routing.route import find_route
@@ -41,6 +43,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
     for component in snapshot.components.values():
         problem = _find_component_problem(component, snapshot) or _find_wrong_answers(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
+    problems += find_stuck_starts(snapshot).values()
     problems += _find_waiting_engines(snapshot)
     problems += _find_failed_service(snapshot)
     routed = list_routed_groups(snapshot)
@@ -48,6 +51,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         problems=sort_problems(problems),
         routed_groups=routed,
         revisions=build_revision_report(snapshot),
+        deadly_requests=snapshot.deadly_requests,
         holds_router_address=snapshot.holds_router_address,
         unreachable_replicas=tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed),
     )
@@ -56,6 +60,14 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
 def sort_problems(problems: list[Problem]) -> tuple[Problem, ...]:
     """The most serious ones are first, because only the first ones are published."""
     return tuple(sorted(problems, key=lambda problem: (not problem.interrupts, not problem.blocks)))
+
+
+def limit_problems(problems: tuple[Problem, ...], node: str) -> tuple[Problem, ...]:
+    """Return those to publish, and the count of the others."""
+    if not (omitted := problems[MAX_PUBLISHED_PROBLEMS:]):
+        return problems
+    cause = Cause(Reason.DEGRADED, f"further problems, which yrnode status shows there: {len(omitted)}", node=node)
+    return *problems[:MAX_PUBLISHED_PROBLEMS], Problem(cause, omitted[0].since)
 
 
 def get_outline(health: NodeHealth) -> object:
@@ -159,6 +171,19 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
     return [create_problem(cause, component.name, since, snapshot)]
 
 
+def find_stuck_starts(snapshot: Snapshot) -> dict[str, Problem]:
+    """By group or single component. A group has one, because its ranks wait for each other."""
+    found: dict[str, Problem] = {}
+    for component in snapshot.components.values():
+        gate = stuck_starts.find_failing_gate(component, snapshot.now)
+        # A router may fail its check until the ranks of other nodes have started.
+        if gate and (component.name != ROUTER or all(is_serving(n, snapshot) for n in snapshot.router_layout.groups)):
+            cause = stuck_starts.explain_failing_gate(component, gate)
+            problem = create_problem(cause, component.name, component.checks[gate].failing_since, snapshot)
+            found.setdefault(component.restart_unit, problem)
+    return found
+
+
 def _find_waiting_engines(snapshot: Snapshot) -> Iterator[Problem]:
     """An engine that waits for an instruction passes its health check. Its recovery may be postponed."""
     for group in snapshot.groups.values():
@@ -190,7 +215,9 @@ def list_routed_groups(snapshot: Snapshot) -> tuple[str, ...] | None:
     status = snapshot.router
     if router is None:
         return None
-    if router.state is not ComponentState.READY or router.exit_cause or _is_service_down(snapshot):
+    if any(p.state is not ComponentState.READY or p.exit_cause for p in list_parts(snapshot)) or _is_service_down(
+        snapshot
+    ):
         return ()
     if _awaits_first_test(router, snapshot):
         return ()

@@ -44,6 +44,10 @@ GENERAL_CHECKS: dict[Stage, Checks] = {
         "accounts": accounts.check_account_setup,
         ports.NAME: ports.check_ports,
     },
+    Stage.WATCH: {
+        programs.NAME: lambda context: programs.check_programs(list_executables(context.host)),
+        "clock": clock_sync.check_clock_sync,
+    },
     Stage.QUICK: {
         "OOM killer": oom_killer.check_group_kill,
         ports.RANGE: ports.check_port_range,

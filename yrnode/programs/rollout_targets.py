@@ -39,6 +39,7 @@ class RevisionSettings:
                 **(self.scripts if settings.target.uses_scripts else {}),
             }
             digests[name] = _compute_digest(values)
+            digests |= {key: _compute_digest(part) for key, part in settings.parts.items()}
             if settings.live_keys:
                 fixed = {key: value for key, value in values.items() if key not in settings.live_keys}
                 digests[name_process_digest(name)] = _compute_digest(fixed)

@@ -20,6 +20,7 @@ from yrnode.model.cause import Reason
 from yrnode.model.event import Event
 from yrnode.model.formats import FORMAT, FORMAT_KEY, restore_additions
 from yrnode.model.substitutes import SUBSTITUTES
+from yrnode.setbacks import DROPS, FAILURES
 from yrnode.threads import Lane
 
 log = logging.getLogger("yrnode.events")
@@ -129,6 +130,7 @@ class EventFile:
         with self._pending_lock:
             if len(self._pending) == self._pending.maxlen:
                 self._lost += 1
+                DROPS.add("events", f"{self.path} cannot be written")
             self._pending.append(line)
         self._lane.submit(self._write_or_report)
 
@@ -138,7 +140,8 @@ class EventFile:
     def _write_or_report(self) -> None:
         delayed = len(self._pending) - 1
         try:
-            self._write_pending()
+            with FAILURES.attempt("save its events", OSError):
+                self._write_pending()
         except OSError as e:
             self._report_failure(e)
             return

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 from enum import Enum
 from pathlib import Path
 
@@ -33,6 +34,7 @@ from yrnode.model.rank_start import StartOutcome
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components import component
+from yrnode.policy.components.restart import HOST_CHECK
 from yrnode.policy.group import prerequisites
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.report import list_target_statuses
@@ -46,6 +48,7 @@ GAUGES = {
     "problems": ("kind", "Number of present problems of this kind in the cluster."),
     "router_ready": ("router_node", "1 while the router of that node serves, as this node sees it, otherwise 0."),
     "router_address_held": ("", "1 while this node has `router.address`, otherwise 0. Only with keepalived."),
+    "relay_waiting_requests": ("", "Number of requests that wait in this node's relay."),
     "node_ready": ("", "1 while every component that should run on this node is ready, otherwise 0."),
     "component_ready": ("component tier", "1 while the component is ready, otherwise 0."),
     "component_should_run": (
@@ -121,6 +124,10 @@ COUNTERS = {
         "group",
         "Number of recoveries inside the engines that the group has begun since its last restart.",
     ),
+    "relay_requests": (
+        "outcome",
+        "Requests of this node's relay: answered, refused or lost. Of the answered, delayed and resumed.",
+    ),
 }
 """The same for the counters that are read from a snapshot too."""
 STATUS_VALUES = {CheckStatus.OK: 1, CheckStatus.FAIL: 0, CheckStatus.UNKNOWN: -1}
@@ -160,7 +167,9 @@ class Gauges:
         for labels, count in snapshot.notify.attempts.items():
             self.set("notifications", count, *labels)
         for name, history in snapshot.node_checks.items():
-            self.set("node_check_status", STATUS_VALUES[history.last_result.status], name)
+            # The alert YrnodeDiskTrouble of earlier releases takes any other name for that of a directory.
+            if name != HOST_CHECK:
+                self.set("node_check_status", STATUS_VALUES[history.last_result.status], name)
         for view in snapshot.components.values():
             self._set_component(view, snapshot)
         for use in list_present_uses(snapshot):
@@ -186,6 +195,11 @@ class Gauges:
         self._set_one_of("service_state", ServingState, overview.headline.state)
         for node, router in overview.routers.items():
             self.set("router_ready", router.condition is Condition.READY, node)
+        if snapshot.relay_counts is not None:
+            counts = asdict(snapshot.relay_counts)
+            self.set("relay_waiting_requests", counts.pop("waiting"))
+            for outcome, count in counts.items():
+                self.set("relay_requests", count, outcome)
         if KEEPALIVED in snapshot.components:
             self.set("router_address_held", snapshot.holds_router_address)
         for summary in overview.incidents:

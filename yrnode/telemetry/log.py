@@ -16,6 +16,7 @@ from datetime import datetime, timezone
 
 from yrnode.model.limits import truncate_text
 from yrnode.model.redaction import Redactor
+from yrnode.setbacks import DROPS
 from yrnode.threads import Lane, ThreadPool
 
 JOURNAL_FIELDS = "journal_fields"
@@ -167,6 +168,8 @@ class _Handler(logging.Handler):
             fields |= getattr(record, JOURNAL_FIELDS, {})
             written = self._journal.send(fields) or self._write(f"<{priority}>{line}")
         self._dropped = 0 if written else self._dropped + 1
+        if not written:
+            DROPS.add("lines of its log", "the journal, pipe or file does not accept them")
 
     def _write(self, line: str) -> bool:
         data = line.encode("utf-8", "backslashreplace")

@@ -221,7 +221,9 @@ def test_a_replacement_is_named_but_not_an_open_etcd(monkeypatch, language, word
     ]
     assert {notice["kind"] for notice in notices} <= NOTICES.keys()
     monkeypatch.setattr(notification_text, "build_config_status", lambda _: {"notices": notices})
-    text = write_text(cluster(), language)
+    assert words not in write_text(cluster(), language)
+    after_loss = Notification("prod", "n0", ALL_CLEAR, Situation("reduced", ("node-absent on n1",)), "")
+    text = notification_text.write_notification_text(after_loss, cluster(), language)
     assert words in text
     assert "etcd" not in text
 

@@ -76,6 +76,8 @@ def test_etcd_is_not_ready_with_a_revision_that_its_process_does_not_have() -> N
         ({"bin.etcd": "/opt/new/etcd"}, "etcd"),
         ({"router.args.policy": "random"}, "router"),
         ({"router": None}, "router"),
+        ({"router.relay": True}, "blue green router"),
+        ({"router.relay": False}, ""),
         (SECOND_GROUP, "blue"),
         ({"checks": {"rank.canary": {"period": "10s"}}, "restarts.limit": 3, "api.listen": "127.0.0.1:9"}, ""),
         ({"groups.blue.devices": {"a": [0]}, "groups.blue.port": 6600}, ""),
@@ -189,6 +191,15 @@ def test_a_group_returns_if_its_first_two_starts_lack_device_memory(before, has_
     node.run({"blue": RolloutState(node.new, 1, node.old, has_served=has_served)}, reason=before)
     node.change("rank/blue/0", exit_cause=Cause(Reason.DEVICE_BUSY, "failed"), ready_at=None)
     assert node.decide_revisions() == {"blue": revision}
+
+
+@pytest.mark.parametrize(("has_served", "failures", "returns"), [(False, 1, True), (True, 1, False), (True, 3, True)])
+def test_a_cache_that_has_served_does_not_return_for_one_failed_start(has_served, failures, returns):
+    node = TwoRevisions({"datasystem.shared_memory": "2048MB"})
+    node.run({"cache": RolloutState(node.new, 1, node.old, has_served=has_served)})
+    cause = Cause(Reason.START_FAILED, "failed")
+    node.change("worker", state=ComponentState.BACKOFF, stop_cause=cause, ready_at=None, failure_count=failures)
+    assert (node.decide_revisions().get("cache") == 1) == returns
 
 
 @pytest.mark.parametrize("obstacle", ["absent node", "device in use"])

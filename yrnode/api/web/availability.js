@@ -80,6 +80,12 @@ function drawInterval(interval) {
       [formatSeconds(interval.duration_s), describeIntervalCause(interval)].filter(Boolean).join(" · ")));
 }
 
+function drawLostRequests({requests_in_flight: count, incidents_without_count: unknown}) {
+  if (!count && !unknown) return null;
+  const known = unknown ? t(count ? "at least {0}" : "unknown", count) : count;
+  return h("p", {class: "num"}, t("requests in flight on what was lost") + colon() + known);
+}
+
 /* `report`: null until it is loaded. */
 function drawAvailability(report, windowSeconds) {
   const disturbed = (report?.intervals ?? []).filter(({state}) => state !== "serving").reverse();
@@ -90,6 +96,7 @@ function drawAvailability(report, windowSeconds) {
       h("h3", {class: "num"}, percent === null ? t(report ? "no record of this time" : "loading") : t("{0} % available", percent)),
       h("span", {class: "tools"}, WINDOWS_S.map((seconds) => h("button",
         {type: "button", "data-window": seconds, "aria-pressed": String(seconds === windowSeconds)}, formatDuration(seconds))))),
+    report ? drawLostRequests(report) : null,
     report?.may_be_incomplete ? h("p", {class: "soft"}, t("etcd is unavailable: other nodes may have recorded more")) : null,
     report?.intervals.length ? [drawTimeline(report), drawTotals(report)] : null,
     disturbed.length ? h("details", {"data-key": "intervals"}, h("summary", {}, t("times and causes")),

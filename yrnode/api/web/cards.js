@@ -1,6 +1,7 @@
 /* Lays out the cards of api/cards.py: incidents, problems, repeated faults and notices. */
 const MAX_LISTED_CARDS = 5;
 const selectLines = (card, ...roles) => card.lines.filter((line) => roles.includes(line.role));
+const makeAnchor = (heading) => heading.toLowerCase().replace(/[^\p{L}\p{N}_ -]/gu, "").replaceAll(" ", "-");
 const drawDetail = (text) => h("p", {class: "soft", lang: "en"}, text);
 
 function drawField(label, ...content) {
@@ -17,6 +18,8 @@ function drawCardLine({role, label, text, at, details}, now) {
     case "advice": return h("p", {}, text);
     case "commands": return [label && h("p", {class: "soft"}, t("only on {0}", label) + colon()),
       ...details.map((command) => h("code", {class: "mono"}, command))];
+    case "runbook": return h("p", {class: "soft"}, label + colon(),
+      h("a", {href: `runbook?lang=${lang}#${makeAnchor(text)}`}, text));
     default: return h("p", {class: "soft"}, label && label + colon(), text);
   }
 }

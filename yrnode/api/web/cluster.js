@@ -66,7 +66,8 @@ function getReachableApi(peer) {
 
 function drawNode(names, s) {
   const [name] = names;
-  const {state, phases, problems} = s.nodes[name];
+  const isLost = s.nodes[name].state === "absent" && s.nodes[name].problems.includes("node-lost");
+  const {state, phases, problems} = isLost ? {state: "unreachable", phases: {}, problems: []} : s.nodes[name];
   const peer = s.peers[name];
   const isFolded = names.length > 3;
   return h("li", {class: "node", "data-key": name}, drawState(state),

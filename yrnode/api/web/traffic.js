@@ -50,6 +50,8 @@ function drawTraffic(traffic, incidents, now) {
       h("p", {class: "facts"}, h("span", {class: "mono url"}, url), t("model") + colon() + models.join(comma()))),
     more > 0 && h("p", {class: "soft"}, t("{0} more", more)),
     drawTrafficTable(traffic),
+    Object.entries(traffic.relays).map(([node, counts]) => h("p", {class: "num"}, t("relay on {0}, since its start", node) + colon() +
+      ["answered", "delayed", "resumed", "refused", "lost", "waiting"].map((key) => t("{0} " + key, counts[key])).join(comma()))),
     missing.length > 0 && h("p", {class: "warn"}, t("without {0}", names) + colon() +
       [...new Set(Object.values(traffic.missing_nodes))].map((reason) => t(reason)).join("; ")),
     h("ul", {class: "two"}, ["requests_per_s", "tokens_per_s", "errors_per_s"].map((key) =>

@@ -17,6 +17,8 @@ const ZH = {
   "detected": "发现故障", "recovery-ended": "引擎内恢复结束", "cleaned-up": "清理完成", "started": "开始启动", "routed": "加入路由",
   "incident-opened": "故障发生", "incident-corrected": "故障源已更正", "incident-merged": "故障已合并", "incident-closed": "故障结束",
   // traffic
+  "relay": "中继", "relay on {0}, since its start": "{0} 上的中继（自启动以来）", "{0} answered": "已应答 {0}", "{0} delayed": "曾等待 {0}",
+  "{0} resumed": "已续传 {0}", "{0} refused": "已拒绝 {0}", "{0} lost": "已丢失 {0}", "{0} waiting": "等待中 {0}",
   "Traffic": "流量", "requests/s": "请求数/秒", "tokens/s": "输出 token/秒", "errors/s": "错误数/秒", "waiting": "等待中",
   "first token": "首 token 时延", "per token": "token 间隔", "KV cache": "KV cache 使用率", "total": "合计", "model": "模型",
   "peak {0}": "峰值 {0}", "without {0}": "未计入 {0}", "shaded: incidents": "阴影为故障时段", "spare": "备用节点",
@@ -24,6 +26,7 @@ const ZH = {
   "yrnode does not report there": "该节点的 yrnode 未上报状态",
   // availability
   "Availability": "可用性", "{0} % available": "可用率 {0} %", "planned": "计划内", "unplanned": "计划外",
+  "requests in flight on what was lost": "故障发生时受影响的在途请求", "at least {0}": "至少 {0}", "machine-present": "机器已就位",
   "times and causes": "时段及原因", "no record of this time": "该时段没有记录", "no-record": "该时段没有 yrnode 在记录",
   "cut-off": "其他节点均无响应，本节点可能已断网",
   "no-report": "缺少 etcd 或其他节点的状态", "Single points of failure": "单点故障",

@@ -1,4 +1,4 @@
-"""The names of release 1140e47 that later releases have replaced. They keep working: see docs/deprecated.md.
+"""The names of release 1140e47 that have been replaced. They keep working: see docs/reference/deprecated.md.
 
 `names` has the tables. Each other module applies them at one edge of yrnode, so no other package knows these names.
 """

@@ -70,13 +70,21 @@ def _continues(last: Interval, new: Interval) -> bool:
     if last.cause is None or new.cause is None or new.level is ServingLevel.UNKNOWN:
         return True
     if last.cause.incident and new.cause.incident:
-        return last.cause.incident == new.cause.incident
+        return last.cause.incident == new.cause.incident or _is_same_loss(last.cause, new.cause)
     return _affects_same(last, new)
 
 
 def _choose_cause(old: IntervalCause | None, new: IntervalCause | None) -> IntervalCause | None:
     """The first cause explains what follows, but the culprit of an incident is found later."""
+    if old and new and _is_same_loss(old, new):
+        # A spare that takes over was not affected.
+        return replace(new, affected=old.affected if old.incident else new.affected)
     return new if old is None or new == CUT_OFF or (new is not None and new.incident) else old
+
+
+def _is_same_loss(old: IntervalCause, new: IntervalCause) -> bool:
+    """The first incident of a group becomes a part of that of its machine."""
+    return bool(new.incident and new.node) and (old.node, old.component, new.component) == (new.node, "", "")
 
 
 def _withdraw_evidence(journal: Timeline, new: Interval, synced_at: float) -> Timeline:

@@ -15,8 +15,8 @@ from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.availability import AGREED, SUSPECTED, WITNESSED, IntervalCause, ServingLevel
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckStatus
-from yrnode.model.incident import Problem
-from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+from yrnode.model.incident import Incident, Problem
+from yrnode.model.layout import ETCD_COMPONENT, RELAY, ROUTER
 from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
@@ -32,11 +32,13 @@ Parts = Mapping[str, HeadlinePart]
 def observe_serving(overview: Overview, snapshot: Snapshot) -> Observation:
     headline = overview.headline
     if headline.state is ServingState.UNKNOWN:
-        return _observe_router(overview, snapshot) or _create_unknown(headline)
+        return _name_loss(_observe_router(overview, snapshot) or _create_unknown(headline), snapshot)
     evidence = AGREED if snapshot.cluster_synced else WITNESSED
     if headline.state in (ServingState.SERVING, ServingState.REDUCED):
         # A group whose daemon does not report keeps serving.
-        parts = {name: part for name, part in headline.parts.items() if part.condition is not Condition.UNKNOWN}
+        parts = {
+            n: part for n, part in headline.parts.items() if part.condition is not Condition.UNKNOWN or part.loss
+        }
         if not parts:
             return Observation(ServingLevel.SERVING, evidence)
         return _explain_parts(ServingLevel.REDUCED, evidence, parts, overview, snapshot)
@@ -44,6 +46,25 @@ def observe_serving(overview: Overview, snapshot: Snapshot) -> Observation:
         ServingLevel.NOT_SERVING, AGREED, _list_missing_parts(overview, snapshot), overview, snapshot
     )
     return _weigh_outage(outage, snapshot)
+
+
+def _name_loss(observation: Observation, snapshot: Snapshot) -> Observation:
+    """What does not answer may have been on a lost machine."""
+    losses = snapshot.lost_machines.values()
+    missing = observation.cause.affected if observation.cause else ()
+    incident = next((loss.incident for loss in losses if any(role.name in missing for role in loss.affected)), None)
+    if incident is None or observation.cause is None or observation.level is ServingLevel.UNKNOWN:
+        return observation
+    cause = _create_cause(incident, observation.cause.affected)
+    return replace(observation, began_at=snapshot.to_monotonic(incident.began_at), cause=cause, may_follow=False)
+
+
+def _create_cause(incident: Incident, affected: tuple[str, ...]) -> IntervalCause:
+    first = incident.culprits[0]
+    text = shorten_text(describe_culprits(incident), MAX_CAUSE_LENGTH)
+    return IntervalCause(
+        first.reason.value, text, affected, first.node, first.component, incident.name, incident.in_flight
+    )
 
 
 def _create_unknown(headline: Headline) -> Observation:
@@ -127,6 +148,7 @@ def _explain_parts(
 ) -> Observation:
     affected_by = [(a, summary.incident) for summary in overview.incidents for a in summary.affected]
     incidents = {name: incident for a, incident in affected_by for name in (a.name, str(a))}
+    incidents |= {name: part.loss for name, part in parts.items() if part.loss}
     faults = {name: part for name, part in parts.items() if _is_fault(name, part, name in incidents, snapshot)}
     beginnings = {name: _find_beginning(part) for name, part in parts.items()}
     if ROUTER in parts:
@@ -139,16 +161,14 @@ def _explain_parts(
     problems = (problem for problem in overview.problems if _concerns(problem, names[0], snapshot))
     text = describe_parts(Headline(overview.headline.state, faults or parts))
     if faults and (incident := incidents.get(names[0])):
-        first = incident.culprits[0]
-        text = describe_culprits(incident)
-        cause = IntervalCause(first.reason.value, "", affected, first.node, first.component, incident.name)
+        cause = _create_cause(incident, affected)
     elif faults and (problem := next(problems, None)) and problem.cause.culprit:
         first = problem.cause
         text = f"{text}; {first.culprit}: {first.message}"
         cause = IntervalCause(first.reason.value, "", affected, first.node, first.component)
     else:
         cause = IntervalCause(parts[names[0]].condition.value, "", affected)
-    cause = replace(cause, text=shorten_text(text, MAX_CAUSE_LENGTH))
+    cause = replace(cause, text=cause.text or shorten_text(text, MAX_CAUSE_LENGTH))
     follows = (_may_follow(name, parts[name], snapshot) for name in names)
     return Observation(level, evidence, began_at, not faults, cause, all(follows) if faults else any(follows))
 
@@ -160,13 +180,15 @@ def _list_router_nodes(name: str, snapshot: Snapshot) -> list[str]:
 
 def _concerns(problem: Problem, name: str, snapshot: Snapshot) -> bool:
     if nodes := _list_router_nodes(name, snapshot):
-        return problem.cause.node in nodes and problem.cause.component in ("", ROUTER)
+        return problem.cause.node in nodes and problem.cause.component in ("", ROUTER, RELAY)
     return name in (problem.interrupts, *problem.blocks)
 
 
 def _is_fault(name: str, part: HeadlinePart, has_incident: bool, snapshot: Snapshot) -> bool:
     if part.condition in (Condition.STOPPED, Condition.DRAINING):
         return False
+    if part.loss:
+        return True
     if part.condition is Condition.STARTING:
         # A ready replica is not in the router.
         return bool(part.detail)
@@ -181,12 +203,12 @@ def _may_follow(name: str, part: HeadlinePart, snapshot: Snapshot) -> bool:
     """A router stops before its machine does, if that is shut down."""
     is_unexplained = part.condition is Condition.RESTARTING and part.since is None
     is_lost_router = part.condition is Condition.UNREACHABLE and bool(_list_router_nodes(name, snapshot))
-    return part.condition is Condition.STARTING or is_unexplained or is_lost_router
+    return not part.loss and (part.condition is Condition.STARTING or is_unexplained or is_lost_router)
 
 
 def _find_beginning(part: HeadlinePart) -> float | None:
     """A node is absent only when its lease has expired."""
-    if part.since is not None and part.condition is Condition.UNREACHABLE:
+    if part.since is not None and part.condition is Condition.UNREACHABLE and not part.loss:
         return part.since - LEASE_TTL_S
     return part.since
 

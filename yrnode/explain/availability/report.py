@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import dropwhile
+from itertools import dropwhile, takewhile
 
 from yrnode.explain.availability.journal import MAX_GAP_S
 from yrnode.explain.availability.timeline import cut_timeline, join_intervals
+from yrnode.explain.incidents.parts import Condition
 from yrnode.model.availability import Interval, IntervalCause, ServingLevel, Timeline
 
 NO_RECORD = IntervalCause("no-record", "no daemon has recorded this time")
@@ -16,12 +17,23 @@ _SERVED = (ServingLevel.SERVING, ServingLevel.REDUCED)
 
 def select_window(timeline: Timeline, since: float, until: float) -> Timeline:
     """Return the intervals without gaps, and without their evidence. They begin when the cluster first served."""
-    served = tuple(dropwhile(lambda interval: interval.level not in _SERVED, timeline))
+    served = tuple(dropwhile(lambda interval: interval.level not in _SERVED, _plan_first_start(timeline)))
     if served and 0 < until - served[-1].until <= MAX_GAP_S:
         # The last observation holds until the next reconcile.
         served = (*served[:-1], replace(served[-1], until=until))
     filled = _fill_gaps(served, until) if served else ()
     return cut_timeline(join_intervals(replace(interval, evidence=0) for interval in filled), since, until)
+
+
+def _plan_first_start(timeline: Timeline) -> Timeline:
+    """Until all nodes have started for the first time, what is missing without an incident is no fault."""
+    if not timeline or not timeline[0].cause or timeline[0].cause.kind != Condition.STARTING:
+        return timeline
+    first = list(
+        takewhile(lambda i: i.level is not ServingLevel.SERVING and not (i.cause and i.cause.incident), timeline)
+    )
+    planned = (replace(i, is_planned=True) if i.level is ServingLevel.REDUCED else i for i in first)
+    return (*planned, *timeline[len(first) :])
 
 
 def _fill_gaps(timeline: Timeline, until: float) -> Iterator[Interval]:
@@ -45,3 +57,8 @@ def compute_availability(window: Timeline, *, counts_planned: bool = True) -> fl
     known_s = sum(interval.duration_s for interval in known)
     served_s = sum(interval.duration_s for interval in known if interval.level in _SERVED)
     return 100 * served_s / known_s if known_s else None
+
+
+def list_requests_in_flight(window: Timeline) -> list[int | None]:
+    """One count for each incident, which may have several intervals."""
+    return list({i.cause.incident: i.cause.in_flight for i in window if i.cause and i.cause.incident}.values())

@@ -18,7 +18,7 @@ RESOLUTION_S = 1.0
 MAX_BYTES = 200_000
 """As JSON, so that a timeline fits into one value of etcd."""
 _INTERVAL_BYTES = 130
-_CAUSE_BYTES = 60
+_CAUSE_BYTES = 90
 _get_state = attrgetter("level", "evidence", "is_planned", "cause")
 
 

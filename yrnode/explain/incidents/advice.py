@@ -60,6 +60,7 @@ _RESTART = "yrnode restart {target}"
 _HELD = "YrnodeComponentHeld"
 _FAILED = "YrnodeComponentFailed"
 _OFTEN = "YrnodeRestartsOften"
+_UNEVEN = "A replica is slow or idle"
 _NO_ANSWERS = "Requests through the router fail"
 
 ADVICE = {
@@ -149,6 +150,41 @@ ADVICE = {
         "YrnodeCheckFails",
         "yrnode config diff",
     ),
+    Reason.START_STUCK: _watch(
+        "启动受阻",
+        "read the log on {node}; the start ends at its start_timeout at the latest",
+        "如持续如此，请在 {node} 上查看日志；本次启动最迟在 start_timeout 到期时结束。",
+        "A rank cannot start",
+        _LOGS,
+    ),
+    Reason.LOGGED_ERROR: _watch(
+        "日志报错", "read the log on {node}", "如持续如此，请在 {node} 上查看日志。", "A rank cannot start", _LOGS
+    ),
+    Reason.SLOW_REPLICA: _watch(
+        "副本过慢",
+        "compare the NPUs, CPUs and flags of {target} with those of its replicas; nothing restarts",
+        "如持续如此，请对比 {target} 与其他副本的 NPU、CPU 和启动参数；不会因此重启。",
+        _UNEVEN,
+    ),
+    Reason.IDLE_REPLICA: _watch(
+        "副本空闲",
+        "check how the router chooses a replica, as with router.args.policy; nothing restarts",
+        "如持续如此，请检查路由选择副本的策略（如 router.args.policy）；不会因此重启。",
+        _UNEVEN,
+    ),
+    Reason.DEADLY_REQUEST: _watch(
+        "请求导致引擎崩溃",
+        "get the request from its client, and report it to vLLM with the rank's log",
+        "如持续如此，请向客户端获取该请求，并连同 rank 日志反馈给 vLLM。",
+        "A request crashes the engine",
+        "yrnode incidents",
+    ),
+    Reason.DEGRADED: _watch(
+        "功能受损",
+        "remove the cause on {node}; nothing restarts",
+        "如持续如此，请在 {node} 上排除原因；不会因此重启。",
+        "Something is dropped or refused",
+    ),
     Reason.SLOW_RECOVERY: _watch(
         "恢复缓慢",
         "see on {node} what it waits for",
@@ -199,6 +235,13 @@ ADVICE = {
         "correct this on {node}; the start is then tried again without its delay",
         "需要处理：请在 {node} 上排除该故障，之后将立即重新尝试启动。",
         "A rank cannot start",
+    ),
+    Reason.HOST_CHANGED: _act(
+        "主机状态变化",
+        "correct this on {node} before it stops a component or prevents its next start",
+        "需要处理：请在 {node} 上尽快排除该问题，以免组件停止或下次无法启动。",
+        GENERAL_SECTION,
+        "yrnode check --quick",
     ),
     Reason.RESOURCE_LOW: _act(
         "资源即将耗尽",

@@ -7,7 +7,15 @@ from collections.abc import Iterable
 from yrnode.model.layout import is_group_member
 from yrnode.model.snapshot import Snapshot
 
-_HOST_COMMANDS = ("journalctl", "systemctl", "npu-smi", "yrnode collect", "yrnode status ", "yrnode notify")
+_HOST_COMMANDS = (
+    "journalctl",
+    "systemctl",
+    "npu-smi",
+    "yrnode check",
+    "yrnode collect",
+    "yrnode status ",
+    "yrnode notify",
+)
 """They show or change only the node on which they run."""
 _SHOW_FILE = "yrnode config show"
 

@@ -29,8 +29,10 @@ def _find_incident(action: WriteRecords, group: GroupView, snapshot: Snapshot) -
     """None leaves the record as it was decided, with the incident of the previous one."""
     match action.operation:
         case GroupOperation.RESTART | GroupOperation.FAIL:
-            inherited = group_incident.inherit_incident(group, action.record.cause)
-            return inherited or group_incident.create_incident(group, action.record.cause, snapshot)
+            cause = action.record.cause
+            overdue = group_incident.explain_overdue(group, action.coupled_records.values(), cause)
+            inherited = overdue or group_incident.inherit_incident(group, cause)
+            return inherited or group_incident.create_incident(group, cause, snapshot)
         case GroupOperation.RECOVER:
             return group_incident.follow_recovery(group, action.record.recovery, snapshot)
         case GroupOperation.START:
@@ -40,12 +42,13 @@ def _find_incident(action: WriteRecords, group: GroupView, snapshot: Snapshot) -
 
 def _join_incident(record: GroupRecord, first: str, incident: Incident) -> GroupRecord:
     """A coupled group keeps an incident of its own."""
-    return replace(record, cause=coupling.create_cause(first, incident.name), incident=record.incident or incident)
+    own = record.incident if record.incident and record.incident.name != incident.name else None
+    return replace(record, cause=coupling.create_cause(first, incident.name), incident=own or incident)
 
 
 def decide_action(group: GroupView, snapshot: Snapshot) -> WriteRecords | PublishPhase | None:
-    """For a group without another action: close its incident, or publish the same phase with other faults."""
-    action = group_incident.decide_close(group, snapshot)
+    """For a group without another action: open or close its incident, or publish the same phase with other faults."""
+    action = group_incident.decide_close(group, snapshot) or group_incident.decide_open(group, snapshot)
     if action is not None and not protocol.describe_mismatch(snapshot):
         return action if decision.may_write(group, snapshot) else None
     published = snapshot.cluster.phase_reports(group.name).get(snapshot.node_name)

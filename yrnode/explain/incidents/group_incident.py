@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from yrnode.explain.incidents import culprit
+from yrnode.explain.incidents.parts import find_requested_stop
+from yrnode.explain.status.operation_progress import SLOW_START_FACTOR
+from yrnode.explain.status.requests_in_flight import count_lost_requests
 from yrnode.model.action import WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.engine_recovery import EngineRecovery
-from yrnode.model.group import GroupKind, GroupOperation, GroupState, Phase
-from yrnode.model.incident import Certainty, Incident
+from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
+from yrnode.model.incident import Affected, Certainty, Incident, NodeTime
+from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+from yrnode.policy.cluster.operator_requests import is_paused
 from yrnode.policy.cluster.writes import write_records
 from yrnode.policy.components import routers
+from yrnode.policy.revisions.withdrawal import is_serving
 from yrnode.policy.routing import route
 
+OVERDUE_MARGIN_S = 60.0
 ROUTING_TIMEOUT_S = 10.0
 """A group that has been ready for this long serves again. If the router lacks it, that is another problem."""
 
@@ -33,7 +42,54 @@ def create_incident(group: GroupView, cause: Cause, snapshot: Snapshot) -> Incid
     absence = snapshot.absent_nodes.get(cause.node)
     began_at = snapshot.to_node_time(absence.since - LEASE_TTL_S if absence else snapshot.now)
     incident = Incident(name, began_at, (cause,), is_final=not may_be_victim)
-    return replace(incident, typical_start_s=typical_s and min(typical_s, DAY_S))
+    at = min(map(snapshot.to_monotonic, (began_at, *(report.at for report in group.ended))))
+    roles = [Affected(name) for name in (group.name, *group.coupled_groups)]
+    has_served = has_ranks and any(member.ready_at is not None for member in snapshot.list_members(group))
+    in_flight = count_lost_requests(roles, at, snapshot) if has_served else 0
+    return replace(incident, typical_start_s=typical_s and min(typical_s, DAY_S), in_flight=in_flight)
+
+
+def decide_open(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
+    """Open an incident for a planned outage that far outlasts the time that was announced for it."""
+    record = group.record
+    typical_s = snapshot.start_times.groups.get(group.name)
+    if record.incident or not record.began_at or typical_s is None or not _is_planned_outage(group, snapshot):
+        return None
+    # A group that was stopped is announced anew when it is started.
+    requests = filter(None, map(snapshot.operator_requests.get, (group.name, *group.nodes)))
+    times = record.began_at, *(NodeTime(request.requested_by, request.requested_at) for request in requests)
+    # A new daemon may adopt ranks as starting that have served for a long time.
+    since = max(snapshot.etcd_status_since, *map(snapshot.to_monotonic, times))
+    if snapshot.now - since < SLOW_START_FACTOR * typical_s + OVERDUE_MARGIN_S:
+        return None
+    announced = format_time_span(max(1, typical_s))
+    message = f"the planned restart of {group.name} takes much longer than the announced {announced}"
+    cause = Cause(Reason.SLOW_RECOVERY, message, record.cause.message)
+    own = Incident(f"{group.name}/{record.generation}", snapshot.to_node_time(since), (cause,), in_flight=0)
+    joined = (s.record.incident for s in snapshot.cluster.records.values() if s.record.began_at == record.began_at)
+    record = replace(record, incident=next(filter(None, joined), own))
+    return write_records(GroupOperation.OPEN_INCIDENT, group, cause, record, snapshot)
+
+
+def _is_planned_outage(group: GroupView, snapshot: Snapshot) -> bool:
+    record = group.record
+    if group.kind is GroupKind.CACHE or record.cause.reason not in (Reason.OPERATOR, Reason.COUPLED):
+        return False
+    is_starting = any(member.state not in PAST_STARTUP for member in snapshot.list_members(group))
+    if not is_starting or record.recovery.count or not group.should_run:
+        return False
+    is_held = find_requested_stop(group.name, group.nodes, snapshot) or is_paused(group.name, snapshot)
+    return not is_held and not any(is_serving(name, snapshot) for name in snapshot.router_layout.get_pool(group.name))
+
+
+def explain_overdue(group: GroupView, records: Iterable[GroupRecord], cause: Cause) -> Incident | None:
+    """Return the incident that only the time had opened, with the failure that now ends its start."""
+    incidents = (record.incident for record in (group.record, *records) if record.incident)
+    overdue = next((found for found in incidents if found.culprits[0].reason is Reason.SLOW_RECOVERY), None)
+    if overdue is None or not cause.is_problem:
+        return None
+    may_be_victim = group.record.state is GroupState.RUNNING and cause.component in ("", *group.members)
+    return replace(overdue, culprits=(cause,), is_final=not may_be_victim)
 
 
 def inherit_incident(group: GroupView, cause: Cause) -> Incident | None:

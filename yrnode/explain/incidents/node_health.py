@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from yrnode.explain.incidents.lost_machines import find_witness
 from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
@@ -22,8 +23,19 @@ def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
     problems = [*_find_host_problems(snapshot), *health.problems]
     problems += _find_postponed_checks(snapshot)
     problems += _find_low_resources(snapshot)
+    problems += _list_findings(snapshot)
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
-    return replace(health, incidents=incidents, problems=sort_problems(problems))
+    is_witness = snapshot.lost_machines and find_witness(snapshot) == snapshot.node_name
+    losses = tuple(snapshot.lost_machines.values()) if is_witness else ()
+    return replace(health, incidents=incidents, problems=sort_problems(problems), lost_machines=losses)
+
+
+def _list_findings(snapshot: Snapshot) -> Iterator[Problem]:
+    for finding in (finding for found in snapshot.findings.values() for finding in found.values()):
+        problem = create_problem(finding.cause, "", finding.at, snapshot)
+        # A finding about a group is not about the node that has made it.
+        layout = snapshot.group_layouts.get(finding.cause.component)
+        yield replace(problem, cause=replace(problem.cause, node=layout.nodes[0])) if layout else problem
 
 
 def build_health(snapshot: Snapshot) -> NodeHealth:

@@ -6,6 +6,7 @@ from collections.abc import Container, Iterator
 from dataclasses import replace
 
 from yrnode.explain.incidents import culprit, fault_reports, group_incident
+from yrnode.explain.status.requests_in_flight import count_lost_requests
 from yrnode.model.group import GroupState
 from yrnode.model.incident import Affected, Incident, IncidentSummary
 from yrnode.model.layout import ROUTER
@@ -13,6 +14,7 @@ from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.routing.relay_board import list_deadly_requests
 
 
 def list_open_incidents(snapshot: Snapshot) -> list[IncidentSummary]:
@@ -24,7 +26,8 @@ def list_open_incidents(snapshot: Snapshot) -> list[IncidentSummary]:
         first = summaries.get(key) or IncidentSummary(incident, (), duration_s)
         merged = first.merged if incident.name == first.incident.name else (*first.merged, incident.name)
         summaries[key] = replace(first, affected=(*first.affected, affected), merged=merged)
-    return list(summaries.values())
+    requests = {request.incident: str(request) for request in list_deadly_requests(snapshot)} if summaries else {}
+    return [replace(each, deadly_request=requests.get(each.incident.name, "")) for each in summaries.values()]
 
 
 def _identify_event(incident: Incident, known: Container[str]) -> str:
@@ -84,7 +87,11 @@ def update_component_incidents(snapshot: Snapshot, next_number: int) -> dict[str
         if incident is None and fault is not None and _has_failed(component):
             typical_s = snapshot.start_times.components.get(name)
             incident = Incident(f"{snapshot.node_name}/{next_number}", fault.at, (fault.cause,))
-            incident = replace(incident, typical_start_s=typical_s and min(typical_s, DAY_S))
+            roles = [Affected(name, snapshot.node_name)]
+            count = count_lost_requests(
+                roles, snapshot.to_monotonic(fault.at), snapshot, snapshot.holds_router_address
+            )
+            incident = replace(incident, typical_start_s=typical_s and min(typical_s, DAY_S), in_flight=count)
             next_number += 1
         if incident is not None and fault is not None and fault.at == incident.began_at:
             incident = replace(incident, culprits=(fault_reports.attribute_to_host(fault, snapshot).cause,))

@@ -20,6 +20,7 @@ from yrnode.policy import published_health
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.spares import automatic
 
+_ABSENCES = (Reason.NODE_LOST, Reason.DAEMON_ABSENT)
 SLOW_STOP_S = 90.0
 """A group stops and removes its leftovers within this time, even if its ranks have to be killed."""
 
@@ -49,16 +50,21 @@ class Outlook:
 def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapshot: Snapshot) -> Outlook:
     incident = summary.incident
     target = summary.affected[0]
+    if incident.lost_node and not target.node:
+        # The groups of a machine take longest.
+        summary = replace(summary, affected=tuple(role for role in summary.affected if not role.node))
     obstacles = (_find_obstacle(affected, summary, problems, snapshot) for affected in summary.affected)
-    obstacle = next(filter(None, obstacles), None)
+    absences = (p for p in problems if p.cause.node == incident.lost_node and p.cause.reason in _ABSENCES)
+    obstacle = next(filter(None, (*absences, *obstacles)), None)
     record = None if target.node else get_group_record(target.name, snapshot)
     if record is not None and record.recovery.count and record.incident:
         obstacle = _find_blocking_problem(target, problems)
         cause = obstacle.cause if obstacle else Cause(Reason.RECOVERING, "")
         return Outlook(create_advice(cause, snapshot, target.name), obstacle, None, None)
     last_attempt = None
-    if record and record.incident and record.cause.is_problem and f"{target}/{record.generation}" != incident.name:
-        last_attempt = record.cause
+    if record and record.incident and record.cause.is_problem:
+        is_first = f"{target}/{record.generation}" in (incident.name, *summary.merged)
+        last_attempt = None if is_first else record.cause
     progress = [_get_progress(affected, summary, snapshot) for affected in summary.affected]
     is_first_start = last_attempt is None and progress[0].operation == "start"
     cause = obstacle.cause if obstacle else _mark_as_past(last_attempt or incident.culprits[0], is_first_start)
@@ -180,6 +186,9 @@ def _find_obstacle(
         message = f"{affected} has failed {record.failures} times without a stable period"
         first = summary.incident.culprits[0]
         return Problem(Cause(Reason.REPEATED_FAILURES, message, "", first.component, first.node), since)
+    stuck = (p for p in problems if p.cause.reason is Reason.START_STUCK)
+    if problem := next((p for p in stuck if p.cause.component.startswith(f"rank/{affected}/")), None):
+        return problem
     progress = _get_progress(affected, summary, snapshot)
     if _is_slow(progress, affected, summary, snapshot):
         node = _find_slow_node(affected.name, record, snapshot) if record else affected.node
@@ -216,7 +225,8 @@ def _get_progress(affected: Affected, summary: IncidentSummary, snapshot: Snapsh
         if component is not None and component.state is ComponentState.STARTING:
             return OperationProgress("start", snapshot.now - component.since, times.components.get(name))
         # The phases of components on other nodes are not published, and a router starts after the ranks.
-        return OperationProgress("restart", 0.0 if summary.merged else summary.duration_s, typical_s)
+        waits_for_others = summary.merged or summary.incident.lost_node
+        return OperationProgress("restart", 0.0 if waits_for_others else summary.duration_s, typical_s)
     typical_s = times.groups.get(name, typical_s)
     if record.incident is None:
         return OperationProgress("stop", 0.0, typical_s)

@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from yrnode.explain.incidents import node_health
 from yrnode.explain.incidents.groups import evaluate_cache, evaluate_group
 from yrnode.explain.incidents.headline import Headline, ServingState, evaluate_headline, list_required_groups
+from yrnode.explain.incidents.lost_machines import attribute_to_loss, merge_losses
 from yrnode.explain.incidents.open_incidents import list_open_incidents
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.explain.incidents.problems import list_problems
 from yrnode.explain.incidents.routers import evaluate_routers
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupKind
-from yrnode.model.incident import IncidentSummary, Problem
+from yrnode.model.incident import Affected, IncidentSummary, Problem
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.snapshot import Connection, Snapshot
 
@@ -49,6 +50,9 @@ def build_overview(snapshot: Snapshot) -> Overview:
     routers = evaluate_routers(snapshot, health, groups, incidents, problems)
     problems += routers.problems
     groups |= routers.unrouted
+    if snapshot.lost_machines:
+        groups = {name: attribute_to_loss(part, Affected(name), snapshot) for name, part in groups.items()}
+        incidents = merge_losses(incidents, snapshot)
     result = evaluate_headline({**groups, **routers.parts}, snapshot)
     if result.state is ServingState.STARTING and not incidents:
         problems = [problem for problem in problems if not _is_expected_at_start(problem, snapshot)]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from yrnode.model.incident import NodeTime
+from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
 
@@ -34,11 +34,12 @@ WORKING = (Condition.READY, Condition.UNKNOWN)
 @dataclass(frozen=True)
 class HeadlinePart:
     """A group or the router. `since`: monotonic seconds, if it is not ready. `detail`: for stopped and unknown.
-    A ready group has both if it has lost ranks."""
+    A ready group has both if it has lost ranks. `loss`: that of a machine, if it is the reason."""
 
     condition: Condition
     since: float | None = None
     detail: str = ""
+    loss: Incident | None = None
 
 
 def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> HeadlinePart | None:

@@ -35,6 +35,7 @@ def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[
         *_find_etcd_problems(snapshot),
         *_find_requests(snapshot),
         *_find_lost_ranks(snapshot),
+        *_find_ignored_keys(snapshot),
         *(problem for problem in published if not problem.blocks and not problem.interrupts),
     ]
 
@@ -103,7 +104,8 @@ def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
         found_at = snapshot.to_node_time(snapshot.etcd_status_since)
         yield Problem(Cause(Reason.ETCD_MOVED, message, node=search.successor), found_at, blocks)
     if rejection := snapshot.shown_rejection:
-        cause = Cause(Reason.ETCD_FULL, "etcd rejects writes", rejection.message)
+        count = f"; {rejection.attempts} attempts in a row" if rejection.attempts else ""
+        cause = Cause(Reason.ETCD_FULL, "etcd rejects writes", rejection.message + count)
         yield Problem(cause, snapshot.to_node_time(rejection.since), blocks)
     if postponed := describe_postponed_work(snapshot):
         reason = Reason.NODES_DIFFER if protocol.describe_mismatch(snapshot) else Reason.ETCD_DATA_LOST
@@ -112,6 +114,14 @@ def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
         # Records are restored within seconds, which is no obstacle.
         blocks = () if reason is Reason.ETCD_DATA_LOST else blocks
         yield Problem(Cause(reason, postponed.reason, postponed.effects[0]), snapshot.to_node_time(since), blocks)
+
+
+def _find_ignored_keys(snapshot: Snapshot) -> Iterator[Problem]:
+    """Those of a target or a node that has left the cluster file are no fault."""
+    keys = [key for key in snapshot.cluster.invalid_values if "/requests/" not in key and "/nodes/" not in key]
+    if keys and snapshot.cluster_synced and snapshot.cluster.etcd_data_id:
+        cause = Cause(Reason.DEGRADED, f"yrnode ignores damaged keys in etcd: {len(keys)}", min(keys))
+        yield Problem(cause, snapshot.to_node_time(snapshot.etcd_status_since))
 
 
 def _find_requests(snapshot: Snapshot) -> Iterator[Problem]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from yrnode.explain.incidents.lost_machines import attribute_to_loss
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart, create_unknown_part, find_requested_stop
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import Phase
-from yrnode.model.incident import IncidentSummary, NodeHealth, Problem
-from yrnode.model.layout import KEEPALIVED, ROUTER, RouterLayout
+from yrnode.model.incident import Affected, IncidentSummary, NodeHealth, Problem
+from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster import operator_requests
@@ -52,14 +53,16 @@ def evaluate_routers(
     by_node = {}
     unrouted = {}
     found: list[Problem] = []
-    own_incidents = {a.node: summary for summary in incidents for a in summary.affected if a.name == ROUTER}
+    own_incidents = {
+        a.node: summary for summary in incidents for a in summary.affected if a.node and a.name in (ROUTER, RELAY)
+    }
     for node in snapshot.router_layout.nodes:
         part = _evaluate_router(node, snapshot, health.get(node), groups, own_incidents.get(node))
         unrouted[node] = _find_unrouted_replicas(part, health.get(node), groups, snapshot.router_layout)
         found += filter(None, [_find_routing_problem(node, part, tuple(unrouted[node]), snapshot, problems)])
         if unrouted[node] or part.condition is Condition.READY:
             part = _evaluate_keepalived(health[node])
-        by_node[node] = part
+        by_node[node] = attribute_to_loss(part, Affected(ROUTER, node), snapshot) if snapshot.lost_machines else part
     if not by_node:
         return Routers({}, {}, {}, ())
     best = min(by_node, key=lambda node: (_RANKS.get(by_node[node].condition, _FAILURE_RANK), len(unrouted[node])))
@@ -87,7 +90,7 @@ def _evaluate_router(
         return HeadlinePart(Condition.UNANSWERED, snapshot.to_monotonic(failure.since))
     if incident is not None and not (failure and health.routed_groups):
         return HeadlinePart(Condition.RESTARTING, snapshot.now - incident.duration_s)
-    own_problems = [problem for problem in health.problems if problem.cause.component == ROUTER]
+    own_problems = list(filter(routers.is_about_router, health.problems))
     if own_problems and not health.routed_groups:
         return _evaluate_problem(own_problems[0], snapshot)
     ready = [name for name in layout.groups if groups[name].condition is Condition.READY]
@@ -177,7 +180,7 @@ def _find_routing_problem(
     node: str, router: HeadlinePart, unrouted_replicas: Sequence[str], snapshot: Snapshot, problems: Sequence[Problem]
 ) -> Problem | None:
     """Return a problem for a router that does not work, unless another one explains that."""
-    is_explained = any(p.cause.component == ROUTER and p.cause.node in ("", node) for p in problems)
+    is_explained = any(routers.is_about_router(p) and p.cause.node in ("", node) for p in problems)
     if router.condition is not Condition.UNHEALTHY or is_explained:
         return None
     target = ", ".join(unrouted_replicas) or "the ready ranks"

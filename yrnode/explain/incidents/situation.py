@@ -14,6 +14,7 @@ from yrnode.explain.incidents.routers import NOT_IN_ROUTER
 from yrnode.model.cause import Reason
 from yrnode.model.notification import ALL_CLEAR, DeliveryLog, Situation
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy.revisions.report import list_target_statuses
 
 SETTLE_S = 5.0
 """The first signs of a fault differ from its full picture, so a situation counts only after this time."""
@@ -25,6 +26,9 @@ DAEMON_START_S = 60.0
 """A new daemon may lack etcd and the other nodes for this long, as after a reboot of all machines."""
 MAX_PLACES = 3
 """If more nodes need the same action, a further one is no change."""
+ROLLOUT_GAP_S = 30.0
+"""A rollout begins its next target within this time, so the full strength in between is not its end."""
+NODE_ABSENT = "node-absent"
 _ABSENCES = (Reason.DAEMON_ABSENT, Reason.NODE_LOST)
 _START_CONDITIONS = {Condition.STARTING, Condition.UNKNOWN}
 
@@ -73,9 +77,20 @@ def update_watch(watch: SituationWatch, overview: Overview, snapshot: Snapshot, 
     # An etcd that returns renews all leases, so it still has the last reports of a node that has died with it.
     may_be_stale = state is ServingState.SERVING and now - snapshot.etcd_status_since < UNCERTAIN_SETTLE_S
     settle_s = UNCERTAIN_SETTLE_S if is_uncertain or is_early or may_be_stale else SETTLE_S
-    if present == watch.settled or now - since >= settle_s or now - unsettled_since >= MAX_UNSETTLED_S:
+    is_settled = now - since >= settle_s or now - unsettled_since >= MAX_UNSETTLED_S
+    is_gap = present == ALL_CLEAR and now - since < ROLLOUT_GAP_S and _is_between_targets(snapshot)
+    if present == watch.settled or (is_settled and not is_gap):
         return SituationWatch(grace_until, present, since, present)
     return SituationWatch(grace_until, present, since, watch.settled, unsettled_since)
+
+
+def _is_between_targets(snapshot: Snapshot) -> bool:
+    """Whether a group has just got the current revision, and another target still needs it."""
+    records = [stored.record for stored in snapshot.cluster.records.values()]
+    latest = max(records, key=lambda record: record.began_at.wall if record.began_at else 0.0, default=None)
+    if latest is None or latest.rollout.revision != snapshot.revisions.current or not latest.rollout.may_return:
+        return False
+    return any(status.is_pending and not status.is_removed for status in list_target_statuses(snapshot))
 
 
 def _get_last_situation(log: DeliveryLog) -> Situation:
@@ -99,7 +114,7 @@ def _name_actions(needed: Iterable[outlook.Advice]) -> tuple[str, ...]:
     """Example: "disk-full on n1, n2". A machine that shuts down or boots passes through both kinds of absence."""
     places = defaultdict(set)
     for advice in needed:
-        places["node-absent" if advice.kind in _ABSENCES else advice.kind.value].add(advice.values["node"])
+        places[NODE_ABSENT if advice.kind in _ABSENCES else advice.kind.value].add(advice.values["node"])
     return tuple(
         f"{kind} on {'many nodes' if len(nodes) > MAX_PLACES else ', '.join(sorted(nodes))}"
         for kind, nodes in sorted(places.items())

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+
 from yrnode.model.cluster import NodeRegistration
+from yrnode.model.grouping import group_pairs
+from yrnode.model.text import shorten_names
 
 
 def compare_nodes(own: NodeRegistration, other: NodeRegistration) -> list[str]:
@@ -10,3 +14,13 @@ def compare_nodes(own: NodeRegistration, other: NodeRegistration) -> list[str]:
     values = [("version", other.version, own.version), ("protocol", other.protocol_version, own.protocol_version)]
     values += [(name, other.facts.get(name, value), value) for name, value in own.facts.items()]
     return [f"{name} {theirs} instead of {ours}" for name, theirs, ours in values if theirs != ours]
+
+
+def find_odd_nodes(facts: Mapping[str, Mapping[str, str]]) -> Iterator[tuple[str, str]]:
+    """Yield a node and a line for each of its facts that differs from the most frequent value. `facts`: by node."""
+    for name in dict.fromkeys(name for values in facts.values() for name in values):
+        nodes = group_pairs((values[name], node) for node, values in facts.items() if name in values)
+        usual = max(nodes, key=lambda value: len(nodes[value]))
+        others = shorten_names(nodes.pop(usual))
+        for value, odd in nodes.items():
+            yield from ((node, f"{name} is {value}, but {usual} on {others}") for node in odd)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from yrnode.model.grouping import group_pairs
 from yrnode.model.traffic import STEP_S, STEPS, WINDOW_S, Flow, NodeTraffic, Traffic, sum_traffic
 
+_NO_FLOW = Flow()
 MAX_AGE_S = 25.0
 """An idle engine is read every 10 s. One without a reading for this long has ended, or does not answer."""
 
@@ -42,17 +43,21 @@ class TrafficHistory:
         if len(steps) > STEPS + 1:
             del steps[min(steps)]
 
-    def build_report(self, now: float) -> NodeTraffic:
+    def sum_groups(self, now: float) -> dict[str, Traffic]:
         recent = ((group, each) for (group, _), each in self._samples.items() if now - each[-1].until < MAX_AGE_S)
         totals = {group: sum_traffic(map(_compute_rates, found)) for group, found in group_pairs(recent).items()}
+        return {group: total for group, total in totals.items() if total}
+
+    def build_report(self, now: float) -> NodeTraffic:
         history = {group: _list_steps(steps, int(now // STEP_S)) for group, steps in self._steps.items()}
-        return NodeTraffic({group: total for group, total in totals.items() if total}, history)
+        return NodeTraffic(self.sum_groups(now), history)
 
 
 def _compute_rates(samples: deque[TrafficSample]) -> Traffic:
     last = samples[-1]
-    counts = sum((sample.counts for sample in samples), Flow())
-    return Traffic(counts * (1 / (last.until - samples[0].since)), last.running, last.waiting, last.cache_usage)
+    counts = [sample.counts for sample in samples if sample.counts != _NO_FLOW]
+    rates = sum(counts, _NO_FLOW) * (1 / (last.until - samples[0].since)) if counts else _NO_FLOW
+    return Traffic(rates, last.running, last.waiting, last.cache_usage)
 
 
 def _list_steps(steps: dict[int, Flow], present: int) -> tuple[tuple[float, float, float], ...]:

@@ -3,46 +3,56 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.metadata
 import itertools
 import os
+import shlex
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
-from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from packaging.requirements import Requirement
 from ruamel.yaml import YAML
 
+from yrnode.config.programs import resolve_program
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.secrets import is_secret_name
 from yrnode.process import termination
 from yrnode.process.cleanup import orphans
 from yrnode.process.cleanup.ports import find_free_port, find_port_conflict
-from yrnode.process.python_command import build_yrnode_command
+from yrnode.process.python_command import build_script_command, build_yrnode_command
+from yrnode.shipped import find_shipped
 
 DEMO_FILE = "local-demo.yaml"
 MAX_NODES = 16
 """Each node has its own datasystem worker, which needs 220 MB and its shared memory."""
 STOP_S = 60.0
 ORPHAN_GRACE_S = 10.0
-_SERVICE_PORTS = 4
-"""Two of etcd, one of the worker, and one of the API."""
+_SERVICE_PORTS = 6
+"""Two of etcd, and one each of the worker, the API, the relay and the router."""
 _ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  only to test ports
 _MODEL_PREFIXES = (
     "VLLM_", "HF_", "TRANSFORMERS_", "TORCH", "OMP_", "GLOO_", "TP_", "HCCL_", "ASCEND_", "DO_NOT_TRACK",
 )  # fmt: skip
 
 
-def _find_demo_file() -> Path:
-    """Find the cluster file: in the installed package, or in the source tree."""
-    installed = resources.files("yrnode") / "cluster_files" / DEMO_FILE
-    if installed.is_file():
-        return Path(str(installed))
-    return Path(__file__).resolve().parents[3] / "config" / DEMO_FILE
+def _require_programs() -> None:
+    for name in ("etcd", "dscli"):
+        try:
+            resolve_program((name,))
+        except UsageError:
+            requirements = map(Requirement, importlib.metadata.requires("yrnode") or ())
+            local = (r for r in requirements if r.marker and '"local"' in str(r.marker))
+            command = shlex.join([sys.executable, "-m", "pip", "install", *(f"{r.name}{r.specifier}" for r in local)])
+            raise UsageError(
+                f"demo: {name} is missing; install the extra yrnode[local], with Python 3.10 to 3.12: {command}"
+            ) from None
 
 
 class DemoDaemon:
@@ -75,12 +85,15 @@ class DemoDaemon:
 class DemoStack:
     """The daemons of `nodes` nodes, and their directory. Call `start`, `stop`, `list_leftovers`, `remove`."""
 
-    def __init__(self, model: Path | None = None, extra: Sequence[str] = (), nodes: int = 1) -> None:
+    def __init__(
+        self, model: Path | None = None, extra: Sequence[str] = (), nodes: int = 1, has_relay: bool = False
+    ) -> None:
         vllm = shutil.which("vllm")
         flags = _parse_flags(extra)
         if model is not None and vllm is None:
             raise UsageError("vllm is not in PATH; activate its environment first, or leave --model out")
-        data = YAML().load(_find_demo_file())
+        _require_programs()
+        data = YAML().load(find_shipped("config") / DEMO_FILE)
         _use_free_ports(data)
         self.dir = Path(tempfile.mkdtemp(prefix="yrnode-demo-"))
         self.config = self.dir / "cluster.yaml"
@@ -88,6 +101,8 @@ class DemoStack:
             _use_model(data, vllm, model, flags, os.environ)
         elif nodes > 1:
             _use_nodes(data, nodes)
+        elif has_relay:
+            _use_relay(data)
         YAML().dump(data, self.config)
         self._nodes = [f"n{i}" for i in range(nodes)]
         self.daemons: list[DemoDaemon] = []
@@ -167,6 +182,16 @@ def _use_nodes(data: Any, nodes: int) -> None:
     }
     data["datasystem"]["shared_memory"] = "256MB"
     data["groups"]["serve"]["ranks"] = dict.fromkeys(names, 1)
+
+
+def _use_relay(data: Any) -> None:
+    """Add a router and its relay, on the ports after those of the ranks."""
+    group = data["groups"]["serve"]
+    port = group["port"] + group["ranks"]["n0"]
+    urls = (f"http://127.0.0.1:{rank_port}" for rank_port in range(group["port"], port))
+    argv = build_script_command(Path(__file__).with_name("router.py"), str(port + 1), *urls)
+    data["router"] = {"node": "n0", "port": port, "kind": "command", "argv": argv, "relay": {"router_port": port + 1}}
+    group["args"]["fake-token-time"] = 0.1
 
 
 def _use_model(data: Any, vllm: str, model: Path, flags: Mapping[str, Any], caller: Mapping[str, str]) -> None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
+import sys
 import time
 import uuid
 import zlib
 from dataclasses import dataclass, field
+from importlib import import_module
 from typing import Any
 
 from aiohttp import web
@@ -17,6 +20,7 @@ from yrnode.extras.fake_vllm.text_model import continue_text, split_tokens
 from yrnode.extras.fake_vllm.transfers import Transfers, has_mooncake, is_fatal
 
 DEFAULT_MAX_TOKENS = 16
+RESUMPTION = "yrnode_resumption"
 CRASH_MARK = "[fake:crash]"
 STUCK_MARK = "[fake:stuck]"
 """A request with this text in its prompt makes no progress."""
@@ -46,6 +50,10 @@ class Completions:
         self._options = options
         self._frontend = frontend
         self._transfers = transfers
+        # The real middleware needs vLLM's classes, but its journal does not.
+        package = options.middleware.partition(".")[0]
+        sys.path += os.environ.get("PYTHONPATH", "").split(os.pathsep)[-1:] if package == RESUMPTION else []
+        self._take_ticket = import_module(f"{package}.journal").take_ticket if package == RESUMPTION else None
 
     async def complete_text(self, request: web.Request) -> web.StreamResponse:
         body = await read_body(self._options, request)
@@ -83,6 +91,13 @@ class Completions:
             )
         if HAS_SCALE_DOWN and self._frontend.has_faulted:
             raise BadRequest(FAULTED, "Service Unavailable", 503)
+        journal = self._take_ticket and self._take_ticket(body)
+        if any(isinstance(value, dict) for value in (body.get("vllm_xargs") or {}).values()):
+            raise BadRequest("vllm_xargs: Input should be a valid string")
+        earlier = []
+        if journal and journal.is_marked:
+            journal.set_prompt(tokens)
+            earlier = [bytes(step).decode() for step in journal.earlier_steps]
         request_id = ("chatcmpl-" if is_chat else "cmpl-") + uuid.uuid4().hex
         rank = request.headers.get("X-data-parallel-rank", "")
         transfer = (body.get("kv_transfer_params") if has_mooncake(self._options) else None) or {}
@@ -92,6 +107,7 @@ class Completions:
             "tokens": tokens,
             "max_tokens": max_tokens if self._options.samples_tokens else 1,
             "answer": continue_text(_get_last_text(body, is_chat))[:max_tokens],
+            "generated": len(earlier),
             "ignore_eos": bool(body.get("ignore_eos")),
             "stuck": STUCK_MARK in prompt,
             "crash": CRASH_MARK in prompt or is_fatal(self._options, transfer),
@@ -110,7 +126,7 @@ class Completions:
         try:
             if body.get("stream"):
                 with_usage = bool((body.get("stream_options") or {}).get("include_usage"))
-                return await self._stream(request, pending, reply, with_usage)
+                return await self._stream(request, pending, reply, with_usage, journal, earlier)
             texts = []
             reason = None
             while reason is None:
@@ -122,29 +138,48 @@ class Completions:
             place = None
             if reason == "length" and message["keeps_blocks"]:
                 place = self._transfers.describe_blocks(request_id, len(tokens))
-            return web.json_response({**response, "kv_transfer_params": place})
+            return web.json_response(
+                {**response, "kv_transfer_params": place}, status=503 if journal and reason == "abort" else 200
+            )
         finally:
             self._frontend.abort_request(request_id, pending)
 
     async def _stream(
-        self, request: web.Request, pending: PendingRequest, reply: _ReplyFormat, with_usage: bool
+        self,
+        request: web.Request,
+        pending: PendingRequest,
+        reply: _ReplyFormat,
+        with_usage: bool,
+        journal: Any,
+        earlier: list[str],
     ) -> web.StreamResponse:
+        """In the journal, the tokens of a step are the bytes of its text."""
         # If the engine dies before the first token, the client still gets status 500.
         text, reason = await read_output(pending)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
         await response.prepare(request)
 
         async def send_event(data: str) -> None:
-            await response.write(f"data: {data}\n\n".encode())
+            event = f"data: {data}\n\n".encode()
+            await response.write(journal.mark(event) if journal else event)
+
+        async def send_step(text: str, reason: str | None) -> None:
+            if journal:
+                journal.add_step(text.encode(), reason)
+            if reason != "error" or count > len(earlier):
+                await send_event(json.dumps(reply.build_chunk(text, reason)))
 
         try:
-            count = int(bool(text))
-            if reason != "error":
-                await send_event(json.dumps(reply.build_chunk(text, reason)))
+            if journal:
+                await response.write(journal.begin())
+            for replayed in earlier:
+                await send_event(json.dumps(reply.build_chunk(replayed, None)))
+            count = len(earlier) + bool(text)
+            await send_step(text, reason)
             while not reason:
                 text, reason = await read_output(pending)
                 count += bool(text)
-                await send_event(json.dumps(reply.build_chunk(text, reason)))
+                await send_step(text, reason)
             if with_usage:
                 await send_event(json.dumps(reply.build_usage_chunk(count)))
         except RuntimeError as error:

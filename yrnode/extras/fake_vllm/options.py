@@ -101,6 +101,7 @@ class VllmOptions(argparse.Namespace):
     watchdog_config: dict[str, Any] | None = None
     enable_fault_tolerance: bool = False
     fault_tolerance_config: dict[str, Any] | None = None
+    middleware: str = ""
     reasoning_parser: str | None = None
     fake_import_time: float = 0.0
     fake_load_time: float = 0.2

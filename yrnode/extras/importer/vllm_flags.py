@@ -67,7 +67,7 @@ _LAYOUT_FLAG = re.compile(
 
 def parse_serve_flags(process: StartedProcess, notes: ImportNotes) -> ParsedFlags:
     """The model is the flag `model`."""
-    flags = ParsedFlags([_normalize_flag(word) for word in process.serve_arguments or ()])
+    flags = ParsedFlags([normalize_flag(word) for word in process.serve_arguments or ()])
     for name in flags:
         if name not in _OWN_FLAGS and (full := next((own for own in _OWN_FLAGS if own.startswith(name)), "")):
             reason = f"passed on as it is; if it stands for --{full}, write that, and import again"
@@ -85,7 +85,7 @@ def parse_serve_flags(process: StartedProcess, notes: ImportNotes) -> ParsedFlag
     return flags
 
 
-def _normalize_flag(word: str) -> str:
+def normalize_flag(word: str) -> str:
     """Write `--max_model_len` as `--max-model-len`, and `-tp` as `--tensor-parallel-size`."""
     if re.fullmatch(r"-O[0-9]", word):
         word = f"-O={word[2:]}"
@@ -121,7 +121,7 @@ def _read_config(path: str, process: StartedProcess, notes: ImportNotes) -> Iter
         raise UsageError("the file is neither there nor beside the script")
     notes.add_read_file(process.source, "--config", file)
     for key, value in parse_yaml(read_content(file), file).data.items():
-        name = _normalize_flag(f"--{key}")[2:]
+        name = normalize_flag(f"--{key}")[2:]
         if _LAYOUT_FLAG.fullmatch(name) and value is not False and value not in (None, []):
             yield name, value is True or (tuple(map(_format, value)) if isinstance(value, list) else _format(value))
 

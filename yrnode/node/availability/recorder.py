@@ -25,8 +25,9 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.saved_file import SavedFile
+from yrnode.setbacks import FAILURES
 from yrnode.store.availability import HistoryStore, StoredHistory
-from yrnode.store.errors import StoreError
+from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.threads import FLUSH_TIMEOUT_S, Lane, wait_until_done
 
 log = logging.getLogger("yrnode.node")
@@ -143,8 +144,9 @@ class AvailabilityRecorder:
     async def _exchange(self, snapshot: Snapshot) -> None:
         async with self._lock:
             try:
-                await self._read()
-                await self._write()
+                with FAILURES.attempt("share the availability in etcd", StoreRejected):
+                    await self._read()
+                    await self._write()
             except StoreError as e:
                 log.debug("the availability was not shared: %s", e)
                 self._paused_until = snapshot.now + _compute_read_period_s(snapshot)

@@ -100,8 +100,13 @@ class EtcdFinder:
                 # An absent member may have a new etcd, if this node has returned together with a former majority.
                 nodes = [n for n in nodes if n not in state.cluster.nodes or n == state.etcd_search.successor]
                 members = ()
-            probes = (probe_port(cluster.nodes[node].address, cluster.etcd.client_port) for node in nodes)
-            connections = dict(zip(nodes, await asyncio.gather(*probes), strict=True))
+            connections = await _probe_nodes(cluster, nodes)
+            lost = policy.list_lost_members(connections, state.create_snapshot(0.0))
+            if not policy.is_cut_off(connections):
+                # A cut of this node may have ended between the probe of a member and that of another node.
+                connections |= await _probe_nodes(
+                    cluster, [n for n in lost if n not in state.etcd_search.lost_members]
+                )
             listening = [node for node in nodes if connections[node] is Connection.ACCEPTED and node not in members]
             found = await asyncio.gather(*(self._read_etcd(node, cluster) for node in listening))
             self._record_search([each for each in found if each.revision], connections)
@@ -158,6 +163,11 @@ class EtcdFinder:
 
     async def close(self) -> None:
         await self._client.close()
+
+
+async def _probe_nodes(cluster: Cluster, nodes: list[str]) -> dict[str, Connection]:
+    probes = (probe_port(cluster.nodes[node].address, cluster.etcd.client_port) for node in nodes)
+    return dict(zip(nodes, await asyncio.gather(*probes), strict=True))
 
 
 def _describe_successor(search: EtcdSearch) -> Cause:

@@ -29,7 +29,7 @@ from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
-from yrnode.policy.published_health import MAX_PUBLISHED_PROBLEMS, get_outline, may_wait_for_next_write
+from yrnode.policy.published_health import get_outline, limit_problems, may_wait_for_next_write
 from yrnode.policy.routing.shared_address import NAME_CHECK
 from yrnode.process import process_table
 from yrnode.store import codec
@@ -111,7 +111,7 @@ class NodeRegistrar:
     def publish_health(self, health: NodeHealth, now: float) -> None:
         """Update the key if etcd has another health. Called on each reconcile, so a failed write is repeated."""
         state = self.node_state
-        health = replace(health, problems=health.problems[:MAX_PUBLISHED_PROBLEMS])
+        health = replace(health, problems=limit_problems(health.problems, state.node_name))
         if (self.registration.health, self.registration.clock_changes) != (health, state.clock_changes):
             self.registration = replace(self.registration, health=health, clock_changes=state.clock_changes)
         stored = state.cluster.nodes.get(state.node_name)

@@ -13,6 +13,7 @@ from yrnode.config.layout import get_worker_address
 from yrnode.node.background import start_periodic_task
 from yrnode.node.state import NodeState
 from yrnode.policy.components.cache import list_silent_workers
+from yrnode.setbacks import FAILURES
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
@@ -30,7 +31,10 @@ def start_revoking(store: Store, state: NodeState, get_cluster: Callable[[], Clu
         revoked.difference_update(state.cluster.nodes)
         for node in list_silent_workers(state.create_snapshot(time.monotonic())) if state.absent_nodes else ():
             if node not in revoked:
-                with contextlib.suppress(StoreError):
+                with (
+                    contextlib.suppress(StoreError),
+                    FAILURES.attempt(f"deregister the worker of {node}", StoreError),
+                ):
                     await _revoke_lease(store, get_cluster(), node)
                     revoked.add(node)
 

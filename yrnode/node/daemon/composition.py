@@ -21,7 +21,7 @@ from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
-from yrnode.node import background
+from yrnode.node import background, traffic_watch
 from yrnode.node.availability.recorder import AVAILABILITY_FILE, SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
@@ -36,9 +36,11 @@ from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.incidents import host_faults
+from yrnode.node.findings import record_setbacks
+from yrnode.node.incidents import host_faults, host_watch
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
+from yrnode.node.incidents.start_errors import read_start_errors
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
 from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
@@ -51,6 +53,7 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.revisions.validation import RevisionValidator
+from yrnode.node.routing.relay_link import RelayLink
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
 from yrnode.node.runner.component_runner import RunnerContext
@@ -74,6 +77,7 @@ from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.etcd.member_list import EtcdContext
 from yrnode.programs.node_facts import collect_node_facts
+from yrnode.programs.relay.relay_health import RelayOwner
 from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.programs.vllm.checks.rank_check import RankContext
@@ -200,6 +204,8 @@ def build_node(
     identity = DaemonIdentity(state.node_name, cluster.cluster, version, time.time())
     etcd_recovery = EtcdRecovery(revisions, groups.cluster_sync, finder)
     peers = PeerTraffic(state.node_name, http, node.credentials)
+    watch = traffic_watch.TrafficWatch(state, events, node.get_running_cluster, metrics.traffic, peers)
+    node.add_tasks(background.start_periodic_task("traffic", watch.observe, traffic_watch.PERIOD_S))
     return NodeHandle(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery, peers)
 
 
@@ -299,7 +305,11 @@ def _create_check_context(
         list_routes=lambda: list_routes(node.state.create_snapshot(time.monotonic())),
         lacks_group=lambda: lacks_group(node.state.create_snapshot(time.monotonic())),
     )
-    shared = {RankContext: _create_rank_context(node, metrics), RouterContext: router}
+    shared = {
+        RankContext: _create_rank_context(node, metrics),
+        RouterContext: router,
+        RelayOwner: RelayLink(node.state, node.events),
+    }
     return CheckContext(http, node.store, etcd_monitor.get_available_s, redact=node.state.redact, shared=shared)
 
 
@@ -368,6 +378,8 @@ def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: Etc
         start_file_task("logs", partial(limit_logs, node.state, runners, node.events, directory_monitor.disk_growth)),
         start_file_task("start times", partial(start_times.publish_times, node.state)),
         start_file_task("instance records", runners.save_records),
+        start_file_task("start errors", partial(read_start_errors, node.state, node.events, runners)),
+        start_file_task("setbacks", partial(record_setbacks, node.state, node.events)),
         start_file_task("instances", runners.maintain_instances),
         background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),
     )
@@ -388,7 +400,11 @@ def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: Nod
     if needs_address_check(node.cluster, node.state.node_name):
         node.add_tasks(start_address_checks(node.cluster, node.store, node.state, node.events))
     check_host = partial(host_faults.check_host, node.state, node.events, validator.create_context)
-    node.add_tasks(background.start_periodic_task("host faults", check_host, host_faults.PERIOD_S))
+    watch_host = partial(host_watch.watch_host, node.state, node.events, validator.create_context)
+    node.add_tasks(
+        background.start_periodic_task("host faults", check_host, host_faults.PERIOD_S),
+        background.start_task("host watch", watch_host),
+    )
     revisions = node.state.revisions
     if revisions.check.revision and (context := validator.create_context(revisions.current)):
         _publish_facts(registrar, context)

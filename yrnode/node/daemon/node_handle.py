@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -66,7 +66,13 @@ class NodeHandle:
         """By node: its report, or why there is none."""
         absent = self.supervisor.node_state.absent_nodes
         others = await self.peer_traffic.read_reports(self.get_running_cluster(), absent)
-        return {self.identity.node: self.metrics.traffic.build_report(time.monotonic()), **others}
+        return {self.identity.node: self.report_traffic(), **others}
+
+    def report_traffic(self) -> NodeTraffic:
+        """Of this node alone."""
+        return replace(
+            self.metrics.traffic.build_report(time.monotonic()), relay=self.supervisor.node_state.relay_counts
+        )
 
     def create_snapshot(self) -> Snapshot:
         """The observed state. It must be cheap, because every request calls it."""

@@ -35,6 +35,7 @@ from yrnode.node.step_errors import StepErrors
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import build_health
 from yrnode.scheduling import compute_delay
+from yrnode.setbacks import FAILURES
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 from yrnode.timing import wait_for_event
@@ -180,9 +181,10 @@ class Supervisor:
     def _perform_action(self, action: Action, now: float) -> bool:
         """Return whether the action was carried out. An error in one action does not affect the others."""
         try:
-            if isinstance(action, ComponentAction):
-                return self._operate_component(action, now)
-            return self.groups.perform_action(action, now)
+            with FAILURES.attempt(f"{action.operation.value} {action.name}", Exception):
+                if isinstance(action, ComponentAction):
+                    return self._operate_component(action, now)
+                return self.groups.perform_action(action, now)
         except Exception as e:
             log.exception("%s of %s failed", action.operation.value, action.name)
             cause = Cause(Reason.INTERNAL_ERROR, f"{action.operation.value} failed: {e!r}; retrying")

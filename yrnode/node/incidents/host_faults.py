@@ -24,8 +24,7 @@ async def check_host(
 ) -> None:
     """`create_context`: for a revision. Of the passed runs, only the first after a fault is recorded."""
     targets = {view.spec.rollout_target for view in state.components.values() if _cannot_start(view, state)}
-    if targets and any(outage.ended_at is None for outage in state.mount_outages.values()):
-        # Each run would leave more blocked threads behind.
+    if targets and has_dead_mount(state):
         return
     faults: list[str] = []
     for revision in sorted({state.revisions.installed.get(target, "") for target in targets}):
@@ -35,6 +34,11 @@ async def check_host(
         record_node_check(state, events, HOST_CHECK, fail("; ".join(dict.fromkeys(faults))))
     elif state.node_checks.get(HOST_CHECK, CheckHistory()).failing:
         record_node_check(state, events, HOST_CHECK, ok("no fault of the host prevents a start"))
+
+
+def has_dead_mount(state: NodeState) -> bool:
+    """Each run of the checks would then leave more blocked threads behind."""
+    return any(outage.ended_at is None for outage in state.mount_outages.values())
 
 
 def _cannot_start(view: ComponentView, state: NodeState) -> bool:

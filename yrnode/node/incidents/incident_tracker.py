@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import replace
 
-from yrnode.explain.incidents import history, open_incidents
+from yrnode.explain.incidents import history, lost_machines, open_incidents
 from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.neighbours import is_needed_for_repetitions
+from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.repetition import find_repetitions
 from yrnode.explain.incidents.routers import list_unrouted_nodes
 from yrnode.explain.status import restart_timing
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import NodeRegistration
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import Affected, IncidentSummary
 from yrnode.model.snapshot import Snapshot
@@ -39,14 +42,18 @@ class IncidentTracker:
         """By incident: the monotonic times of the phases that are not those of a restart."""
         self._kept: deque[Event] = deque(maxlen=MAX_KEPT_EVENTS)
         self._last_seq = 0
+        self._last_seen: dict[str, NodeRegistration] = {}
+        self._ended_losses: dict[str, tuple[str, float]] = {}
+        """By node: the name of its last incident, which the witness may still publish, and its end."""
         with node_state.catch("earlier incidents"):
             self._open = history.list_unclosed(events.list_events_after(0))
             self._kept.extend(events.read_earlier_events(MAX_KEPT_EVENTS, is_needed_for_repetitions))
+        node_state.lost_machines = {s.incident.lost_node: s for s in self._open.values() if s.incident.lost_node}
         node_state.component_incidents = {
             affected.name: summary.incident
             for summary in self._open.values()
             for affected in summary.affected
-            if affected.node == node_state.node_name == summary.incident.origin
+            if affected.node == node_state.node_name == summary.incident.origin and not summary.incident.lost_node
         }
 
     def update_incidents(self, snapshot: Snapshot) -> list[restart_timing.RestartStep]:
@@ -57,7 +64,9 @@ class IncidentTracker:
         state.unrouted_since = {node: state.unrouted_since.get(node, snapshot.now) for node in unrouted}
         if state.component_incidents != snapshot.component_incidents:
             snapshot = replace(snapshot, component_incidents=state.component_incidents)
-        current = {summary.incident.name: summary for summary in open_incidents.list_open_incidents(snapshot)}
+        incidents = open_incidents.list_open_incidents(snapshot)
+        snapshot = self._follow_losses(incidents, snapshot)
+        current = {summary.incident.name: summary for summary in lost_machines.merge_losses(incidents, snapshot)}
         for name, summary in current.items():
             if name not in self._merged:
                 self._record_open(name, summary, snapshot)
@@ -71,6 +80,41 @@ class IncidentTracker:
         state.converted_times = {time: snapshot.to_monotonic(time) for time in beginnings}
         self._update_repetitions(snapshot)
         return steps
+
+    def _follow_losses(self, incidents: list[IncidentSummary], snapshot: Snapshot) -> Snapshot:
+        """Return the snapshot with the machines that are lost now."""
+        self._last_seen.update(snapshot.cluster.nodes)
+        found = list(lost_machines.list_published_losses(snapshot))
+        if snapshot.absent_nodes or snapshot.etcd_search.lost_members:
+            new = lost_machines.find_new_losses(self._last_seen, incidents, snapshot)
+            found[:0] = (self._begin_after_previous(loss, snapshot) for loss in new)
+        ended = {name for name, _ in self._ended_losses.values()}
+        losses = {s.incident.lost_node: s for s in found if s.incident.name not in ended}
+        losses |= snapshot.lost_machines
+        if not losses:
+            return snapshot
+        snapshot = replace(snapshot, lost_machines=dict(losses))
+        overview = build_overview(snapshot)
+        for node, loss in snapshot.lost_machines.items():
+            phases = self._phases.get(loss.incident.name, {})
+            if snapshot.cluster_synced and lost_machines.find_successor(node, snapshot) in snapshot.cluster.nodes:
+                phases.setdefault("machine-present", snapshot.now)
+            # A later fault of a role that has served again is another incident.
+            if roles := lost_machines.list_missing_roles(node, overview.groups, overview.routers, snapshot):
+                losses[node] = replace(loss, affected=roles)
+            elif losses.pop(node).incident.name in self._open:
+                self._ended_losses[node] = loss.incident.name, snapshot.now
+        self._node_state.lost_machines = losses
+        return replace(snapshot, lost_machines=losses)
+
+    def _begin_after_previous(self, loss: IncidentSummary, snapshot: Snapshot) -> IncidentSummary:
+        """A machine that is still dead is needed again when an operator starts its group."""
+        _, ended_at = self._ended_losses.get(loss.incident.lost_node, ("", -math.inf))
+        if ended_at <= snapshot.to_monotonic(loss.incident.began_at):
+            return loss
+        return replace(
+            loss, incident=replace(loss.incident, began_at=snapshot.to_node_time(snapshot.now), in_flight=0)
+        )
 
     def _update_repetitions(self, snapshot: Snapshot) -> None:
         """Only an event about an incident can change them, so the status has nothing to compute."""
@@ -93,11 +137,16 @@ class IncidentTracker:
                 affected += merged.affected
                 cause = Cause(Reason.GROUP, f"it is a part of {name}")
                 self._events.emit(other, EventType.INCIDENT_MERGED, cause, incident=merged)
-        self._open[name] = summary = replace(summary, affected=tuple(dict.fromkeys(affected)))
+        parts = tuple(dict.fromkeys((*(known.merged if known else ()), *summary.merged)))
+        request = summary.deadly_request or (known.deadly_request if known else "")
+        summary = replace(summary, affected=tuple(dict.fromkeys(affected)), merged=parts, deadly_request=request)
+        self._open[name] = summary
         first = summary.incident.culprits[0]
         text = describe_culprits(summary.incident)
         if known is None:
-            self._phases[name] = {"detected": snapshot.now}
+            self._phases[name] = (
+                {} if summary.incident.lost_node == snapshot.node_name else {"detected": snapshot.now}
+            )
         if known is None or describe_culprits(known.incident) != text:
             event = EventType.INCIDENT_CORRECTED if known else EventType.INCIDENT_OPENED
             self._events.emit(name, event, Cause(first.reason, text, first.detail), incident=summary)
@@ -125,7 +174,7 @@ class IncidentTracker:
         is_readable = (
             snapshot.cluster_synced and snapshot.records_restored and target.node not in snapshot.absent_nodes
         )
-        if not is_readable and target.node != snapshot.node_name:
+        if not is_readable and target.node != snapshot.node_name and not summary.incident.lost_node:
             return
         del self._open[name]
         began_at = snapshot.to_monotonic(summary.incident.began_at)

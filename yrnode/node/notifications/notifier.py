@@ -104,6 +104,7 @@ class Notifier:
         self._watch = situation.SituationWatch(self._updated_at + situation.DAEMON_START_S)
         self._sending: dict[str, asyncio.Task[None]] = {}
         self._setup_problems: dict[str, str] = {}
+        self._tested_at: dict[str, float] = {}
         self._blocked_since: dict[str, float] = {}
         self._attempts: Counter[tuple[str, str]] = Counter()
         self._tasks = [
@@ -297,11 +298,13 @@ class Notifier:
             error, _ = await self._send_message(name, client, message)
         delivery = self._file.log.get_delivery(name)
         if test and not error:
+            self._tested_at[name] = time.time()
             self._file.update_delivery(name, policy.reset_failures(delivery, time.time()))
         return {
             "kind": client.receiver.kind,
             "state": delivery.situation.state if delivery.node else "",
             "accepted_at": delivery.confirmed_at or None,
+            "tested_at": self._tested_at.get(name),
             "error": error,
         }
 

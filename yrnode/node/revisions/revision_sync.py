@@ -23,6 +23,7 @@ from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.policy.cluster.replacements import choose_usable_replacements
 from yrnode.policy.revisions import current as policy
 from yrnode.programs.known_secrets import find_secret_comment, find_secret_key
+from yrnode.setbacks import FAILURES
 from yrnode.store import codec
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
@@ -98,7 +99,10 @@ class RevisionSync:
             async with self.lock:
                 is_placed = await self._follow_replacements()
                 snapshot = self.node_state.create_snapshot(0.0)
-                with self.node_state.rejected_writes.observe("the revisions"):
+                with (
+                    FAILURES.attempt("save the revisions", OSError),
+                    self.node_state.rejected_writes.observe("the revisions"),
+                ):
                     is_stored = snapshot.cluster.current_revision is not None
                     await self.load_revisions(policy.choose_current(snapshot), is_stored=is_stored)
                     await self._write_back()
@@ -116,7 +120,9 @@ class RevisionSync:
             return True
         if problem := await self.library.use_replacements(chosen):
             log.warning("cannot follow the replacement of %s: %s", chosen.history[-1].old, problem)
+            FAILURES.add("follow the replacement of a node", problem)
             return False
+        FAILURES.end("follow the replacement of a node")
         # A node that joins later does not report the whole past.
         for step in [step for step in chosen.history if step not in own.history][-MAX_REPORTED_REPLACEMENTS:]:
             reason = Reason.OPERATOR if step.requested_by else Reason.NODE_LOST

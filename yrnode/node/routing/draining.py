@@ -23,7 +23,6 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
-from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, DrainStatus
 from yrnode.model.snapshot import Connection
@@ -37,6 +36,7 @@ from yrnode.policy.cluster.operator_requests import (
     find_draining_targets,
     get_group_record,
 )
+from yrnode.policy.components.routers import list_parts
 from yrnode.policy.operator.impact import validate_request
 from yrnode.policy.operator.verbs import resolve_request
 from yrnode.policy.routing.backends import find_drain_end
@@ -83,9 +83,7 @@ class Draining:
             "draining", self._continue_drains, POLL_PERIOD_S, is_needed=lambda: state.operator_requests or state.drain
         )
 
-    @property
-    def _local_groups(self) -> tuple[str, ...]:
-        node = self._node_state.node_name
+    def _list_groups(self, node: str) -> tuple[str, ...]:
         groups = self._node_state.groups.values()
         vacated = {group.name for group in groups if node in group.record.recovery.vacated_nodes}
         return tuple(name for name in list_node_groups(self._access.cluster, node) if name not in vacated)
@@ -98,33 +96,36 @@ class Draining:
         self, target: str, requester: Requester, reason: str, timeout_s: float, dry_run: bool
     ) -> DrainImpactJson:
         """See `NodeHandle.request_drain`."""
-        node = self._node_state.node_name
-        if target != node:
-            raise UsageError(f"cannot drain node {target} from node {node}: run this command on node {target}")
+        state = self._node_state
+        is_remote = target != state.node_name
+        if is_remote and not (state.cluster_synced and target in state.cluster.nodes):
+            raise UsageError(f"drain: no node {target} reports to {state.node_name}; see yrnode status")
         if not 0 < timeout_s <= MAX_DRAIN_TIMEOUT_S:
             raise UsageError(f"drain: the timeout must be more than 0 s and at most {MAX_DRAIN_TIMEOUT_S:g} s")
         request = resolve_request("stop", target, self._node_state.create_snapshot(0.0))
         found = validate_request(request, "drain")
         impact = operator_requests.describe_impact(request, found, not dry_run)
+        has_effect = is_remote or bool(found.components)
+        groups = self._list_groups(target)
         answer: DrainImpactJson = {
             **impact,
             "request": "drain",
             "others": [name for name in impact["nodes"] if name != target],
-            "router": [backend.rank for backend in self._backends if backend.group in self._local_groups],
-            "risks": self._describe_risks(stops_ranks=bool(impact["groups"] and found.components)),
+            "router": [backend.rank for backend in self._backends if backend.group in groups],
+            "risks": self._describe_risks(target, stops_ranks=bool(impact["groups"] and has_effect)),
         }
-        if not dry_run and found.components:
+        if not dry_run and has_effect:
             cause, origin = operator_requests.create_causes(self._node_state, "drain", requester, reason)
             operator_requests.record_request(self._node_state, target, cause, drain_s=timeout_s)
             self._events.emit(target, EventType.OPERATOR_DRAIN, origin)
             answer["save_error"] = await self._groups.confirm_requests_saved()
         return answer
 
-    def _describe_risks(self, *, stops_ranks: bool) -> list[str]:
+    def _describe_risks(self, node: str, *, stops_ranks: bool) -> list[str]:
         snapshot = self._node_state.create_snapshot(time.monotonic())
         with background.continue_after_error("risks of a drain"):
             points = list_single_points(build_overview(snapshot), snapshot)
-            return describe_drain(snapshot.node_name, points, stops_ranks=stops_ranks)
+            return describe_drain(node, points, stops_ranks=stops_ranks)
         return ["whether this causes an outage is not known; see yrnode events"]
 
     def _list_drains(self) -> list[Drain]:
@@ -144,7 +145,7 @@ class Draining:
                 and choose_draining_node(snapshot.groups[name], r.requested_by, snapshot) == node
             ),
             *(
-                Drain(node, r.seq, self._local_groups, r.drain_s, r.reason)
+                Drain(node, r.seq, self._list_groups(node), r.drain_s, r.reason)
                 for r in find_draining_targets((node,), requests).values()
             ),
             *(
@@ -219,8 +220,7 @@ class Draining:
         return [node for node, absence in absent if absence.connection is Connection.NO_ANSWER]
 
     def _is_router_stopping(self) -> bool:
-        router = self._node_state.components.get(ROUTER)
-        return router is not None and router.state is ComponentState.STOPPING
+        return any(p.state is ComponentState.STOPPING for p in list_parts(self._node_state.create_snapshot(0.0)))
 
     def _list_remaining_ranks(self, group: str) -> list[Backend]:
         cluster = self._access.cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import aiohttp
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_backends, list_router_urls
+from yrnode.config.layout import get_inner_router_url, list_backends, list_router_urls
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.routing import Backend
@@ -40,7 +40,13 @@ class RouterAccess:
         layout = self._library.node_state.router_layout
         revision = self._library.node_state.revisions.router_revision
         env = self._library.loaded.get(revision, self._library.current).engine_env
-        clients = {node: create_client(cluster, layout, self.http, node, env) for node in list_router_urls(cluster)}
+        own = self._library.node_state.node_name
+        clients = {
+            node: create_client(
+                cluster, layout, self.http, get_inner_router_url(cluster, own) if node == own else url, env
+            )
+            for node, url in list_router_urls(cluster).items()
+        }
         self.clients = {node: client for node, client in clients.items() if client is not None}
         self.backends = list_backends(cluster)
         urls = {backend.url for backend in self.backends}

@@ -16,6 +16,7 @@ from yrnode.model.routing import BackendStatus, Desired, DesiredBackend, RouterS
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.state import NodeState
+from yrnode.policy.components.routers import may_restart_unnoticed
 from yrnode.policy.routing.backends import (
     BackendChange,
     Operation,
@@ -23,10 +24,12 @@ from yrnode.policy.routing.backends import (
     plan_changes,
     update_known_backends,
 )
-from yrnode.programs.router.router_api import RouterClient, RouterError
+from yrnode.programs.router.router_api import RouterBusy, RouterClient, RouterError
+from yrnode.setbacks import FAILURES
 from yrnode.telemetry.events import EventLog
 from yrnode.timing import compute_backoff, wait_for_event
 
+_CHANGE = "change the ranks of the router"
 RECONCILE_PERIOD_S = 1.0
 CONFIRM_PERIOD_S = 0.2
 """Used while the router starts, and after a change was requested."""
@@ -35,6 +38,8 @@ REQUEST_TIMEOUT_S = 2.0
 ADD_TIMEOUT_S = 5.0
 MIN_RETRY_DELAY_S = 1.0
 MAX_RETRY_DELAY_S = 30.0
+BUSY_ATTEMPTS = 3
+"""The sample proxy may be idle for a moment."""
 READD_CONFIRMED_S = 10.0
 """A draining backend that was added again counts as serving if it is still listed after this time. One version of the
 sample proxy keeps such a backend, another removes it after its last request, and neither reports which it does."""
@@ -161,7 +166,9 @@ class RouterReconciler:
         if router.instance != self._instance:
             self._reset_observed_state(router.instance)
         try:
-            listed = await client.list_backends(REQUEST_TIMEOUT_S)
+            # A router that starts does not listen yet.
+            with FAILURES.attempt("read the ranks of the router", *(() if router.missing_gates else (RouterError,))):
+                listed = await client.list_backends(REQUEST_TIMEOUT_S)
         except RouterError as e:
             # The router's health check decides whether it is restarted.
             self._publish_status(str(e))
@@ -179,7 +186,11 @@ class RouterReconciler:
         self._is_restoring = False
         due = [change for change in changes if now >= self._get_retry(change).at]
         errors = await asyncio.gather(*(self._request_change(client, change) for change in due))
-        self._publish_status(next(filter(None, errors), ""))
+        if error := next(filter(None, errors), ""):
+            FAILURES.add(_CHANGE, error)
+        elif not changes:
+            FAILURES.end(_CHANGE)
+        self._publish_status(error)
         return CONFIRM_PERIOD_S if due else RECONCILE_PERIOD_S
 
     def _reset_observed_state(self, instance: str) -> None:
@@ -248,8 +259,16 @@ class RouterReconciler:
         except RouterError as e:
             if change.operation is Operation.REMOVE:
                 self._observed.draining.discard(backend.url)
+            elif isinstance(e, RouterBusy) and attempts >= BUSY_ATTEMPTS:
+                self._restart_behind_relay(backend.rank)
             return f"cannot {change.operation.value} {backend.rank}: {e}"
         return ""
+
+    def _restart_behind_relay(self, rank: str) -> None:
+        if may_restart_unnoticed(self._node_state.create_snapshot(time.monotonic())):
+            cause = Cause(Reason.NOT_ROUTED, f"it is too busy to take {rank} back; the relay holds the requests")
+            self._node_state.request_restart(ROUTER, cause)
+            self._node_state.wake.set()
 
     def _publish_status(self, error: str) -> None:
         """Update the router's part of the status page."""

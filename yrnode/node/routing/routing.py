@@ -23,6 +23,7 @@ from yrnode.node.routing.replica_probes import ReplicaProbes
 from yrnode.node.routing.router_access import RouterAccess, list_live_clients
 from yrnode.node.routing.router_reconciler import RouterReconciler
 from yrnode.node.routing.shared_address import SharedAddress
+from yrnode.policy.components.routers import get_entrance
 from yrnode.programs.router.router_api import RouterClient, RouterError, RouterUnreachable
 
 log = logging.getLogger("yrnode.node")
@@ -68,7 +69,7 @@ class Routing:
     async def stop_traffic(self, name: str, is_killed: bool) -> None:
         """Called before a component of this node stops."""
         cause = self._node_state.components[name].stop_cause
-        if name != ROUTER:
+        if name != get_entrance(self._node_state.create_snapshot(0.0)):
             await self.deregister_rank(name, is_killed)
         elif cause is not None and not cause.is_problem:
             await self.address.wait_for_hand_over()

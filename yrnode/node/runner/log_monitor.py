@@ -21,6 +21,7 @@ from yrnode.process.instance import Instance
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.base.checks import disk
 from yrnode.programs.specs import list_client_logs, list_own_log_dirs
+from yrnode.setbacks import DROPS
 from yrnode.telemetry.events import EventLog
 
 log = logging.getLogger("yrnode.node")
@@ -70,6 +71,7 @@ def _rotate_log(path: Path) -> str:
         return f"{path} cannot be rotated: {e.strerror}"
     if lost_bytes:
         log.warning("%s: disk full, %d MB of older output removed", path, lost_bytes // MB)
+        DROPS.add(f"bytes of {path}", "there was no space to rotate it", lost_bytes)
     return ""
 
 

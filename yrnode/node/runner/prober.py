@@ -18,6 +18,7 @@ from yrnode.programs import health_checks
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.cpu_starvation import CpuStarvationGuard
 from yrnode.scheduling import wait_turn
+from yrnode.setbacks import FAILURES
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -59,12 +60,17 @@ class Prober:
     async def _run(self, spec: CheckSpec) -> None:
         check = health_checks.create_check(self.instance.spec.kind, spec, self.context)
         guard = CpuStarvationGuard(check)
+        task = f"run the check {spec.name} of {self.instance.spec.name}"
         try:
             while not self._closed:
                 if self._may_run(spec):
                     with guard.measure_probe(spec.timeout_s):
                         result = await self._probe(check, spec)
                     self.report(self.instance.id, spec.name, guard.adjust_result(result))
+                    if "no_verdict" in result.measurements:
+                        FAILURES.add(task, result.detail)
+                    else:
+                        FAILURES.end(task)
                 passed = self.get_histories()[spec.name].passed
                 if passed and not spec.runs_when_ready:
                     return
@@ -72,6 +78,7 @@ class Prober:
                 is_gate = spec.gate and not passed
                 await (asyncio.sleep(spec.gate_period_s) if is_gate else wait_turn(spec.period_s, self.offset_s))
         finally:
+            FAILURES.end(task)
             with contextlib.suppress(Exception):
                 await check.close()
 
@@ -91,14 +98,15 @@ class Prober:
         except asyncio.TimeoutError:
             late_s = time.monotonic() - started_at - spec.timeout_s
             if late_s > STALL_THRESHOLD_S:
-                result = unknown(f"yrnode itself was stalled for {late_s:.1f} s")
+                result = unknown(f"yrnode itself was stalled for {late_s:.1f} s", no_verdict=1)
             elif spec.host_only:
-                result = unknown(f"reading this host's processes or files took more than {spec.timeout_s:g} s")
+                detail = f"reading this host's processes or files took more than {spec.timeout_s:g} s"
+                result = unknown(detail, no_verdict=1)
             else:
                 result = fail(f"no answer within {spec.timeout_s:g} s", timed_out=1)
         except Exception as e:
             # An error of the check says nothing about the component.
-            result = unknown(f"the check itself failed: {e!r}")
+            result = unknown(f"the check itself failed: {e!r}", no_verdict=1)
         return replace(result, duration_s=time.monotonic() - started_at)
 
     async def close(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.replacement import Replacement, Replacements
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Connection, GroupView, Snapshot
 
 
 def choose_replacements(snapshot: Snapshot) -> Replacements:
@@ -70,6 +70,8 @@ def find_restart_cause(group: GroupView, snapshot: Snapshot) -> Cause | None:
     if not has_replacements or group.kind is not GroupKind.SERVING or snapshot.revisions.is_outdated(group.name):
         return None
     for old, new in list_replaced_nodes(record, snapshot).items():
+        if old in snapshot.absent_nodes and snapshot.absent_nodes[old].connection is Connection.NO_ANSWER:
+            return Cause(Reason.NODE_LOST, "lost its power or its network", f"{new} has replaced it", node=old)
         return Cause(Reason.NODE_LOST, f"was replaced by {new}", node=old)
     if record.nodes != group.nodes:
         return Cause(Reason.ETCD_DATA_LOST, "etcd lost a replacement of its nodes")

@@ -10,6 +10,7 @@ from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.group import GroupKind, GroupState
+from yrnode.model.layout import RELAY
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
@@ -41,7 +42,9 @@ def decide_action(component: ComponentView, snapshot: Snapshot) -> ComponentActi
     if _must_stop_for_revision(component, snapshot):
         revision = name_revision(snapshot.revisions.assigned.get(component.spec.rollout_target, ""))
         cause = Cause(Reason.OPERATOR, f"restarts with {revision}")
-        return ComponentAction(ComponentOperation.STOP, component.name, cause)
+        # A relay that stops needs its router for its last requests.
+        waits = component.tier is Tier.ROUTER and state in RUNNING and not may_stop(component, snapshot)
+        return None if waits else ComponentAction(ComponentOperation.STOP, component.name, cause)
     match state:
         case ComponentState.STOPPED | ComponentState.BACKOFF:
             return _decide_when_stopped(component, snapshot)
@@ -62,8 +65,12 @@ def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> boo
     is_replaced = (
         group is not None and snapshot.node_name not in group.record.nodes and not group.must_stop(component)
     )
-    stops_alone = component.state in RUNNING and (target == component.name or is_replaced)
-    return (stops_alone or component.state is ComponentState.CLEANING) and snapshot.revisions.is_outdated(target)
+    stops_alone = component.state in RUNNING and (
+        target == component.name or component.tier is Tier.RELAY or is_replaced
+    )
+    return (stops_alone or component.state is ComponentState.CLEANING) and snapshot.revisions.must_replace(
+        component.spec
+    )
 
 
 def should_run(component: ComponentView, snapshot: Snapshot) -> bool:
@@ -226,6 +233,9 @@ def _may_recover_by_itself(snapshot: Snapshot) -> bool:
 
 def may_stop(component: ComponentView, snapshot: Snapshot) -> bool:
     """Whether all components that depend on this one have stopped, if they should. Applies to requested stops."""
+    if component.tier is Tier.ENGINE and RELAY in snapshot.components and not snapshot.shutting_down:
+        # A relay that finishes its requests moves those of a rank that stops.
+        return True
     higher = (c for c in snapshot.list_higher_components(component.tier) if not mounts.is_stop_blocked(c, snapshot))
     return not any(other.state in WITH_PROCESS and _is_about_to_stop(other, snapshot) for other in higher)
 
@@ -235,6 +245,7 @@ def _is_about_to_stop(component: ComponentView, snapshot: Snapshot) -> bool:
     if component.restart_request is not None or (group is not None and group.restart_request is not None):
         return True
     is_stopping = component.state is ComponentState.STOPPING or not should_run(component, snapshot)
+    is_stopping |= component.tier is Tier.RELAY and snapshot.revisions.must_replace(component.spec)
     return is_stopping or (group is not None and group.record.state is not GroupState.RUNNING)
 
 

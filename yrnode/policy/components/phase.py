@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from yrnode.model.cause import HOST_PROBLEMS
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupKind, GroupState, Phase, PhaseReport
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components import component
 from yrnode.policy.ranks import wrong_answers
+from yrnode.policy.ranks.stuck_starts import is_stuck_here
 
 BEFORE_READY = (Phase.CLEAN, Phase.STARTING)
 
@@ -20,6 +22,8 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
     """Return what this node should publish for its part of the group."""
     phase, detail = _determine_phase(group, snapshot)
     report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail)
+    if phase is Phase.STARTING:
+        return replace(report, is_stuck=is_stuck_here(group, snapshot))
     if phase is not Phase.READY or not group.record.rollout.may_return:
         return report
     fails_probes = wrong_answers.find_failed_trial(group, snapshot) is not None
@@ -74,6 +78,18 @@ def get_ready_since(group: GroupView, cluster: ClusterState, now: float) -> floa
     if any((report.generation, report.phase) != (group.record.generation, Phase.READY) for report in present):
         return None
     return now if group.ready_since is None and len(present) == len(group.remaining_nodes) else group.ready_since
+
+
+def list_groups_with_new_ready_node(old: ClusterState, new: ClusterState) -> Iterator[str]:
+    for name, reports in new.reports_by_group.items() if new.reports_by_group is not old.reports_by_group else ():
+        before = old.phase_reports(name)
+        is_changed = name != CACHE_GROUP and reports is not before
+        if is_changed and _count_ready(reports) > _count_ready(before):
+            yield name
+
+
+def _count_ready(reports: Mapping[str, PhaseReport]) -> int:
+    return sum(report.phase is Phase.READY for report in reports.values())
 
 
 def get_starting_since(group: GroupView, cluster: ClusterState, now: float) -> dict[str, float]:

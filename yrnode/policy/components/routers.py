@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration, OperatorRequest
-from yrnode.model.layout import KEEPALIVED, ROUTER, RouterLayout
+from yrnode.model.incident import Problem
+from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.policy.cluster.operator_requests import is_component_paused
 
 FINISH_REQUESTS_S = 60.0
 """How long a router may finish its requests after a planned stop that sets no time."""
@@ -44,6 +46,11 @@ def is_ready(registration: NodeRegistration) -> bool:
     return ROUTER in reported and all(part.state is ComponentState.READY for part in parts)
 
 
+def is_about_router(problem: Problem) -> bool:
+    """Or about its relay, which works while it refuses a request."""
+    return problem.cause.component in (ROUTER, RELAY) and problem.cause.reason is not Reason.DEADLY_REQUEST
+
+
 def should_run(registration: NodeRegistration) -> bool:
     """Whether the node has not reported that its router is stopped on purpose."""
     reported = registration.health.revisions.components.get(ROUTER)
@@ -67,9 +74,30 @@ def has_successor(snapshot: Snapshot) -> bool:
     )
 
 
+def get_entrance(snapshot: Snapshot) -> str:
+    """The component that has the connections of clients."""
+    return RELAY if RELAY in snapshot.components else ROUTER
+
+
+def list_parts(snapshot: Snapshot) -> list[ComponentView]:
+    """This node's router, and its relay."""
+    return [snapshot.components[name] for name in (ROUTER, RELAY) if name in snapshot.components]
+
+
+def may_restart_unnoticed(snapshot: Snapshot) -> bool:
+    """Whether a relay would hold the requests during a restart of the router, and no operator has other plans."""
+    return RELAY in snapshot.components and all(
+        part.state is ComponentState.READY and part.should_run and not is_component_paused(part, snapshot)
+        for part in list_parts(snapshot)
+    )
+
+
 def find_stop_with_node(component: ComponentView, snapshot: Snapshot) -> Cause | None:
     """The router of a node that is drained or stopped runs only while no other one can take its requests."""
-    request = find_node_stop(snapshot.node_name, snapshot) if component.name == ROUTER else None
+    if component.name == RELAY and (stop := snapshot.components[ROUTER].stop_request):
+        # Its clients would wait in vain.
+        return stop
+    request = find_node_stop(snapshot.node_name, snapshot) if component.name in (ROUTER, RELAY) else None
     if request is None or len(snapshot.router_layout.nodes) < 2:
         return None
     stops = has_successor(snapshot) if snapshot.cluster_synced else component.state not in RUNNING
@@ -80,11 +108,16 @@ def choose_stop_grace_s(component: ComponentView, snapshot: Snapshot) -> float:
     """A router finishes its requests after SIGTERM, and accepts no new ones. So it gets time only if others do."""
     usual_s = component.spec.stop_grace_s
     is_planned = component.stop_cause is not None and not component.stop_cause.is_problem
-    if component.name != ROUTER or not is_planned or not list_other_serving_routers(snapshot.node_name, snapshot):
+    if (
+        component.name != get_entrance(snapshot)
+        or not is_planned
+        or not list_other_serving_routers(snapshot.node_name, snapshot)
+    ):
         return usual_s
     drain = find_node_stop(snapshot.node_name, snapshot)
     if drain is not None and drain.drain_s:
-        return drain.drain_s
+        # At the limit the ranks stop, and a relay then moves their streams.
+        return drain.drain_s + FINISH_REQUESTS_S * (component.name == RELAY)
     rollout = snapshot.operator_requests.get(ROUTER) if snapshot.revisions.is_outdated(ROUTER) else None
     return FINISH_REQUESTS_S if rollout is None else max(usual_s, rollout.drain_s)
 

@@ -17,7 +17,8 @@ from yrnode.policy.cluster import operator_requests
 
 def build_records(group: GroupView, record: GroupRecord, snapshot: Snapshot) -> dict[str, GroupRecord]:
     """Return the next records of the groups that restart with this one, by group. They count no failure."""
-    if operator_requests.is_stopped(group.name, snapshot):
+    request = snapshot.operator_requests.get(group.name)
+    if request is not None and request.stops_target:
         # The coupled groups restart when this one starts again.
         return {}
     coupled = find_coupled_records(group.coupled_groups, snapshot)

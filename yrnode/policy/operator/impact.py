@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import GroupState
-from yrnode.model.layout import ROUTER
+from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView, NodeView, Snapshot
@@ -88,6 +88,8 @@ def _list_affected_components(request: ResolvedRequest) -> list[ComponentView]:
     names = {*request.singles, *members}
     if request.target == snapshot.node_name and request.is_node and routers.has_successor(snapshot):
         names.add(ROUTER)
+    if ROUTER in names and request.verb is not RESTART:
+        names.add(RELAY)
     own = [c for c in snapshot.components.values() if c.name in names]
     if request.verb is START:
         lost = {rank for name in request.groups for rank in lost_ranks.get_recovery(name, snapshot).lost_ranks}

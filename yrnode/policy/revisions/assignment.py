@@ -111,4 +111,5 @@ def may_install(target: str, members: Iterable[ComponentView], snapshot: Snapsho
     stays_here = target in revisions.component_targets and revisions.rendered[revision].list_specs(target)
     if stays_here and not revisions.needs_restart(target, revisions.installed.get(target, ""), revision):
         return True
-    return not any(member.state in (*WITH_PROCESS, ComponentState.CLEANING) for member in members)
+    replaced = (member for member in members if revisions.must_replace(member.spec))
+    return not any(member.state in (*WITH_PROCESS, ComponentState.CLEANING) for member in replaced)

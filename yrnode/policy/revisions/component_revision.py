@@ -40,7 +40,8 @@ def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRol
     if component is None or snapshot.revisions.is_outdated(name):
         return None
     can_return = state.may_return and good and good.list_specs(name)
-    if can_return and (cause := trial.find_component_failure(component, snapshot)):
+    parts = (part for part in snapshot.components.values() if part.spec.rollout_target == name)
+    if can_return and (cause := next(filter(None, (trial.find_component_failure(p, snapshot) for p in parts)), None)):
         reason = str(replace(cause, node=snapshot.node_name))
         return SaveRollout(name, state.return_to_good(reason))
     is_ready = component.state is ComponentState.READY and component.exit_cause is None

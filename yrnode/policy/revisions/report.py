@@ -28,6 +28,8 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
     components = {}
     for name, state in revisions.rollouts.items():
         if view := snapshot.components.get(name):
+            if name == ROUTER:
+                view = next((p for p in routers.list_parts(snapshot) if p.state is not ComponentState.READY), view)
             # Not `assigned`, which follows the state only in the next reconcile.
             is_outdated = revisions.installed.get(name) != state.revision
             is_ending = is_outdated or (view.exit_cause is not None and view.state in RUNNING)
@@ -71,7 +73,7 @@ def list_target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
             if layout.is_cache and (change := find_outdated_endpoints(record, snapshot)):
                 status = replace(status, is_pending=True, changes=(*status.changes, change))
             statuses.append(status)
-    return sorted(statuses, key=lambda status: status.tier.order)
+    return sorted(statuses, key=lambda status: status.order)
 
 
 def _compare_with_current(status: TargetStatus, revisions: RevisionView) -> TargetStatus:
@@ -116,7 +118,7 @@ def _waits_for_router(name: str, snapshot: Snapshot) -> bool:
 
 def _is_working(router: NodeRegistration) -> bool:
     problems = router.health.problems
-    has_problem = any(p.cause.component == ROUTER for p in problems) or route.find_service_failure(problems)
+    has_problem = any(map(routers.is_about_router, problems)) or route.find_service_failure(problems)
     return routers.should_run(router) and not has_problem
 
 

@@ -83,7 +83,7 @@ def _holds(failed: TargetStatus, status: TargetStatus, replicas: Collection[str]
 def _get_position(status: TargetStatus) -> tuple[bool, int, bool]:
     """Removals follow the groups that may still use them. Within a tier, a target that does not work is first, so
     that it can serve while the others restart."""
-    return status.is_removed, status.tier.order, status.progress is RolloutProgress.READY
+    return status.is_removed, status.order, status.progress is RolloutProgress.READY
 
 
 def _list_names(statuses: Iterable[TargetStatus]) -> list[str]:

@@ -84,15 +84,23 @@ def _stops_last_router(member: str, snapshot: Snapshot) -> bool:
     """Whether clients lose their router. `member`: empty for all steps together."""
     revisions = snapshot.revisions
     if not revisions.has_router_on_each_node:
-        return revisions.needs_restart(ROUTER, revisions.assigned[ROUTER], revisions.current)
+        return closes_router_port(revisions.assigned[ROUTER], snapshot)
     for status in list_target_statuses(snapshot):
         if status.name != ROUTER or member not in ("", status.node):
             continue
-        stops = status.is_removed or revisions.needs_restart(ROUTER, status.rollout.revision, revisions.current)
+        stops = status.is_removed or closes_router_port(status.rollout.revision, snapshot)
         has_new_port = not status.is_removed and any(change.key == "router.port" for change in status.changes)
         if has_new_port or (stops and not list_other_serving_routers(status.node, snapshot)):
             return True
     return False
+
+
+def closes_router_port(running: str, snapshot: Snapshot) -> bool:
+    """Whether the process that has it restarts for the current revision."""
+    revisions = snapshot.revisions
+    return revisions.needs_restart(ROUTER, running, revisions.current) and not revisions.keeps_relay(
+        running, revisions.current
+    )
 
 
 def may_serve(name: str, snapshot: Snapshot) -> bool:

@@ -1,9 +1,9 @@
 """Decide whether a new revision has failed, or has become the good one.
 
-It has failed with wrong answers, with the first failure before it is ready, or with the third one. Only failures that
-count against the restart limit matter, and a problem of the host that prevents its first two starts. It is good after
-10 minutes ready, or at once if none is good yet. One that has been ready also becomes good with the next rollout,
-which therefore returns to what served just before it.
+It has failed with wrong answers, a stuck start, the first failure before it is ready, or the third one.
+Only failures that count against the restart limit matter, and a problem of the host that prevents its first two
+starts. It is good after 10 minutes ready, or at once if none is good yet. One that has been ready also becomes good
+with the next rollout, which therefore returns to what served just before it.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components.component import find_exemption
 from yrnode.policy.ranks import wrong_answers
+from yrnode.policy.ranks.stuck_starts import find_stuck_trial
 
 MAX_FAILURES = 3
 _START_FAILURES = (Reason.CONFIGURATION, Reason.START_FAILED, Reason.START_TIMEOUT)
@@ -35,8 +36,8 @@ def record_success(state: RolloutState, ready_since: float | None, now: float) -
 
 def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: Snapshot) -> Cause | None:
     """`update`: the restart or failure of the group that is due, if any."""
-    if wrong := wrong_answers.find_failed_trial(group, snapshot):
-        return wrong
+    if found := wrong_answers.find_failed_trial(group, snapshot) or find_stuck_trial(group, snapshot):
+        return found
     members = snapshot.list_remaining_members(group)
     if update is not None:
         cause = update.cause
@@ -52,6 +53,9 @@ def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: 
     workers = members if group.kind is GroupKind.CACHE else ()
     # A worker may still show its failure in an earlier attempt with the same revision.
     tried = (w for w in workers if w.stop_cause is None or w.group_generation >= group.record.generation)
+    if group.record.rollout.has_served:
+        # A worker that joins a running cache may fail its first start, and a return would empty the cache.
+        tried = (w for w in tried if w.failure_count >= MAX_FAILURES or w.state is ComponentState.FAILED)
     return next(filter(None, (find_component_failure(worker, snapshot) for worker in tried)), None)
 
 

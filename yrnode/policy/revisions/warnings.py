@@ -27,7 +27,10 @@ def list_warnings(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
     own = next(status for status in statuses if (status.name, status.node) == (plan.target, plan.member))
     failed = find_failed_twin(own, statuses, snapshot.router_layout.replicas)
     failures = [f"the same change has failed on {failed.label}: {failed.rollout.return_reason}"] if failed else []
-    if plan.target == ROUTER and plan.member and not plan.has_outage and not snapshot.router_layout.address:
+    stays_reachable = snapshot.router_layout.address or snapshot.revisions.keeps_relay(
+        own.rollout.revision, snapshot.revisions.current
+    )
+    if plan.target == ROUTER and plan.member and not plan.has_outage and not stays_reachable:
         failures.append(f"without router.address, the clients of {plan.member} must use another router meanwhile")
     return [*failures, *_list_model_warnings(plan, snapshot), *_describe_return(own, snapshot)]
 

@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.snapshot import Connection, Snapshot
-from yrnode.policy.components.routers import list_other_serving_routers
+from yrnode.policy.components.routers import get_entrance, list_other_serving_routers
 
 NAME_CHECK = "name"
 
 
 def find_router_problem(snapshot: Snapshot) -> str:
     """Return why clients must not use this node's router, whatever its backends are."""
-    router = snapshot.components.get(ROUTER)
+    router = snapshot.components.get(get_entrance(snapshot))
     name = snapshot.node_checks.get(NAME_CHECK)
     if router is None:
         return f"node {snapshot.node_name} runs no router"
     if name is not None and name.failing:
         return f"another machine holds the name {snapshot.node_name}"
     if router.exit_cause is not None:
-        return "the router has exited"
-    return "" if router.state in PAST_STARTUP else f"the router is {router.state.value}"
+        return f"the {router.name} has exited"
+    return "" if router.state in PAST_STARTUP else f"the {router.name} is {router.state.value}"
 
 
 def find_unserved_reason(routed: tuple[str, ...] | None, snapshot: Snapshot) -> str:

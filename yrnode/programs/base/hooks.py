@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -18,6 +19,11 @@ from yrnode.process.instance_output import read_instance_output
 from yrnode.process.launch import InstanceOwner
 from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.telemetry.events import EventLog
+
+_ERROR_LINE = re.compile(
+    r"(?:(?!INFO|WARN|DEBUG).){0,120}?(\b(ERROR|FATAL|CRITICAL)\b|\w(Error|Exception): |^E\d{4})"
+)
+"""A line of a lower level may quote an error."""
 
 
 class NodeAccess(Protocol):
@@ -103,6 +109,10 @@ class LifecycleHooks:
     def find_logged_error(self, lines: list[str], of_request: bool) -> str:
         """For a member of a failed group. `of_request`: an error that has ended only a request counts too."""
         return ""
+
+    def find_recent_error(self, lines: list[str]) -> str:
+        """For an instance that still runs, and may have survived it."""
+        return next((line.strip() for line in reversed(lines) if _ERROR_LINE.match(line)), "")
 
     def must_kill(self) -> bool:
         """Whether the instance that is being stopped gets no grace period."""

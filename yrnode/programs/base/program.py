@@ -1,4 +1,4 @@
-"""The description of a program: all that the rest of yrnode knows about it."""
+"""The description of a program: how to run, check and roll out its components."""
 
 from __future__ import annotations
 

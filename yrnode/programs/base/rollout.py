@@ -27,6 +27,8 @@ class TargetSettings:
     """They replace values in the digest, so that two ways to write the same processes have the same one."""
     live_keys: tuple[str, ...] = ()
     """A rollout that changes only these keeps the process."""
+    parts: Mapping[str, Settings] = field(default_factory=dict)
+    """By the key of a further digest: what determines a component that may outlive a change of the others."""
 
 
 @dataclass(frozen=True)

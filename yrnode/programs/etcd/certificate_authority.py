@@ -14,6 +14,8 @@ from yrnode.config.etcd import CA, CERT, CERTIFICATE_DNS_NAME, KEY
 from yrnode.model.errors import UsageError
 
 CA_KEY = "ca.key"
+SHARED = "all"
+"""The directory of the shared files in that of the CA. No node can have this name."""
 DAYS = 3650
 """Any key of this CA gives full access to etcd until the CA is replaced, so a shorter validity would protect
 little."""

@@ -30,6 +30,8 @@ def list_checks(stage: Stage) -> Checks:
             from yrnode.programs.etcd import preflight_upgrade
 
             return {preflight_upgrade.NAME: preflight_upgrade.check_etcd_upgrade}
+        case Stage.WATCH:
+            return {preflight_certificates.NAME: preflight_certificates.check_certificates}
         case Stage.FULL:
             return {"versions": preflight_version.check_etcd_version}
     return {}

@@ -10,7 +10,7 @@ from pathlib import Path
 from yrnode.config.certificates import list_certificate_files, read_expiry, read_verified_addresses
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import LOOPBACK, list_etcd_nodes
-from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
 
 NAME = "certificates"
 DAY_S = 86400.0
@@ -71,8 +71,10 @@ def evaluate_certificates(file: Path, expiry: float, now: float, advice: str) ->
     date = time.strftime("%Y-%m-%d", time.gmtime(expiry))
     days = (expiry - now) / DAY_S
     if days <= 0:
-        return Finding.blocker(NAME, f"{file} expired on {date}", "a valid certificate", advice)
+        return Finding(
+            NAME, Severity.BLOCKER, f"{file} expired on {date}", "a valid certificate", advice, is_expiring=True
+        )
     if days < MIN_DAYS:
         message = f"{file} expires on {date}, in {days:.0f} days"
-        return Finding.warning(NAME, message, f"more than {MIN_DAYS} days", advice)
+        return Finding(NAME, Severity.WARNING, message, f"more than {MIN_DAYS} days", advice, is_expiring=True)
     return Finding.ok(NAME, f"{file} is valid until {date}")

@@ -16,7 +16,7 @@ import aiohttp
 
 from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import Backend, Role
-from yrnode.programs.router.router_api import RouterError, request_router
+from yrnode.programs.router.router_api import RouterBusy, RouterError, request_router
 
 ROLES = (Role.PREFILL, Role.DECODE)
 ADD_POLL_PERIOD_S = 0.2
@@ -38,7 +38,7 @@ class AscendProxy:
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
         # A marked backend gets requests only if the proxy has no other one.
         if backend.group in self._replicas and await self._stays_marked(backend, timeout_s):
-            raise RouterError(_MUST_BE_IDLE)
+            raise RouterBusy(_MUST_BE_IDLE)
         await self._change("add", backend.role, [backend], timeout_s)
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
@@ -87,7 +87,7 @@ class ReplicaAscendProxy(AscendProxy):
         if await self._stays_marked(backend, timeout_s):
             # An interrupted add may have left it with one role, and without a mark for removal.
             await self.remove_backend(backend, timeout_s)
-            raise RouterError(_MUST_BE_IDLE)
+            raise RouterBusy(_MUST_BE_IDLE)
         deadline = time.monotonic() + timeout_s
         # The proxy queues an address for only one role at a time.
         for role in ROLES:

@@ -20,7 +20,7 @@ def list_executables(host: Host) -> list[Executable]:
 
 def list_checks(stage: Stage) -> Checks:
     match stage:
-        case Stage.START:
+        case Stage.START | Stage.WATCH:
             return {programs.NAME: check_script}
         case Stage.REVISION:
             from yrnode.programs.router import preflight_keepalived

@@ -6,14 +6,17 @@ another, and starts on a further node with `apply`, as a service does.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import dump_for_digest
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.config.router import Router
-from yrnode.model.layout import KEEPALIVED, ROUTER
+from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
+from yrnode.model.rendered import RELAY_DIGEST
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
 
@@ -23,14 +26,26 @@ _ROUTED = ("router.groups", "router.prefill", "router.decode", "models behind th
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
     router = cluster.router
     if router is not None and router.nodes:
-        return _describe_several(cluster, router) | _describe_keepalived(cluster, router)
+        return {ROUTER: _add_relay(_describe_several(cluster, router), router)} | _describe_keepalived(
+            cluster, router
+        )
     target = RolloutTarget(
         tier=Tier.ROUTER,
         component_nodes={ROUTER: router.all_nodes if router else ()},
         state_place=StatePlace.EVERY_NODE,
         uses_scripts=True,
     )
-    return {ROUTER: TargetSettings(target, _select_router(cluster, router) if router else {}, live_keys=_ROUTED)}
+    settings = TargetSettings(target, _select_router(cluster, router) if router else {}, live_keys=_ROUTED)
+    return {ROUTER: _add_relay(settings, router)}
+
+
+def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSettings:
+    if router is None or router.relay is None:
+        return settings
+    target = replace(settings.target, component_nodes=dict.fromkeys((ROUTER, RELAY), router.all_nodes))
+    own = {key: settings.values[f"router.{key}"] for key in ("relay", "node", "port", "user")}
+    own["router"] = router.relay_host, router.own_port, router.resumes_streams
+    return replace(settings, target=target, parts={RELAY_DIGEST: own})
 
 
 def _describe_node_by_node(name: str, tier: Tier, router: Router) -> RolloutTarget:
@@ -43,11 +58,11 @@ def _describe_node_by_node(name: str, tier: Tier, router: Router) -> RolloutTarg
     )
 
 
-def _describe_several(cluster: Cluster, router: Router) -> dict[str, TargetSettings]:
+def _describe_several(cluster: Cluster, router: Router) -> TargetSettings:
     target = _describe_node_by_node(ROUTER, Tier.ROUTER, router)
     values = {**_select_router(cluster, router), "router.nodes": list(router.nodes)}
     # The process on one node does not depend on the other nodes.
-    return {ROUTER: TargetSettings(target, values, resolved={"router.nodes": None}, live_keys=_ROUTED)}
+    return TargetSettings(target, values, resolved={"router.nodes": None}, live_keys=_ROUTED)
 
 
 def _describe_keepalived(cluster: Cluster, router: Router) -> dict[str, TargetSettings]:

@@ -11,6 +11,7 @@ from yrnode.model.json_text import decode_body
 from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import Backend
 from yrnode.programs.base.checks.http import describe_request_error, send_request
+from yrnode.relay.messages import NO_ROUTER
 
 
 class RouterError(Exception):
@@ -19,6 +20,10 @@ class RouterError(Exception):
 
 class RouterUnreachable(RouterError):
     """No process listens on the router's port, so it sends no requests to its backends."""
+
+
+class RouterBusy(RouterError):
+    """It takes the backend again only when it has no requests, or after a restart."""
 
 
 class RouterClient(Protocol):
@@ -50,5 +55,7 @@ async def request_router(http: aiohttp.ClientSession, method: str, url: str, tim
         raise (RouterUnreachable if refused else RouterError)(f"{url}: {describe_request_error(e)}") from None
     if status != 200:
         text = " ".join(body.decode("utf-8", "replace").split())
-        raise RouterError(f"{url}: HTTP {status} {shorten_text(text, 160)}".rstrip())
+        raise (RouterUnreachable if NO_ROUTER in text else RouterError)(
+            f"{url}: HTTP {status} {shorten_text(text, 160)}".rstrip()
+        )
     return decode_body(body)

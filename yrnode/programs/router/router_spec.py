@@ -16,7 +16,14 @@ import aiohttp
 
 from yrnode.config.arguments import format_arguments, merge_rank_args, merge_rank_env
 from yrnode.config.cluster import CheckSettings, Cluster
-from yrnode.config.layout import get_head_node, get_router_health, get_router_url, list_backends, list_router_groups
+from yrnode.config.layout import (
+    get_head_node,
+    get_inner_router_url,
+    get_router_health,
+    get_router_host,
+    list_backends,
+    list_router_groups,
+)
 from yrnode.config.routed_groups import build_router_layout, list_roles
 from yrnode.config.router import Router
 from yrnode.config.vllm_arguments import is_encoder_group
@@ -98,12 +105,16 @@ def build_spec(host: Host, router: Router) -> ComponentSpec:
     login = build_login_variables(account, host.get_working_dir(NAME))
     env = environment.prepend_program_dir({**host.engine_env, **login, **_build_variables(host, router)}, program)
     script = [str(router.script)] if router.is_sample_proxy else []
-    url = get_router_url(cluster, host.node)
+    url = get_inner_router_url(cluster, host.node)
     return ComponentSpec(
         NAME,
         "router",
         Tier.ROUTER,
-        (*program, *script, *format_arguments({**_derive_arguments(host, router), **router.args})),
+        (
+            *program,
+            *script,
+            *format_arguments(_derive_arguments(host, router) | router.args | _derive_relay_arguments(host, router)),
+        ),
         proxy_variables.bypass_proxies(cluster, environment.expand_variables(router.env, env)),
         host.get_working_dir(NAME),
         host.get_log_file(NAME),
@@ -153,7 +164,7 @@ def find_prompt_hazard(cluster: Cluster) -> str:
 
 
 def _list_required_ports(host: Host, router: Router) -> Iterable[RequiredPort]:
-    yield RequiredPort(host.address, router.port, "router.port")
+    yield RequiredPort(get_router_host(host.cluster, router, host.node), router.own_port, "router.port")
     if address := find_metrics_address(router):
         yield RequiredPort(*address, "router.args.prometheus-port")
 
@@ -174,6 +185,14 @@ def _derive_arguments(host: Host, router: Router) -> dict[str, Any]:
         # It starts without backends. It needs --enable-igw to add prefill and decode later, or to route by model.
         return {**address, "enable-igw": True} if _needs_gateway(build_router_layout(host.cluster)) else address
     return {}
+
+
+def _derive_relay_arguments(host: Host, router: Router) -> dict[str, Any]:
+    """With retries of its own, the router would give a deadly request to every replica."""
+    if router.relay is None or router.kind == "command":
+        return {}
+    no_retries = {"max-retries": "1"} if router.is_sample_proxy else {"disable-retries": True}
+    return {"host": get_router_host(host.cluster, router, host.node), "port": str(router.own_port), **no_retries}
 
 
 def _needs_gateway(layout: RouterLayout) -> bool:
@@ -219,15 +238,14 @@ def _find_key(cluster: Cluster, env: Mapping[str, str]) -> str:
 
 
 def create_client(
-    cluster: Cluster, layout: RouterLayout, http: aiohttp.ClientSession, node: str, env: Mapping[str, str]
+    cluster: Cluster, layout: RouterLayout, http: aiohttp.ClientSession, url: str, env: Mapping[str, str]
 ) -> RouterClient | None:
-    """For the API of this node's router. None without a router, and for one without a known API.
+    """For the API of one router. None without a router, and for one without a known API.
 
     `layout`: that of the router's own revision. In `cluster`, its groups may run other ones. `env`: after the
     scripts of `env_from`.
     """
     router = cluster.router
-    url = get_router_url(cluster, node)
     if router is None or router.kind in ("command", "layerwise-proxy"):
         return None
     if router.kind == "ascend-proxy":

@@ -55,6 +55,8 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
     for key, service in layout.list_group_services(cluster, name).items():
         # Stored digests have these two keys.
         settings[f"services.{key}"] = dump_for_digest(service) | {"needed_by": [], "part_of": name}
+    if layout.resumes_streams(cluster, name):
+        settings["router.relay"] = True
     if group.has_config_file and not group.overrides_config_file:
         settings[f"default flags of {name}"] = "left to its config file"
     if group.kv_connector.ascend_store is not None:

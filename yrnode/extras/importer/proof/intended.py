@@ -1,4 +1,4 @@
-"""What yrnode does otherwise than a script, on purpose. docs/import.md shows both tables."""
+"""What yrnode does otherwise than a script, on purpose. docs/guides/migrating.md shows both tables."""
 
 import os
 import re

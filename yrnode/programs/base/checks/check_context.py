@@ -82,7 +82,9 @@ class Check(ABC):
         result = await self.probe(subject)
         stalled_s = self.context.loop_monitor.get_stalled_s(started_at)
         if result.status is CheckStatus.FAIL and stalled_s:
-            return unknown(f"event loop stalled for {stalled_s:.1f} s; result discarded: {result.detail}")
+            return unknown(
+                f"event loop stalled for {stalled_s:.1f} s; result discarded: {result.detail}", no_verdict=1
+            )
         return result
 
     @abstractmethod

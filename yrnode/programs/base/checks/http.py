@@ -36,7 +36,7 @@ class HttpCheck(Check):
         return self.evaluate_status(shown, status, subject)
 
     def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
-        return ok(f"{url}: HTTP 200") if status == 200 else fail(f"{url}: HTTP {status}")
+        return ok(f"{url}: HTTP 200") if status == 200 else fail(f"{url}: HTTP {status}", answered=1)
 
 
 async def send_request(
@@ -53,9 +53,9 @@ def classify_request_error(error: BaseException, detail: str) -> CheckResult:
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return unknown(f"{detail}; to find the certificate: yrnode check")
+            return unknown(f"{detail}; to find the certificate: yrnode check", no_verdict=1)
         if getattr(getattr(cause, "os_error", cause), "errno", None) in _LOCAL_ERRORS:
-            return unknown(f"{detail}; yrnode could not send the request")
+            return unknown(f"{detail}; yrnode could not send the request", no_verdict=1)
         cause = cause.__cause__ or cause.__context__
     return fail(detail)
 

@@ -46,6 +46,8 @@ class Finding:
     """The component that cannot start, if the others may run without it."""
     is_hardware_fault: bool = False
     """It does not keep yrnode from trying a start, but may explain why one has failed."""
+    is_expiring: bool = False
+    """Something ends soon, or has ended, by the calendar."""
 
     @classmethod
     def summary(cls, name: str, message: str) -> Finding:
@@ -114,6 +116,8 @@ class Stage(Enum):
     """Runs a program. For a new revision, and in `yrnode check`."""
     FULL = auto()
     """Only in `yrnode check`."""
+    WATCH = auto()
+    """Checks of the other stages whose findings come with time. The daemon repeats them."""
     QUERY = auto()
     """Only in `yrnode check`. Starts the Python of a component, which takes long on a busy host."""
 

@@ -41,6 +41,8 @@ READ_HEAD_TIMEOUT_S = 2.0
 # Without metrics, only a late answer distinguishes a long queue from a hang, so missed canaries stay in it.
 MAX_LATE_CANARIES = 40
 LATE_ANSWER_S = 720.0
+START_RETRY_DELAY_S = 5.0
+"""Long enough for `progress` to see the empty queue, which shows that the engine does not compile."""
 MAX_RETRY_DELAY_S = 30.0
 """Each canary that decode does not answer may hold a block of prefill for minutes, so retries become rarer."""
 
@@ -229,5 +231,6 @@ class DecodeCanaryCheck(CanaryCheck):
         if result.status is CheckStatus.OK:
             self._retry_delay_s = 0.0
             return
-        self._retry_at = self.get_time() + self._retry_delay_s
+        is_stuck_start = "missed" in result.measurements and not self._has_passed
+        self._retry_at = self.get_time() + max(self._retry_delay_s, START_RETRY_DELAY_S if is_stuck_start else 0.0)
         self._retry_delay_s = min(2 * self._retry_delay_s + 1, MAX_RETRY_DELAY_S)

@@ -8,7 +8,7 @@ from functools import partial
 from yrnode.config.cluster import CheckSettings
 from yrnode.model.check_params import PromptParams
 from yrnode.model.spec import CheckSpec
-from yrnode.model.versions import SECOND_VERSION
+from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION
 from yrnode.programs.base.checks.check_context import Check, CheckContext
 from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.base.process_check import PROCESS
@@ -29,6 +29,7 @@ from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
 from yrnode.programs.vllm.checks.health_generate import HealthGenerateCheck
 from yrnode.programs.vllm.checks.per_engine import create_for_each_engine
 from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
+from yrnode.programs.vllm.checks.resume import ResumeCheck
 from yrnode.programs.vllm.checks.sleep import SleepCheck
 from yrnode.programs.vllm.checks.speed import HURRY_FACTOR, SpeedCheck
 from yrnode.programs.vllm.client import handshake
@@ -93,13 +94,12 @@ CHECKS = (
         name="sleep",
         added_in=SECOND_VERSION,
         create=SleepCheck,
-        passes_if="always. With sleep mode or `VLLM_SERVER_DEV_MODE`, it finds out whether the rank is asleep",
+        passes_if="It never fails. With sleep mode or `VLLM_SERVER_DEV_MODE`, it reports whether the rank is asleep",
     ),
     CheckDescription(
         name="canary",
         create=_create_canary,
-        passes_if="the smallest request of its [kind](test-requests.md#kinds-of-server) is answered, "
-        "within 30 s the first time",
+        passes_if="the smallest request of its [kind](#test-requests) is answered, within 30 s the first time",
         sends_requests=True,
         # A frozen engine is still restarted if its requests do not move.
         acts_when_off=True,
@@ -108,23 +108,28 @@ CHECKS = (
     _describe_prompts(
         name="cache",
         create=partial(create_for_each_engine, CacheRetrievalCheck),
-        passes_if="with an external cache: a [long prompt](test-requests.md#cache-tests) "
-        "that another rank has stored is answered",
+        passes_if="with an external cache: a [long prompt](#test-requests) that another rank has stored is answered",
         configure=_configure_cache,
     ),
     _describe_prompts(
         name="answers",
         added_in=SECOND_VERSION,
         create=partial(create_for_each_engine, AnswersCheck),
-        passes_if="[probes](answers.md) that the model has passed before get right answers",
+        passes_if="easy prompts that the model has passed before get right answers",
         configure=_configure_answers,
     ),
     _describe_prompts(
         name="speed",
         added_in=SECOND_VERSION,
         create=partial(create_for_each_engine, SpeedCheck),
-        passes_if="a test request is not [several times slower](answers.md#slow-answers) than usual",
+        passes_if="a test request is not several times slower than usual",
         configure=_configure_without_urgency,
+    ),
+    _describe_prompts(
+        name="resume",
+        added_in=THIRD_VERSION,
+        create=ResumeCheck,
+        passes_if="behind a [relay](../explanation/relay.md): a cut test stream continues",
     ),
     _describe_prompts(
         name="template",

@@ -77,7 +77,8 @@ class EngineActivity:
     answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
     ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
     `router_period_s`: of the router's test, if that reaches this engine. `rise`: of the counters at the last
-    reading, without this node's tests, of which `short_tests` were for a single token.
+    reading, without this node's tests, of which `short_tests` were for a single token. `stepped_at`: when the engine
+    last showed that no step blocks it.
     """
 
     instance: str = ""
@@ -97,6 +98,7 @@ class EngineActivity:
     router_period_s: float = math.inf
     overtaken: OvertakenRequests = field(default_factory=OvertakenRequests)
     worked_at: float = -math.inf
+    stepped_at: float = -math.inf
     worked_for_clients_at: float = -math.inf
     client_success_at: float = -math.inf
     client_errors: float = 0
@@ -135,7 +137,7 @@ class EngineActivity:
         """A test request has got a valid answer."""
         if (stalled_s := self.get_stalled_s(now)) >= self.stall_threshold_s:
             self.longest_stall_s = max(self.longest_stall_s, stalled_s)
-        self.worked_at = now
+        self.worked_at = self.stepped_at = now
         self.missed_canaries = 0
 
     def record_client_work(self, now: float) -> None:
@@ -182,6 +184,8 @@ class EngineActivity:
             successes = 0
             self._router_test_at = now
         self._read_at = now
+        if reading.waiting != before.waiting:
+            self.stepped_at = now
         if reading.engine_errors > before.engine_errors:
             self.engine_error_at = now
         if reading.has_computed_since(before):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.model.cause import MAX_DETAIL_LENGTH
@@ -20,11 +21,14 @@ from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.rank_check import RankCheck
+from yrnode.programs.vllm.checks.start_work import StartWork
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, read_failure_output
 
 TITLE = "VLLM::"
 WORKER_TITLE = "VLLM::Worker"
 ROLE_LENGTH = len("VLLM::Eng")
+REST_STEP_S = 5
+"""Each change of a measurement costs a reconcile."""
 
 
 class EngineProcessesCheck(RankCheck):
@@ -37,10 +41,25 @@ class EngineProcessesCheck(RankCheck):
         self._expected: dict[int, ProcessInfo] = {}
         self._ended_in_start: set[int] = set()
         self._foreign_pids: set[int] = set()
+        self._start_work = StartWork(self.get_time())
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
-        if not self._is_complete:
-            await self._discover(subject)
+        if self._is_complete:
+            return await self._compare_processes(subject)
+        session = await asyncio.to_thread(self._list_session, subject.pid)
+        self._discover(subject, session)
+        result = await self._compare_processes(subject)
+        resting_s = self._measure_rest_s(subject, session) // REST_STEP_S * REST_STEP_S
+        return replace(result, measurements={"resting_s": resting_s}) if resting_s else result
+
+    def _measure_rest_s(self, subject: CheckSubject, session: dict[int, ProcessInfo]) -> float:
+        """The API server is left out, because it works for yrnode's checks."""
+        is_visible = self._expected and not self.params.get("uses_ray")
+        children = [process for pid, process in session.items() if pid != subject.pid and is_visible]
+        engines = [self.get_engine_activity(subject, rank) for rank in self.params.get("ranks") or (None,)]
+        return self._start_work.measure_rest_s(children, engines, self.get_time())
+
+    async def _compare_processes(self, subject: CheckSubject) -> CheckResult:
         if not self._expected:
             return unknown(f"no process of the rank has a title that begins with {TITLE}")
         current = {known: process_table.read_process(known.pid) for known in self._expected.values()}
@@ -62,8 +81,7 @@ class EngineProcessesCheck(RankCheck):
         exception = self._reading_log.result() if self._reading_log.done() else ""
         return shorten_text(self.context.redact(exception), MAX_DETAIL_LENGTH)
 
-    async def _discover(self, subject: CheckSubject) -> None:
-        session = await asyncio.to_thread(self._list_session, subject.pid)
+    def _discover(self, subject: CheckSubject, session: dict[int, ProcessInfo]) -> None:
         self._expected |= {p.pid: p for p in session.values() if _is_engine_process(p, session.get(p.ppid))}
         if subject.is_ready:
             # The rank has answered without them.

@@ -12,6 +12,7 @@ from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client.completion import Prompt, probe_server
+from yrnode.setbacks import FAILURES
 
 START_POLL_S = 0.2
 
@@ -60,6 +61,10 @@ class PeriodicCompletionCheck(PromptCheck):
     async def send_test(self, activity: EngineActivity, prompt: Prompt) -> CheckResult:
         with activity.count_test():
             result = await probe_server(self.context.http, self.server, prompt)
+        task = f"test {self.server.url} with the check {self.spec.name}"
+        if "refused" in result.measurements:
+            FAILURES.add(task, result.detail)
         if result.status is CheckStatus.OK:
+            FAILURES.end(task)
             activity.record_answer(self.get_time())
         return result

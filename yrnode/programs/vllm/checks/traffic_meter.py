@@ -15,13 +15,15 @@ _FIRST_TOKENS = b"vllm:time_to_first_token_seconds_bucket{"
 _GAPS = b"vllm:inter_token_latency_seconds_count{"
 _GAPS_S = b"vllm:inter_token_latency_seconds_sum{"
 _MAX_TOKENS = b"vllm:request_params_max_tokens_bucket{"
+_PROMPT_TOKENS = b"vllm:prompt_tokens_total{"
+_NAMES = (_FIRST_TOKENS, _GAPS, _GAPS_S, _MAX_TOKENS, _PROMPT_TOKENS)
 ROUTER_TESTS_AHEAD = 2
 """A router's test does not keep its period exactly."""
 
 
 @dataclass(frozen=True)
 class Histograms:
-    """`latencies`: only the times of tokens. `short_requests`: those for a single token."""
+    """`latencies`: only the times of tokens, and the prompts. `short_requests`: those for a single token."""
 
     latencies: Flow
     short_requests: float
@@ -29,7 +31,7 @@ class Histograms:
 
 def parse_histograms(page: bytes, ranks: Sequence[int]) -> list[Histograms]:
     """Those of each engine as in `split_by_engine`. Raises ValueError."""
-    lines = [line for line in page.split(b"\n") if line.startswith((_FIRST_TOKENS, _GAPS, _GAPS_S, _MAX_TOKENS))]
+    lines = [line for line in page.split(b"\n") if line.startswith(_NAMES)]
     return [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
 
 
@@ -43,7 +45,8 @@ def _parse_engine(lines: list[bytes]) -> Histograms:
     below = (0.0, *(cumulative[bound] for bound in bounds))
     buckets = {bound: cumulative[bound] - lower for bound, lower in zip(bounds, below, strict=False)}
     gaps = Flow(token_gaps=sum_values(lines, _GAPS), token_gaps_s=sum_values(lines, _GAPS_S), first_tokens=buckets)
-    return Histograms(gaps, sum_values(lines, _MAX_TOKENS, b'le="1.0"'))
+    flow = replace(gaps, prompt_tokens=sum_values(lines, _PROMPT_TOKENS))
+    return Histograms(flow, sum_values(lines, _MAX_TOKENS, b'le="1.0"'))
 
 
 class TrafficMeter:

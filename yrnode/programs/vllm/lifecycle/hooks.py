@@ -18,7 +18,9 @@ from yrnode.process.paths import open_regular
 from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.vllm.lifecycle.devices import DeviceHooks
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
+from yrnode.programs.vllm.logs.error_records import STARTED_MARK
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
+from yrnode.programs.vllm.spec.resumption import prepare_resumption
 from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
 
 _EXPERT_FLAGS = frozenset(f"--{flag}" for flag in ("enable-expert-parallel", *FAULT_TOLERANCE_FLAGS))
@@ -36,6 +38,8 @@ class RankHooks(DeviceHooks):
 
     def prepare_files(self) -> None:
         self._extra_arguments = prepare_stack_dumps(self._view.spec)
+        fault = self._view.last_fault
+        self._extra_arguments += prepare_resumption(self._view.spec, fault.cause if fault else None)
         self._extra_env = prepare_compile_dir(self._view.spec)
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
@@ -50,6 +54,11 @@ class RankHooks(DeviceHooks):
 
     def find_logged_error(self, lines: list[str], of_request: bool) -> str:
         return find_last_exception(lines) if of_request else find_fatal_exception(lines)
+
+    def find_recent_error(self, lines: list[str]) -> str:
+        """vLLM also logs harmless errors before its server listens."""
+        begin = max((at for at, line in enumerate(lines) if STARTED_MARK in line), default=0)
+        return find_last_exception(lines) or super().find_recent_error(lines[begin:])
 
     def must_kill(self) -> bool:
         in_lockstep = self._lockstep.done() and not self._lockstep.exception() and self._lockstep.result()

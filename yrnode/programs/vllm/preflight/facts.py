@@ -36,4 +36,7 @@ def _compute_model_digests(cluster: Cluster, node: str) -> dict[str, str]:
         if path.is_absolute() and path.is_dir():
             with contextlib.suppress(OSError):
                 digests[f"model of {name}"] = model_files.compute_model_digest(path)
+                # Replicas have other names, so they are compared by the directory.
+                if sum(other.model == group.model for other in cluster.groups.values()) > 1:
+                    digests[f"model in {path}"] = digests[f"model of {name}"]
     return digests

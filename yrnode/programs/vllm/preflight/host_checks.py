@@ -58,8 +58,15 @@ def list_checks(stage: Stage) -> Checks:
         case Stage.FULL:
             return {
                 "NPU links": npus.check_npu_links,
+                npus.ADDRESSES: npus.check_npu_addresses,
                 fast_recovery.COMPILED_FILES: fast_recovery.check_compiled_files,
                 fast_recovery.FAULT_TOLERANCE: fast_recovery.check_fault_tolerance,
+            }
+        case Stage.WATCH:
+            return {
+                "models": model_files.check_model_files,
+                "NPUs": npus.check_npus,
+                "NPU links": npus.check_npu_links,
             }
         case Stage.QUERY:
             from yrnode.programs.vllm.preflight import python_packages, yuanrong_backend

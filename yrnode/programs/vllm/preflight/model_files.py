@@ -190,6 +190,10 @@ def parse_model_length(value: object) -> int | None:
     return int(float(match[1]) * _LENGTH_UNITS[match[2]]) if match else None
 
 
+def list_compared_files(path: Path) -> list[tuple[str, int]]:
+    return sorted(item for item in list_model_files(path).items() if item[0].endswith(_DIGEST_SUFFIXES))
+
+
 def compute_model_digest(path: Path) -> str:
     """A digest that nodes can compare, without reading the weights: config, index, and names and sizes of all files.
 
@@ -198,6 +202,5 @@ def compute_model_digest(path: Path) -> str:
     digest = hashlib.sha256()
     for file in (path / "config.json", *sorted(path.glob(INDEX))):
         digest.update(file.read_bytes() if file.exists() else b"")
-    files = sorted(item for item in list_model_files(path).items() if item[0].endswith(_DIGEST_SUFFIXES))
-    digest.update(json.dumps(files).encode())
+    digest.update(json.dumps(list_compared_files(path)).encode())
     return digest.hexdigest()[:_DIGEST_LENGTH]

@@ -1,7 +1,8 @@
 """Check the NPUs that the cluster file assigns to this node's ranks: they exist, are healthy, have free memory
 and a network link to the NPUs of other nodes.
 
-Unverified on hardware: the output of `hccn_tool` is parsed as in its public reference, `link status: UP`.
+Unverified on hardware: the output of `hccn_tool` is parsed as in its public reference, `link status: UP` and
+`ipaddr:192.168.100.105`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
 NAME = "NPUs"
 TOOL = "npu-smi"
 LINKS = "NPU links"
+ADDRESSES = "NPU addresses"
+ADDRESS_FILE = "/etc/hccn.conf"
 LINK_TOOL = "hccn_tool"
 TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/local/Ascend/driver/tools"
 _LINK_STATUS = re.compile(r"link status\s*:\s*(\w+)", re.IGNORECASE)
@@ -142,3 +145,23 @@ def evaluate_npu_links(results: Mapping[int, CommandResult]) -> Finding:
     advice = f"run {LINK_TOOL} -i {next(iter(problems))} -link -g, and check its cable and switch"
     finding = Finding.warning(LINKS, message, f"link status UP ({UNVERIFIED_ON_HARDWARE})", advice)
     return replace(finding, is_hardware_fault="DOWN" in problems.values())
+
+
+def check_npu_addresses(context: PreflightContext) -> list[Finding]:
+    """Transfers to an NPU fail if the file has another address for it, with errors that name neither."""
+    written = dict(re.findall(r"(?m)^\s*address_(\d+)\s*=\s*([\d.]+)", context.read_host_file(ADDRESS_FILE)))
+    devices = [device for device in map(str, sorted(get_required_devices(context))) if device in written]
+    path = find_driver_tool(_get_tool_env(context), LINK_TOOL)
+    if path is None or not devices or context.host.cluster.has_one_node:
+        return []
+    results = run_commands([[path, "-i", device, "-ip", "-g"] for device in devices], _get_tool_env(context))
+    found = []
+    for device, result in zip(devices, results, strict=True):
+        actual = re.search(r"ipaddr\s*:\s*([\d.]+)", result.output)
+        if actual is None:
+            message = f"device {device}: {result.error or 'unknown output'}"
+            found.append(Finding.warning(ADDRESSES, message, "", f"run {LINK_TOOL} -i {device} -ip -g"))
+        elif actual[1] != written[device]:
+            message = f"NPU {device} has the address {actual[1]}, but {ADDRESS_FILE} has {written[device]}"
+            found.append(Finding.blocker(ADDRESSES, message, "", f"correct address_{device} there"))
+    return found or [Finding.ok(ADDRESSES, f"{len(devices)} are as in {ADDRESS_FILE}", UNVERIFIED_ON_HARDWARE)]

@@ -26,6 +26,7 @@ from yrnode.model.check_params import (
     ProcessesParams,
     ProgressParams,
     PromptParams,
+    ResumeParams,
     SleepParams,
 )
 from yrnode.model.lifecycle import Tier
@@ -52,6 +53,7 @@ from yrnode.programs.vllm.spec.connector_kinds import describe_unknown
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks
+from yrnode.programs.vllm.spec.resumption import add_resumption
 
 SHUTDOWN_TIMEOUT_S = 10
 DEFAULT_MEMORY_SHARE = 0.9
@@ -130,6 +132,8 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         stack_dir=stack_dir,
         earlier_commands=tuple(_build_earlier_commands(host, server, group, program, file_args)),
     )
+    if layout.resumes_streams(cluster, server.group):
+        spec = add_resumption(spec, group.model, args)
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
 
 
@@ -278,7 +282,8 @@ def _build_checks(
     # None of these signals is reliable alone. `policy.ranks.delivery` combines them.
     signal = partial(CheckSpec, failure_threshold=1, is_signal=True)
     test = partial(CheckSpec, period_s=30.0, timeout_s=10.0, failure_threshold=2, gate=True, is_signal=True)
-    processes = ProcessesParams(**by_rank, log_file=str(spec.log_file), alone=alone)
+    uses_ray = "ray" in (args.get("distributed-executor-backend"), args.get("data-parallel-backend"))
+    processes = ProcessesParams(**by_rank, log_file=str(spec.log_file), alone=alone, uses_ray=uses_ray)
     yield build_process_check(confirmed_by=("health",))
     yield CheckSpec("processes", period_s=0.5, timeout_s=1.0, failure_threshold=1, host_only=True, params=processes)
     health = HttpParams(url=f"{url}/health")
@@ -316,6 +321,23 @@ def _build_checks(
         yield test("cache", gate_period_s=0.1, depends_on=("canary",), off_reason=off_reason, params=prompts)
     if is_head:
         yield from build_answer_checks(host.cluster, spec, canary)
+    if is_head and spec.resumption:
+        resume: ResumeParams = {
+            **prompts,
+            "is_prefill": decode_ranks.is_prefill_group(group),
+            "working_dir": str(spec.working_dir),
+        }
+        yield CheckSpec(
+            "resume",
+            period_s=5.0,
+            timeout_s=120.0,
+            failure_threshold=1,
+            gate=True,
+            triggers_restart=False,
+            depends_on=("canary",),
+            off_reason=canary.off_reason,
+            params=resume,
+        )
 
 
 def _get_router_test_period_s(cluster: Cluster) -> float:

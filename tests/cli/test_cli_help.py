@@ -1,0 +1,38 @@
+"""`yrnode help` for commands, keys and the runbook."""
+
+import shlex
+
+import pytest
+
+from tests.support.commands import call_yrnode
+from yrnode.cli.main import COMMANDS, create_parser
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_each_command_has_a_valid_example(name):
+    own = call_yrnode(name, "--help").stdout
+    program, command, *arguments = shlex.split(own.partition("\nexample:\n")[2])
+    assert (program, create_parser(command).parse_args(arguments).verb) == ("yrnode", name)
+    assert call_yrnode("help", name).stdout.startswith(own)
+
+
+@pytest.mark.parametrize(
+    ("name", "texts"),
+    [
+        ("notify", ["usage: yrnode notify", "notify in the cluster file:", "Keys: receivers"]),
+        ("start_timeout", ["datasystem.start_timeout in", "groups.NAME.start_timeout in", "Default: 30m"]),
+        ("groups.blue.mode", ["Values: external, headless, hybrid"]),
+        ("groups.standby", ["Default: false"]),
+        ("A node is lost", ["yrnode fence NODE", "(docs/guides/machine-died.md)"]),
+        ("YrnodeDown", ["(yrnode help a-node-is-lost)"]),
+        ("节点丢失", ["备用节点"]),
+    ],
+)
+def test_keys_and_sections(name, texts):
+    output = call_yrnode("help", *name.split()).stdout
+    assert [text for text in texts if text not in output] == []
+
+
+def test_an_unknown_name():
+    done = call_yrnode("help", "spare")
+    assert (done.returncode, done.stderr.partition("; ")[2]) == (2, "did you mean spares?\n")

@@ -1,0 +1,88 @@
+"""Four empty hosts become a cluster, which then grows. The tests share it, in their order."""
+
+import shlex
+import shutil
+import subprocess
+import time
+
+import pytest
+
+from tests.docs.test_docs_first_steps import list_commands
+from tests.support.ssh_site import ADDRESS, MODEL, PROGRAMS, SshSite, copy_as_version
+from tests.support.steady_client import SteadyClient
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+INIT, DEPLOY, *ON_A_HOST = list_commands("docs/tutorials/several-machines.md", blocks_only=True)
+
+
+@pytest.fixture(scope="module")
+def site(installed):
+    with SshSite(installed) as site:
+        for init in ("systemd", "none", "none", "none"):
+            site.add_host(init)
+        with site.unchanged():
+            began_at = time.monotonic()
+            site.run(*shlex.split(INIT.replace("/models/GLM-5-w4a8", MODEL).replace("10.0.0.100", ADDRESS))[1:])
+        site.output = site.run(*DEPLOY.split()[1:], "--yes", "--timeout=5m", *PROGRAMS)
+        site.first_text = site.file.read_text()
+        print(f"{site.first_text}\n{time.monotonic() - began_at:.0f} s, {len(site.first_text.splitlines())} lines")
+        yield site
+
+
+def test_two_commands(site):
+    assert site.output.endswith(f"model demo at http://{ADDRESS}:8000/v1\n")
+    assert site.complete(site.output) == 4
+    first = site.hosts["npu1"]
+    assert first.pids().keys() == {"etcd", "worker", "rank/replica1/0", "router", "relay", "service/keepalived"}
+    assert first.systemctl("is-enabled", "yrnode") == "enabled"
+    secret = first.sh("cd /etc/yrnode; runuser -u guest -- find . -type f ! -readable | sort")
+    assert secret.split() == ["./certs/node.key", "./cluster.yaml"]
+    assert "4 of 4 ranks tested" in first.sh("; ".join(ON_A_HOST))
+
+
+def test_a_second_run_changes_nothing(site):
+    local = {file: file.stat().st_mtime_ns for file in site.dir.rglob("*")}
+    with site.unchanged():
+        assert "the hosts have this file and this yrnode" in site.run("deploy", "cluster.yaml", *PROGRAMS)
+    assert {file: file.stat().st_mtime_ns for file in site.dir.rglob("*")} == local
+
+
+def test_a_lost_and_another_ca(site):
+    kept = (site.dir / "ca").rename(site.dir / "kept")
+    with site.unchanged():
+        assert "npu1, npu2, npu3, npu4: it has certificates, but their CA is not in" in site.deploy(code=1)
+        assert not (site.dir / "ca").exists()
+        subprocess.run([site.program, "certs", "--shared", "--config", site.file], check=True, capture_output=True)
+        assert "npu4: its certificates are of another CA" in site.deploy(code=1)
+    shutil.rmtree(site.dir / "ca")
+    kept.rename(site.dir / "ca")
+
+
+def test_an_older_yrnode(site, tmp_path):
+    older = copy_as_version(site.program, "0.2.9", tmp_path)
+    with site.unchanged():
+        assert "and this is the older 0.2.9" in site.deploy(program=older, code=1)
+
+
+def test_a_fifth_host_joins_and_the_first_file_is_stale(site):
+    before = {name: host.pids() for name, host in site.hosts.items()}
+    fifth = site.add_host()
+    site.edit("\netcd:", "\n  npu5: {address: 10.77.0.5}\netcd:")
+    site.edit("replica4]", "replica4, replica5]")
+    site.file.write_text(site.file.read_text() + "  replica5: {<<: *replica, ranks: {npu5: 1}}\n")
+    with site.desk.entered(), SteadyClient(f"http://{ADDRESS}:8000") as client:
+        output = site.deploy()
+    client.assert_nothing_lost()
+    print(f"{client.sent} requests, none lost")
+    assert "differs from the running revision 1" in output
+    assert fifth.status()["traffic"]["groups"]["replica5"]
+    assert "10.77.0.5:6600" in str(site.hosts["npu1"].status()["router"])
+    assert {name: site.hosts[name].pids() for name in before} == before
+
+    site.file.write_text(site.first_text)
+    with site.unchanged():
+        assert "is stale: it is revision 1, and the cluster has revision 2" in site.deploy(code=1)
+        site.edit("served-model-name: demo", "served-model-name: edited")
+        output = site.run("deploy", "cluster.yaml", code=2)
+    assert "nodes.npu5" in output
+    assert output.endswith("pass --yes to confirm\n")

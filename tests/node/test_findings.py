@@ -1,0 +1,103 @@
+"""Drops, repeated failures and changes of the host become problems."""
+
+import re
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.support.node import cluster_text, yrnode
+from yrnode import setbacks
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.incident import NodeTime, Problem
+from yrnode.node.incidents.host_watch import WatchedCheck
+from yrnode.policy.published_health import limit_problems
+from yrnode.programs.base.preflight.finding import Finding
+from yrnode.programs.etcd.preflight_certificates import evaluate_certificates
+from yrnode.saved_file import SavedFile
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(setbacks, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    setbacks.DROPS.clear()
+    setbacks.FAILURES.clear()
+    return clock
+
+
+def list_messages(now):
+    return [message for _, message, _ in setbacks.list_setbacks(now)]
+
+
+def test_a_drop_is_shown_at_once_and_for_ten_minutes(clock):
+    setbacks.DROPS.add("events", "full", 230)
+    setbacks.DROPS.add("events", "full", 80)
+    assert (list_messages(599), list_messages(600)) == (["yrnode has dropped events: at least 300"], [])
+
+
+@pytest.mark.parametrize(("times", "is_shown"), [((0, 10, 20), 1), ((0, 30), 0), ((0, 1, 2), 0), ((0, 100, 200), 0)])
+def test_failures_are_shown_while_they_last(clock, tmp_path, times, is_shown):
+    path = tmp_path / "saved.json"
+    path.mkdir()
+    file = SavedFile(path, dict[str, int])
+    for at in times:
+        clock.now = at
+        with pytest.raises(IsADirectoryError):
+            file.write({"a": 1})
+    assert list_messages(clock.now) == [f"yrnode cannot save {path}: 3 attempts in a row have failed"] * is_shown
+    path.rmdir()
+    file.write({"a": 1})
+    assert list_messages(clock.now) == []
+
+
+def test_problems_that_are_not_published_are_counted():
+    problems = (Problem(Cause(Reason.CHECK_WARNING, ""), NodeTime()),) * 8
+    assert limit_problems(problems[:5], "a") == problems[:5]
+    assert limit_problems(problems, "a")[5].cause.message.endswith(": 3")
+
+
+GOOD, DOWN = Finding.ok("NPUs", "healthy"), Finding.blocker("NPUs", "device 3 is Alarm")
+SILENT = Finding.warning("NPUs", "npu-smi info: no answer within 5 s")
+EXPIRING = evaluate_certificates(Path("node.crt"), 86400, 0, "renew it")
+
+
+@pytest.mark.parametrize(
+    ("findings", "problems"),
+    [
+        ([GOOD, DOWN], [DOWN]),
+        ([GOOD, DOWN, GOOD], []),
+        ([DOWN, DOWN], []),
+        ([EXPIRING], [EXPIRING]),
+        ([GOOD, SILENT], []),
+        ([GOOD, DOWN, SILENT], [DOWN]),
+        pytest.param([GOOD, SILENT, SILENT, GOOD, GOOD], [SILENT], id="a blocked tool is not started every minute"),
+    ],
+)
+def test_which_findings_of_the_host_need_an_operator(findings, problems):
+    check = WatchedCheck("NPUs", lambda finding: [finding])
+    for minute, finding in enumerate(findings):
+        check.run([finding], 60 * minute)
+    assert check.problems == problems
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_refused_tests_and_a_removed_program_are_problems(tmp_path):
+    program = tmp_path / "vllm"
+    program.write_text(f'#!/bin/sh\nexec {sys.executable} -m yrnode.fake_vllm "$@" --api-key unknown-to-yrnode\n')
+    program.chmod(0o755)
+    with yrnode(re.sub(r"vllm: \[.*?]", f"vllm: {program}", cluster_text(1)), ready=True) as node:
+
+        def find(kind):
+            return next((problem for problem in node.status()["problems"] if problem["kind"] == kind), None)
+
+        pids = node.pids()
+        program.rename(tmp_path / "gone")
+        assert str(program) in node.wait("the missing program", lambda: find("host-changed"), 120)["text"]
+        assert "HTTP 401" in node.wait("the refusals", lambda: find("degraded"), 120)["detail"]
+        print(node.cli("status").stdout)
+        (tmp_path / "gone").rename(program)
+        node.wait("its return", lambda: not find("host-changed"), 120)
+        assert node.pids() == pids

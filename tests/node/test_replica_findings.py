@@ -1,0 +1,129 @@
+"""Two replicas with clients and certificates: their comparison, a drain from another node, and a lost machine."""
+
+import contextlib
+import http.client
+import json
+import re
+import threading
+import time
+import urllib.request
+from datetime import datetime
+
+import pytest
+
+from tests.support.cluster import address, cluster, cluster_of, free_everywhere
+from tests.support.counting_client import open_url, read_traffic
+from tests.support.routed_node import FAKE_PROXY
+from yrnode.programs.etcd.certificate_authority import issue_certificates
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def nodes(tmp_path):
+    first = free_everywhere(2, 7)
+    args = {"fake-token-time": 0.03, "fake-prefill-rate": 4000, "max-num-seqs": 4}
+    rank = {"model": "demo", "port": first + 4, "args": args}
+    green = {**rank, "ranks": {"n1": 1}, "args": args | {"fake-faults": str(tmp_path)}}
+    groups = json.dumps({"blue": {**rank, "ranks": {"n0": 1}}, "green": green})
+    more = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 5}, groups: [blue, green]}}"
+    text = cluster_of(2, groups=f" {groups}", more=more, first=first).replace("bin: {", "bin: {python: python, ")
+    text = text.replace("etcd: {", "etcd: {tls: ./ca/all, ").replace("api: {", f"api: {{peer_port: {first + 6}, ")
+    with cluster(re.sub(r"datasystem: .*", "datasystem: false", text), 2, start=False) as found:
+        issue_certificates(found.dir / "ca", {"all": [address(0), address(1)]})
+        found.start()
+        found.wait("both replicas", lambda: is_serving(found), 180)
+        found.urls = [f"http://{address(i)}:{first + 4}/v1/completions" for i in range(2)]
+        yield found
+
+
+def is_serving(nodes):
+    statuses = [node.status() for node in nodes.nodes.values()]
+    return all(s.get("service", {}).get("state") == "serving" and not s["incidents"] for s in statuses)
+
+
+@contextlib.contextmanager
+def clients(url, count, words=4, tokens=20):
+    ended = threading.Event()
+
+    def ask():
+        while not ended.wait(0.01):
+            prompt = f"{time.time_ns()} {'a ' * words}"
+            body = {"model": "demo", "prompt": prompt, "max_tokens": tokens, "ignore_eos": True, "stream": True}
+            request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+            try:
+                with open_url(request, timeout=60) as answer:
+                    while answer.readline() and not ended.is_set():
+                        pass
+            except (OSError, http.client.HTTPException):
+                return
+
+    threads = [threading.Thread(target=ask) for _ in range(count)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        for thread in threads:
+            thread.join(60)
+
+
+def list_problems(node):
+    time.sleep(1)
+    return [(p["kind"], p["component"], p["advice"]["action_needed"]) for p in node.status()["problems"]]
+
+
+def test_a_slow_replica_is_named(nodes, tmp_path):
+    (tmp_path / "0.engine").write_text("delay 0.3")
+    with clients(nodes.urls[0], 3), clients(nodes.urls[1], 3):
+        nodes.wait("the problem", lambda: ("slow-replica", "green", False) in list_problems(nodes["n1"]), 240)
+        print(nodes["n1"].cli("status").stdout)
+    assert nodes.list_restarts("green") == []
+
+
+def test_a_replica_without_requests_is_named_while_the_other_has_a_queue(nodes):
+    with clients(nodes.urls[1], 10):
+        nodes.wait("the problem", lambda: list_problems(nodes["n0"]) == [("idle-replica", "blue", False)], 240)
+        print(nodes["n0"].cli("status").stdout)
+    nodes.wait("its end", lambda: not list_problems(nodes["n0"]))
+
+
+def test_longer_prompts_are_no_problem(nodes):
+    with clients(nodes.urls[0], 4, tokens=8), clients(nodes.urls[1], 4, words=1500, tokens=8):
+        nodes.wait(
+            "five steps", lambda: list_problems(nodes["n0"]) or len(read_traffic(nodes["n0"])["history"]) > 5, 300
+        )
+        print(nodes["n0"].cli("status").stdout)
+        assert (list_problems(nodes["n0"]), nodes.list_restarts("green")) == ([], [])
+
+
+def test_a_machine_that_is_drained_from_another_node_and_switched_off_is_no_incident(nodes):
+    done = nodes["n0"].cli("drain", "n1", "--yes")
+    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "n1: stopped; all requests finished"), done
+    assert nodes["n1"].component("rank/green/0")["state"] == "stopped"
+    nodes["n1"].kill_everything()
+    nodes.wait("a probe", lambda: "the machine answers" in json.dumps(nodes["n0"].status()["problems"]))
+    assert json.loads(nodes["n0"].get("/incidents")[1]) == []
+
+
+def test_a_lost_replica_is_one_incident_with_its_requests(nodes):
+    with clients(nodes.urls[0], 2), clients(nodes.urls[1], 3, tokens=3000):
+        nodes.wait(
+            "some readings", lambda: list_problems(nodes["n0"]) or len(read_traffic(nodes["n0"])["history"]) > 1, 120
+        )
+        nodes["n1"].kill_everything()
+        (opened,) = nodes.wait("the incident", lambda: nodes["n0"].status()["incidents"])
+    assert (opened["affected"], opened["advice"]["action_needed"]) == (["green"], True)
+    nodes["n1"].start()
+    nodes.wait("its end", lambda: is_serving(nodes))
+    for node in nodes.nodes.values():
+        print(node.cli("incidents").stdout)
+        (incident,) = json.loads(node.get("/incidents")[1])
+        assert (incident["name"], incident["state"], incident["includes"]) == (opened["name"], "closed", ["green/2"])
+        report = json.loads(node.get("/availability")[1])
+        (interval,) = [i for i in report["intervals"] if i["state"] != "serving" and not i["planned"]]
+        apart = datetime.fromisoformat(interval["since"]) - datetime.fromisoformat(incident["began_at"])
+        assert (interval["cause"]["incident"], abs(apart.total_seconds()) < 5) == (opened["name"], True)
+        assert re.search("^requests in flight on what was lost: [34]$", node.cli("availability").stdout, re.MULTILINE)
+    assert nodes["n0"].cli("incidents", "green/2").stdout.startswith(f"incident {opened['name']}: closed")

@@ -1,0 +1,153 @@
+"""The relay as a component of a node, in front of the fake vLLM."""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+
+import pytest
+
+from tests.support.relay import open_client, read_stream
+from tests.support.relayed_node import FAKE, relayed, send_deadly_among_streams
+from tests.support.routed_node import FAKE_PROXY
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.long
+REQUEST = {"model": "tiny", "prompt": "a secret prompt", "max_tokens": 100}
+REPLICAS = {"blue": FAKE, "green": FAKE}
+SLOW = {**FAKE, "args": {**FAKE["args"], "fake-load-time": 15}}
+PROXY = {"script": str(FAKE_PROXY)}
+
+
+def kill_at(node, count, component="rank/serve/0"):
+    return lambda events: events == count and os.kill(node.pids()[component], signal.SIGKILL)
+
+
+async def run_cli(node, *words):
+    done = await asyncio.to_thread(node.cli, *words, timeout=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+async def change(node, old, new):
+    assert old in node.config.read_text()
+    node.config.write_text(node.config.read_text().replace(old, new))
+    print(await run_cli(node, "apply", str(node.config), "--yes"))
+    return json.loads(await run_cli(node, "rollout", "--yes", "-o", "json"))["steps"]
+
+
+@contextlib.asynccontextmanager
+async def losing_nothing(node):
+    """Four clients send one request after another on their connections."""
+    url = node.url
+    answers = []
+
+    async def repeat(number):
+        while not done.is_set():
+            answers.append(await read_stream(http, url, {**REQUEST, "max_tokens": 20 + 3 * number}))
+
+    done = asyncio.Event()
+    async with open_client() as http:
+        clients = asyncio.gather(*map(repeat, range(4)))
+        try:
+            await until(lambda: answers)
+            yield
+        finally:
+            done.set()
+            await clients
+    assert [answer for answer in answers if answer.error or answer.parts["finish"] != "length"] == []
+
+
+@pytest.mark.core
+async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
+    with relayed({"serve": FAKE}, relay={"processes": 2}) as node:
+        node.wait_for_state()
+        assert node.get_proof("serve") == "a cut test stream has continued"
+        url, relay = node.url, node.pids()["relay"]
+        async with open_client() as http:
+            whole = await read_stream(http, url, REQUEST)
+            assert whole.usage[1] == 100
+            # Two kills before a stream has proved itself convict nothing.
+            assert (
+                await read_stream(http, url, REQUEST, lambda n: kill_at(node, 2)(n) or kill_at(node, 7)(n)) == whole
+            )
+            assert await read_stream(http, url, REQUEST, kill_at(node, 30, "router")) == whole
+            assert await read_stream(http, url, REQUEST, lambda count: count == 5 and node.kill()) == whole
+        node.start()
+        node.wait_for_state()
+        expected = {"answered": 4, "delayed": 0, "resumed": 2, "refused": 0, "lost": 0, "waiting": 0}
+        node.wait("the counts", lambda: node.read_counts() == expected)
+        assert node.pids()["relay"] == relay
+        assert json.loads(node.get("/availability")[1])["relays"] == {"n0": expected}
+        assert 'yrnode_relay_requests_total{node="n0",outcome="resumed"} 2.0' in node.get("/metrics")[1]
+        assert not [path for path in node.dir.rglob("*") if path.is_file() and b"secret prompt" in path.read_bytes()]
+        assert node.stop() == 0
+        assert node.left() == []
+
+
+@pytest.mark.parametrize("groups", [{"serve": FAKE}, {"blue": SLOW, "green": SLOW}], ids=["one group", "replicas"])
+async def test_a_deadly_request_crashes_two_engines(groups):
+    with relayed(groups, relay={"processes": 2}) as node:
+        node.wait_for_state()
+        await send_deadly_among_streams(node, {**REQUEST, "prompt": "[fake:crash]"}, REQUEST)
+
+
+async def test_planned_work_and_a_proxy_that_is_never_idle():
+    with relayed(REPLICAS, {**PROXY, "relay": False, "env": {"A": "1"}}) as node:
+        node.wait_for_state()
+        steps = await change(node, '"relay": false', '"relay": true')
+        assert [step["target"] for step in steps] == ["blue", "green", "router"]
+        node.wait_for_state()
+        before = node.pids()
+        async with losing_nothing(node):
+            steps = await change(node, '"A": "1"', '"A": "2"')
+            assert [(step["target"], step["has_outage"]) for step in steps] == [("router", False)]
+            assert [name for name, pid in node.pids().items() if pid != before[name]] == ["router"]
+            await asyncio.to_thread(node.wait_for_state)
+            os.kill(before["rank/blue/0"], signal.SIGKILL)
+            await until(lambda: node.status()["groups"]["blue"]["generation"] == 3)
+            await asyncio.to_thread(node.wait_for_state, seconds=120)
+        await run_cli(node, "stop", "router", "--yes")
+        node.wait("its stop", lambda: node.component("relay")["state"] == "stopped")
+        await run_cli(node, "start", "router", "--yes")
+        node.wait_for_state()
+        steps = await change(node, '"relay": true', '"relay": false')
+        assert [step["target"] for step in steps] == ["router", "blue", "green"]
+        assert "relay" not in node.status()["components"]
+
+
+async def test_new_weights_end_a_stream_with_an_error(tmp_path):
+    weights = tmp_path / "model.safetensors"
+    header = b"\x02" + bytes(7) + b"{}"
+    weights.write_bytes(header + b"old" * 100)
+    (tmp_path / "config.json").write_text('{"model_type": "demo"}')
+    with relayed({"serve": {"model": str(tmp_path), "args": {**FAKE["args"], "served-model-name": "tiny"}}}) as node:
+        node.wait_for_state()
+        weights.write_bytes(header + b"new" * 100)
+        async with open_client() as http:
+            answer = await read_stream(http, node.url, REQUEST, kill_at(node, 20))
+        assert answer.error["message"] == "the stream cannot continue: the model's weights have changed"
+
+
+async def test_a_rank_without_resumption_serves_and_the_status_says_so():
+    with relayed({"serve": FAKE}) as node:
+        node.wait_for_state()
+        next(node.dir.rglob("resumption.json")).with_suffix(".off").write_text("a server has died in it")
+        os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
+        node.wait_for_state("not-serving")
+        node.wait_for_state()
+        node.wait("the problem", lambda: "serves without resumption: a server has died" in node.cli("status").stdout)
+        async with open_client() as http:
+            assert (await read_stream(http, node.url, REQUEST)).parts["finish"] == "length"
+            assert (await read_stream(http, node.url, REQUEST, kill_at(node, 20))).error["code"] == "stream_lost"
+
+
+def test_a_dead_relay_is_an_incident_and_restarts_alone():
+    with relayed({"serve": FAKE}) as node:
+        node.wait_for_state()
+        before = node.pids()
+        os.kill(before["relay"], signal.SIGKILL)
+        node.wait("the end of the incident", lambda: node.find_events("incident-closed"))
+        node.wait_for_state()
+        assert [name for name, pid in node.pids().items() if pid != before[name]] == ["relay"]

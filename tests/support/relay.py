@@ -1,0 +1,182 @@
+"""A relay without a daemon, and a client that joins the events of a stream."""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import tempfile
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+import aiohttp
+from aiohttp import web
+
+from tests.support.ports import allocate_ports
+from tests.support.waiting import until
+from yrnode.config.relay import Relay
+from yrnode.model.traffic import sum_relay_counts
+from yrnode.programs.relay import program
+from yrnode.programs.relay.relay_health import exchange_board
+from yrnode.relay import messages
+
+
+def create_settings(router_url: str, run_dir: str, **changes: object) -> messages.RelaySettings:
+    own = {"host": "127.0.0.1", "port": allocate_ports(1), "processes": 1, "sends_tickets": True}
+    values = {key: value for key, value in Relay() if key != "router_port"} | own | changes
+    return messages.RelaySettings(router_url=router_url, run_dir=run_dir, **values)
+
+
+def build_command(settings: messages.RelaySettings) -> list[str]:
+    return ["env", *map("=".join, program.ALLOCATOR.items()), *program.build_command(settings)]
+
+
+@dataclass
+class Joined:
+    """Two are equal if a client cannot distinguish them. `parts`: the text of each field."""
+
+    status: int
+    parts: dict = field(default_factory=lambda: defaultdict(str))
+    usage: tuple = ()
+    error: dict | None = None
+    ids: int = 0
+    events: int = field(default=0, compare=False)
+    comments: set = field(default_factory=set, compare=False)
+
+    def add_choice(self, choice):
+        delta = choice.get("delta") or {}
+        texts = {key: delta.get(key) for key in ("role", "content", "reasoning", "reasoning_content")}
+        items = [*texts.items(), ("text", choice.get("text")), ("finish", choice.get("finish_reason"))]
+        for call in delta.get("tool_calls") or ():
+            fields = {**call.get("function", {}), "id": call.get("id") and "one"}
+            items += [(f"{key} {call['index']}", text) for key, text in fields.items()]
+        for key, text in items:
+            if text:
+                self.parts[key] += text
+
+
+async def read_stream(http, url, body, on_event=lambda count: None, **options):
+    path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
+    body = {"stream": True, "stream_options": {"include_usage": True}, **body}
+    async with http.post(url + path, json=body, **options) as response:
+        joined = Joined(response.status)
+        if response.status != 200:
+            joined.error = (await response.json(content_type=None))["error"]
+            return joined
+        ids = set()
+        async for line in response.content:
+            if line.startswith(b"data: {"):
+                event = json.loads(line[5:])
+                joined.events += 1
+                joined.error = event.get("error") or joined.error
+                ids.add((event.get("id"), event.get("created")))
+                if usage := event.get("usage"):
+                    joined.usage = usage["prompt_tokens"], usage["completion_tokens"]
+                for choice in event.get("choices", ()):
+                    joined.add_choice(choice)
+                on_event(joined.events)
+            elif line.startswith(b":"):
+                joined.comments.add(line)
+            elif line.strip():
+                joined.parts["last"] += line.decode()
+    joined.ids = len(ids)
+    return joined
+
+
+def open_client():
+    return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(600))
+
+
+@dataclass
+class RunningRelay:
+    settings: messages.RelaySettings
+    process: subprocess.Popen
+    http: aiohttp.ClientSession
+    board: dict = field(
+        default_factory=lambda: {
+            "departures": {},
+            "groups": [],
+            "is_complete": False,
+            "has_substitute": False,
+            "refused": [],
+        }
+    )
+
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{self.settings.port}"
+
+    def stream(self, on_event=lambda count: None, **body):
+        return asyncio.ensure_future(read_stream(self.http, self.url, {"prompt": "a", **body}, on_event))
+
+    async def publish(self, **changes):
+        """Do what the daemon does. Return the reports."""
+        self.board |= changes
+        return [await exchange_board(path, self.board) for path in self.settings.list_sockets()]
+
+    async def read_counts(self):
+        return sum_relay_counts([report["counts"] for report in await self.publish()])
+
+
+def _accepts(path):
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(path) == 0
+
+
+@contextlib.asynccontextmanager
+async def relay_before(handler, **changes):
+    """`handler` plays the router."""
+    app = web.Application(client_max_size=1 << 30)
+    app.router.add_route("*", "/{path:.*}", handler)
+    runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0, backlog=4096).start()
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        settings = create_settings(f"http://127.0.0.1:{runner.addresses[0][1]}", directory, **changes)
+        process = subprocess.Popen(build_command(settings), start_new_session=True)
+        try:
+            await until(lambda: all(map(_accepts, settings.list_sockets())))
+            async with open_client() as http:
+                yield RunningRelay(settings, process, http)
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            await runner.cleanup()
+
+
+async def cut_everywhere(url, cases, at_once=4):
+    """Break each case once after each of its events. Yield its name, its unbroken answer, and the broken ones."""
+    cut = set()
+    slots = asyncio.Semaphore(at_once)
+
+    async def pass_on(request):
+        body = await request.json()
+        left = -1 if body["user"] in cut else int(body["user"].split()[-1])
+        async with relay.http.post(url + request.path, json=body) as answer:
+            response = web.StreamResponse(status=answer.status, headers={"Content-Type": answer.content_type})
+            await response.prepare(request)
+            async for line in answer.content:
+                if line.startswith(b"data:") and (left := left - 1) == -1:
+                    cut.add(body["user"])
+                    await response.write(line[: len(line) // 2])
+                    break
+                await response.write(line)
+        return response
+
+    async def read_broken(body, user):
+        async with slots:
+            return await read_stream(relay.http, relay.url, {**body, "user": user})
+
+    async with relay_before(pass_on, max_wait=60) as relay:
+        for name, body in cases.items():
+            whole = await read_stream(relay.http, url, body)
+            cut.clear()
+            broken = await asyncio.gather(*(read_broken(body, f"{name} {at}") for at in range(whole.events + 1)))
+            print(f"{name}: {broken.count(whole)} of {len(broken)} equal, {len(cut)} cut: {dict(whole.parts)}")
+            # Steps merge on a busy host, so a stream may end before its cut.
+            assert whole in broken, broken[0]
+            assert len(cut) > whole.events / 4
+            yield name, whole, broken

@@ -1,0 +1,88 @@
+"""A node with groups of one rank, a router and its relay."""
+
+import asyncio
+import json
+import os
+import re
+import sys
+from functools import partial
+
+from tests.support.cluster import address, cluster_of, free_everywhere
+from tests.support.node import RunningNode, manage
+from tests.support.relay import open_client, read_stream
+from tests.support.waiting import until
+from yrnode.extras.demo import router as demo_router
+
+FAKE = {"model": "tiny", "args": {"fake-token-time": 0.05}}
+
+
+class RelayedNode(RunningNode):
+    @property
+    def url(self):
+        return self.status()["router"]["url"]
+
+    def get_rank_url(self, group):
+        return self.component(f"rank/{group}/0")["checks"]["health"]["detail"].partition("/health")[0]
+
+    def get_proof(self, group):
+        return self.component(f"rank/{group}/0")["checks"]["resume"]["detail"]
+
+    def read_counts(self):
+        return json.loads(self.get("/traffic")[1])["relays"].get("n0", {})
+
+    def wait_for_state(self, state="serving", seconds=600):
+        self.wait(state, lambda: self.status().get("service", {}).get("state") == state, seconds)
+
+
+def relayed(groups, router=None, programs=None, relay=None):
+    """Without `router`, it has that of the demo."""
+    first = free_everywhere(1, 7 + len(groups))
+    ports = range(first + 7, first + 7 + len(groups))
+    placed = {
+        name: {**group, "ranks": {"n0": 1}, "devices": {"n0": [at]}, "port": ports[at]}
+        for at, (name, group) in enumerate(groups.items())
+    }
+    if router is None:
+        argv = [
+            sys.executable,
+            demo_router.__file__,
+            str(first + 5),
+            *(f"http://{address(0)}:{port}" for port in ports),
+        ]
+        router = {"kind": "command", "argv": argv}
+        relay = {**(relay or {}), "router_port": first + 5}
+    elif router.get("kind") == "vllm-router":
+        router = {**router, "args": {"prometheus-port": first + 6, "policy": "round_robin"}}
+        programs = {**(programs or {}), "vllm_router": os.environ["YRNODE_VLLM_ROUTER"]}
+    routed = {} if "prefill" in router else {"groups": list(groups)}
+    router = {"node": "n0", "port": first + 4, "relay": relay or True, **routed, **router}
+    text = cluster_of(1, groups=f" {json.dumps(placed)}", more=f"router: {json.dumps(router)}", first=first)
+    programs = {"vllm": ["python", "-m", "yrnode.fake_vllm"], "python": sys.executable, **(programs or {})}
+    text = re.sub("bin: .*", f"bin: {json.dumps(programs)}", text)
+    return manage(RelayedNode(re.sub("datasystem: .*", "datasystem: false", text)))
+
+
+async def send_deadly_among_streams(node, deadly, ordinary):
+    """Assert that it crashes two engines and is then refused, and that 60 other streams get their answers."""
+    url = node.url
+    async with open_client() as http:
+        whole = await read_stream(http, url, ordinary)
+        counts = {}
+        streams = [
+            asyncio.create_task(read_stream(http, url, {**ordinary, "user": str(n)}, partial(counts.__setitem__, n)))
+            for n in range(60)
+        ]
+        await until(lambda: len(counts) == 60 and min(counts.values()) > 10)
+        sent = []
+        for _ in range(5):
+            sent.append(asyncio.create_task(read_stream(http, url, deadly, headers={"X-Request-Id": "job-7"})))
+            await asyncio.sleep(2)
+        assert [answer.error["code"] for answer in await asyncio.gather(*sent)] == ["deadly_request"] * 5
+        unequal = [answer for answer in await asyncio.gather(*streams) if answer != whole]
+        assert not unequal, unequal[:2]
+        assert (await read_stream(http, url, deadly)).status == 422
+    node.wait_for_state()
+    print(node.cli("status").stdout, node.cli("incidents").stdout)
+    assert sum(group["generation"] - 1 for group in node.status()["groups"].values()) == 2
+    incidents = json.loads(node.get("/incidents")[1])
+    assert incidents[0]["deadly_request"] == "job-7 of client 127.0.0.1"

@@ -1,0 +1,168 @@
+"""Hosts with their own files, processes and sshd, and an operator's machine, on a network without a way out."""
+
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import urllib.request
+from pathlib import Path
+
+from tests.support import netns
+from tests.support.pages import ROOT
+from tests.systemd.systemd_host import SystemdHost
+
+VENV = Path(sys.prefix)
+PARTS = VENV / "parts/usr"
+ADDRESS = "10.77.0.100"
+MODEL = "/models/demo"
+PACKAGES = f"--packages={VENV}/wheels"
+ROUTER = f"--program=vllm-router={VENV}/router-wheels"
+PROGRAMS = (f"--program=etcd={PARTS}/bin/etcd", ROUTER)
+FAKE_VLLM = f"#!{sys.executable}\nimport runpy\nrunpy.run_module('yrnode.fake_vllm', run_name='__main__')\n"
+_SETUP = f"""
+chmod 711 /root
+mkdir -p /run/sshd /etc/ssh {MODEL}
+id sshd || useradd --system sshd
+useradd -m -p '*' admin; useradd -m -p '*' guest; usermod -p '*' root
+: >/root/.bashrc; : >/root/.profile; rm -f /etc/profile.d/* /root/.bash_profile
+cp -a {PARTS}/bin/sudo /usr/bin; cp -a {PARTS}/libexec/sudo /usr/libexec
+echo 'admin ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers; echo 127.0.0.1 "$(hostname)" localhost >/etc/hosts
+rm -f /usr/local/bin/python3
+printf '#!/bin/sh\\nexec {os.path.realpath(sys.executable)} "$@"' >/usr/local/bin/python3
+ln -sf {VENV}/bin/dscli {PARTS}/bin/keepalived {PARTS}/bin/nft /usr/local/bin
+chmod +x /usr/local/bin/vllm /usr/local/bin/python3; chmod 600 /etc/ssh/key
+echo '{{"model_type": "llama"}}' >{MODEL}/config.json; echo '{{}}' >{MODEL}/tokenizer.json
+truncate -s 1M {MODEL}/model.safetensors
+LD_LIBRARY_PATH=$(echo {PARTS}/lib/*-linux-gnu) {PARTS}/sbin/sshd -f /dev/null -h /etc/ssh/key \
+    -o AuthorizedKeysFile=/etc/ssh/allowed -o StrictModes=no
+"""
+
+
+def install_wheel(directory):
+    """Return the program of an installation outside the checkout."""
+    pip = [sys.executable, "-m", "pip", "-q", "--disable-pip-version-check"]
+    subprocess.run([*pip, "wheel", "--no-deps", "--no-build-isolation", "-w", directory, ROOT], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory], check=True)
+    install = ["install", "--no-index", "--no-compile", "--find-links", VENV / "wheels", *directory.glob("*.whl")]
+    subprocess.run([*pip, "--python", directory / "bin/python", *install], check=True)
+    return directory / "bin/yrnode"
+
+
+def copy_as_version(program, version, directory):
+    copy = shutil.copytree(program.parents[1], directory / version, symlinks=True)
+    (copy / "bin/yrnode").write_text(program.read_text().replace(str(program.parent), f"{copy}/bin"))
+    next(copy.glob("lib/*/site-packages/yrnode/__init__.py")).write_text(f'__version__ = "{version}"')
+    return copy / "bin/yrnode"
+
+
+class SshHost(SystemdHost):
+    def sh(self, script):
+        return self.run("sh", "-ec", script, timeout=300)
+
+    def write_program(self, path, script):
+        self.write(path, f"#!/bin/sh\n{script}\n")
+        self.run("chmod", "+x", path)
+
+    def status(self):
+        return json.loads(self.run("yrnode", "status", "-o", "json", check=False))
+
+    def pids(self):
+        return {name: component["pid"] for name, component in self.status()["components"].items()}
+
+    def fingerprint(self):
+        """Its installed files, its revisions, and its processes that are supervised."""
+        places = "/etc /usr/lib/yrnode /usr/bin /usr/lib/systemd/system /var/lib/yrnode/revisions"
+        files = self.sh(f"find {places} -name __pycache__ -prune -o ! -type d -printf '%p %T@\\n' 2>&1 | sort")
+        daemon = self.run("cat", "/var/lib/yrnode/yrnode.lock", check=False)
+        return set(files.splitlines()), daemon, daemon and self.pids()
+
+
+class SshSite(contextlib.ExitStack):
+    def __init__(self, program):
+        super().__init__()
+        netns.require_namespaces()
+        self.program = program
+        self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="yrsite-")))
+        self.file = self.dir / "cluster.yaml"
+        self.hosts = {}
+        self.switch = self.enter_context(contextlib.closing(netns.Switch(())))
+        self.desk = self.switch.add_host("desk", "10.77.0.200")
+        for key in ("host", "user"):
+            subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.dir / key], check=True)
+        (self.dir / "known").write_text(f"10.77.0.* {(self.dir / 'host.pub').read_text()}")
+        self.ssh_config = self.dir / "ssh_config"
+        self.ssh_config.write_text(f"IdentityFile {self.dir}/user\nKexAlgorithms curve25519-sha256\n")
+        (self.dir / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {self.ssh_config} "$@"\n')
+        (self.dir / "ssh").chmod(0o755)
+
+    def add_host(self, init="none", bind=()):
+        """Their names are npu1, npu2 and so on."""
+        address = netns.address(len(self.hosts))
+        name = f"npu{len(self.hosts) + 1}"
+        host = self.hosts[name] = self.enter_context(contextlib.closing(SshHost(*bind, init=init)))
+        self.switch.add_host(name, address, host.init)
+        host.write("/etc/ssh/key", (self.dir / "host").read_text())
+        host.write("/etc/ssh/allowed", (self.dir / "user.pub").read_text())
+        host.write("/usr/local/bin/vllm", FAKE_VLLM)
+        host.sh(_SETUP)
+        with self.ssh_config.open("a") as config:
+            config.write(f"Host {name} {address}\nHostName {address}\nUserKnownHostsFile {self.dir}/known\n")
+        return host
+
+    def start(self, command, *words, program=None):
+        print(f"\n$ yrnode {shlex.join((command, *words))}", flush=True)
+        return subprocess.Popen(
+            [*self.desk.prefix, program or self.program, command, PACKAGES, *words],
+            cwd=self.dir,
+            env={"PATH": f"{self.dir}:/usr/bin:/bin", "HOME": str(self.dir)},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+    def run(self, *words, code=0, kill_at=None, **options):
+        """Return the output. `kill_at`: a text in it, after which the command gets SIGKILL."""
+        output = ""
+        with self.start(*words, **options) as process:
+            try:
+                for line in process.stdout:
+                    print(line, end="", flush=True)
+                    output += line
+                    if kill_at and kill_at in line:
+                        process.kill()
+                assert process.wait() == (-9 if kill_at else code), output
+            finally:
+                process.kill()
+        return output
+
+    def deploy(self, *words, **options):
+        return self.run("deploy", "cluster.yaml", "--yes", "--timeout=4m", *words, **options)
+
+    def edit(self, old, new):
+        text = self.file.read_text()
+        assert old in text
+        self.file.write_text(text.replace(old, new))
+
+    def complete(self, output):
+        """Send a request to the URL with which a deployment has ended."""
+        model, _, url = output.strip().rpartition("for clients: model ")[2].rpartition(" at ")
+        body = json.dumps({"model": model, "prompt": "hello", "max_tokens": 4, "ignore_eos": True}).encode()
+        request = urllib.request.Request(f"{url}/completions", body, {"Content-Type": "application/json"})
+        with (
+            self.desk.entered(),
+            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as answer,
+        ):
+            return json.load(answer)["usage"]["completion_tokens"]
+
+    @contextlib.contextmanager
+    def unchanged(self):
+        before = [host.fingerprint() for host in self.hosts.values()]
+        yield
+        for host, (files, *processes) in zip(self.hosts.values(), before, strict=True):
+            now = host.fingerprint()
+            assert (now[0] ^ files, *now[1:]) == (set(), *processes), (now[0] ^ files, now[1:], processes)

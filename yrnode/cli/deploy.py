@@ -1,0 +1,91 @@
+"""`yrnode deploy`: checks the hosts of a cluster file, shows a plan, asks, and brings them to serving."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from yrnode.cli.argument_types import add_time_option
+from yrnode.cli.changes import format_changes, print_progress
+from yrnode.cli.control import require_confirmation
+from yrnode.cli.host_options import add_host_options, read_supplies
+from yrnode.cli.table import print_json
+from yrnode.config.load import read_file_to_run
+from yrnode.extras.deploy import steps
+from yrnode.extras.deploy.fleet import format_by_node
+from yrnode.extras.deploy.plan import Plan, build_plan
+from yrnode.extras.deploy.site import Site, open_site
+from yrnode.model.errors import SeveralFailures
+from yrnode.programs.base.preflight.finding import Finding, Severity
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import DeploymentJson
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("file", metavar="FILE", nargs="?", help="the cluster file (default: that of --config)")
+    parser.add_argument(
+        "--dry-run", action="store_true", help="check the hosts and show the plan, but change nothing"
+    )
+    parser.add_argument(
+        "--allow-differences", action="store_true", help="only warn if hosts differ in versions or in a model's files"
+    )
+    add_time_option(parser, "--timeout", "1h", "how long to wait until the cluster serves")
+    add_host_options(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    report = partial(print_progress, args)
+    with open_site(read_file_to_run(args.file or args.config), read_supplies(args), report) as site:
+        findings = site.check_hosts(site.nodes)
+        for found in site.compare_hosts():
+            if found.severity is Severity.BLOCKER:
+                advice = "make them equal, or pass --allow-differences"
+                findings.append(
+                    replace(found, severity=Severity.WARNING)
+                    if args.allow_differences
+                    else replace(found, advice=advice)
+                )
+        _reject_blockers(findings, "nothing was changed")
+        plan = build_plan(site, is_unattended=args.yes)
+        warnings = [*site.file.warnings, *(finding.line for finding in findings), *plan.warnings]
+        report(
+            *(f"warning: {line}" for line in warnings),
+            *(_format_plan(site, plan) if plan.has_work else ["the hosts have this file and this yrnode"]),
+        )
+        result: DeploymentJson = {"steps": plan.steps, "changes": plan.changes, "warnings": warnings, "endpoints": []}
+        if not args.dry_run:
+            if plan.has_work:
+                require_confirmation(args, "deploy", "Deploy?")
+                _reject_blockers(steps.install_files(site, plan), "nothing was started")
+            steps.run_nodes(site, plan, args.timeout)
+            steps.roll_out(
+                site,
+                plan.members[0],
+                args.timeout,
+                None if args.yes else partial(require_confirmation, args, "deploy", "Roll out?"),
+            )
+            status = steps.wait_until_serving(site, args.timeout)
+            result["endpoints"] = status["traffic"]["endpoints"]
+            report(status["service"]["headline"])
+            report(*(f"for clients: model {', '.join(e['models'])} at {e['url']}" for e in result["endpoints"]))
+    print_json(args, result)
+    return 0
+
+
+def _reject_blockers(findings: Sequence[Finding], outcome: str) -> None:
+    if lines := [finding.line for finding in findings if finding.severity is Severity.BLOCKER]:
+        raise SeveralFailures(*lines, f"deploy: {outcome}")
+
+
+def _format_plan(site: Site, plan: Plan) -> Iterator[str]:
+    yield f"plan for cluster {site.cluster.cluster}:"
+    yield from (f"  {line}" for line in format_by_node((name, "; ".join(s)) for name, s in plan.steps.items() if s))
+    if plan.pending:
+        yield f"  roll out what an earlier apply has left pending: {', '.join(plan.pending)}"
+    if plan.replaced:
+        yield f"  apply and roll out {site.file.path}, which differs from the running revision {plan.replaced}:"
+        yield from (f"  {line}" for line in format_changes(plan.changes) or ["  no value has changed"])

@@ -1,0 +1,167 @@
+"""`yrnode init`: looks at hosts and a model, and writes a cluster file. It changes nothing on the hosts."""
+
+from __future__ import annotations
+
+import argparse
+import ipaddress
+import os
+import re
+import shlex
+import socket
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, get_args
+
+from yrnode.cli.argument_types import parse_count
+from yrnode.cli.changes import print_progress
+from yrnode.cli.host_options import add_host_options, format_host_options, read_supplies
+from yrnode.cli.table import print_json
+from yrnode.config.fields import NAME_PATTERN
+from yrnode.config.notify import Receiver
+from yrnode.extras.deploy.draft import Draft, draft_file, name_nodes
+from yrnode.extras.deploy.fleet import connect_all, expand_hosts, run_on_all
+from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.extras.deploy.recommendation import Choices
+from yrnode.extras.importer.flags import ParsedFlags, format_flag_value
+from yrnode.extras.importer.vllm_flags import normalize_flag
+from yrnode.model.errors import UsageError
+from yrnode.model.text import shorten_names
+from yrnode.shipped import find_shipped
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import InitJson
+
+RECEIVERS = get_args(Receiver.model_fields["kind"].annotation)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--hosts", help="names for ssh, such as 'npu[1-8]' or a,admin@b (default: this machine)")
+    add("--model", required=True, metavar="DIR", help="the directory of the weights on the hosts")
+    add(
+        "--address",
+        type=ipaddress.IPv4Address,
+        metavar="IP",
+        help="an unused address for clients, in the hosts' subnet",
+    )
+    add("--spare", metavar="HOSTS", help="hosts that only wait to replace a lost one")
+    add(
+        "--notify",
+        action="append",
+        default=[],
+        metavar="KIND=FILE",
+        help=f"send messages to the URL in this file; KIND is one of {', '.join(RECEIVERS)}",
+    )
+    add(
+        "--tensor-parallel",
+        type=parse_count,
+        metavar="N",
+        help="NPUs of one rank (default: estimate from the weights)",
+    )
+    add(
+        "--data-parallel", type=parse_count, metavar="N", help="ranks of one replica (default: as many as fit a host)"
+    )
+    add("--name", help="of the cluster (default: that of the model's directory)")
+    add("--example", metavar="NAME", help=f"fill the hosts into an example: {', '.join(_list_examples())}")
+    add("extra", nargs="*", metavar="-- FLAG", help="flags of vllm serve")
+    add_host_options(parser, "as for yrnode deploy")
+    parser.epilog = "It writes cluster.yaml in this directory, or the file of --config."
+
+
+def _list_examples() -> list[str]:
+    return sorted(file.stem for file in find_shipped("config").glob("*.yaml") if not file.name.startswith("local-"))
+
+
+def run(args: argparse.Namespace) -> int:
+    file = Path(args.config or "cluster.yaml")
+    if os.path.lexists(file):
+        raise UsageError(f"{file} exists; remove it, or name another file with --config")
+    if not os.access(file.parent, os.W_OK):
+        raise UsageError(f"{file} cannot be created; name another file with --config")
+    hosts = [""] if args.hosts is None else expand_hosts(args.hosts)
+    spares = [] if args.spare is None else expand_hosts(args.spare)
+    if set(hosts) <= set(spares):
+        raise UsageError("--spare has all hosts; leave at least one out")
+    targets = list(dict.fromkeys(hosts + spares))
+    if args.address and len(targets) == 1:
+        raise UsageError("--address moves between hosts, and there is only one; remove it")
+    example = _read_example(args, len(targets)) if args.example else ""
+    names = (
+        list(parse_for_host(example).nodes) if example else name_nodes([t or socket.gethostname() for t in targets])
+    )
+    nodes = dict(zip(targets, names, strict=True))
+    choices = _read_choices(args, file, [nodes[target] for target in spares])
+    draft = _draft_on_hosts(args, nodes, choices, example)
+    # A flag of vLLM may be a secret.
+    with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as stream:
+        stream.write(draft.text)
+    cluster = parse_for_host(draft.text)
+    spare_nodes = f"; spares: {', '.join(cluster.spares.nodes)}" if cluster.spares.nodes else ""
+    result: InitJson = {"file": str(file), "notes": draft.notes, "blockers": [f.line for f in draft.blockers]}
+    print_progress(
+        args,
+        f"wrote {file}: cluster {cluster.cluster}, groups {shorten_names(list(cluster.groups))}{spare_nodes}",
+        *(f"  {note}" for note in draft.notes),
+        *(f"to correct first: {line}" for line in result["blockers"]),
+        f"next: {shlex.join(['yrnode', 'deploy', str(file), *format_host_options(args)])}",
+    )
+    print_json(args, result)
+    return 0
+
+
+def _draft_on_hosts(args: argparse.Namespace, nodes: dict[str, str], choices: Choices, example: str) -> Draft:
+    """`nodes`: by their names for ssh."""
+    supplies = read_supplies(args)
+    # This machine alone needs neither root nor a copy of yrnode.
+    needs_copy = bool(any(nodes) or args.image or args.program)
+    machines = [StagedMachine(name, target, supplies, as_root=needs_copy) for target, name in nodes.items()]
+    print_progress(args, f"looking at {shorten_names([machine.target or 'this machine' for machine in machines])}")
+    with tempfile.TemporaryDirectory() as scratch:
+        if not needs_copy:
+            machines[0].stage = Path(scratch, "yrnode/stage")
+        with connect_all(machines):
+            run_on_all(machines if needs_copy else [], lambda machine: machine.prepare([Path(choices.model)]))
+            return draft_file(machines, choices, example)
+
+
+def _read_example(args: argparse.Namespace, hosts: int) -> str:
+    name = Path(args.example).name.removesuffix(".yaml")
+    if name not in _list_examples():
+        raise UsageError(f"--example {args.example}: write one of {', '.join(_list_examples())}")
+    if args.spare or args.notify or args.tensor_parallel or args.data_parallel or args.extra:
+        raise UsageError("--example takes no spares, receivers, sizes or flags of vLLM; write them into its file")
+    text = (find_shipped("config") / f"{name}.yaml").read_text()
+    cluster = parse_for_host(text)
+    if len(cluster.nodes) != hosts:
+        raise UsageError(f"--example {name} has the nodes {', '.join(cluster.nodes)}; name one host for each")
+    if args.address and not (cluster.router and cluster.router.address):
+        raise UsageError(f"--example {name} has no routers that share an address; remove --address")
+    return text
+
+
+def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str]) -> Choices:
+    if args.hosts and not os.path.isabs(args.model):
+        raise UsageError(f"--model {args.model}: write the absolute path that it has on the hosts")
+    model = os.path.abspath(args.model)
+    name = args.name or re.sub("[^a-z0-9.]+", "-", Path(model).name.lower()).strip("-.")[:63] or "serving"
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise UsageError(f"--name {name!r}: write letters, digits, dots and dashes")
+    flags = ParsedFlags(list(map(normalize_flag, args.extra)))
+    if odd := [*flags.leading, *flags.unexpected, *flags.repeated]:
+        raise UsageError(f"{odd[0]!r} after -- is no flag of vllm serve, or is repeated")
+    tensor = flags.pop_number("tensor-parallel-size", args.tensor_parallel or 0)
+    data = flags.pop_number("data-parallel-size", args.data_parallel or 0)
+    if tensor is None or data is None:
+        raise UsageError("a parallel size after -- is no number")
+    receivers = {}
+    for kind, _, path in (text.partition("=") for text in args.notify):
+        if kind not in RECEIVERS or not os.path.isfile(path):
+            raise UsageError(
+                f"--notify: write KIND=FILE, with one of {', '.join(RECEIVERS)} and a file that has the URL"
+            )
+        relative = os.path.relpath(path, file.parent)
+        receivers[kind] = os.path.abspath(path) if relative.startswith("..") else f"./{relative}"
+    values = {flag: format_flag_value(value) for flag, value in flags.items()}
+    return Choices(name, model, str(args.address or ""), spares, tensor, data, values, receivers)

@@ -1,0 +1,27 @@
+"""How many requests of clients were on what has failed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from yrnode.model.incident import Affected
+from yrnode.model.layout import RELAY, ROUTER
+from yrnode.model.snapshot import Snapshot
+from yrnode.model.traffic import MAX_GAP_S
+
+
+def count_lost_requests(
+    roles: Sequence[Affected], at: float, snapshot: Snapshot, holds_address: bool = False
+) -> int | None:
+    """By the last readings before `at`. None if they lack a group, or if the share of a router is not known."""
+    layout = snapshot.router_layout
+    groups = {role.name for role in roles if not role.node}
+    if any(role.node and role.name in (ROUTER, RELAY) for role in roles):
+        if holds_address or len(layout.nodes) == 1:
+            groups.update(layout.groups)
+        elif not layout.address and not groups:
+            return None
+    readings = [(read_at, counts) for read_at, counts in snapshot.requests_in_flight if read_at <= at]
+    recent = [counts for read_at, counts in readings if readings[-1][0] - read_at <= MAX_GAP_S]
+    counts = {name: count for reading in recent for name, count in reading.items()}
+    return sum(counts[name] for name in groups) if groups <= counts.keys() else None

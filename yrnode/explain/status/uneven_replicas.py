@@ -1,0 +1,75 @@
+"""Compare the traffic of replicas. A finding restarts nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.layout import GroupLayout
+from yrnode.model.snapshot import Snapshot
+from yrnode.model.traffic import WINDOW_S, Flow, Traffic
+from yrnode.policy.components.routers import list_present_routers
+from yrnode.policy.ranks.speed import SLOW_FACTOR
+
+MIN_TOKEN_GAPS = 100
+"""Fewer in a minute say little about the speed."""
+MIN_DIFFERENCE_S = 0.01
+LIKE_LOAD_FACTOR = 1.5
+SHORT_PROMPT = 256
+"""Shorter prompts count as equal. The mean length includes the prompts of tests."""
+MIN_QUEUE = 2
+
+
+def find_uneven_replicas(traffic: Mapping[str, Traffic], snapshot: Snapshot) -> Iterator[Cause]:
+    """`traffic`: of the groups whose ranks have all been read. Only replicas in a router are compared."""
+    routed = {name for found in list_present_routers(snapshot).values() for name in found.health.routed_groups or ()}
+    layouts = snapshot.group_layouts
+    for pool in snapshot.router_layout.replica_sets:
+        known = {name: traffic[name] for name in pool if name in traffic and name in routed and name in layouts}
+        for name, own in known.items():
+            others = {other: found for other, found in known.items() if other != name}
+            equals = {
+                n: found.rates for n, found in others.items() if _get_size(layouts[n]) == _get_size(layouts[name])
+            }
+            if cause := _find_idle(name, own, others) or _find_slow(name, own.rates, equals):
+                yield cause
+
+
+def _get_size(layout: GroupLayout) -> tuple[int, int]:
+    return layout.rank_count, sum(name.startswith("NPU ") for used in layout.resources.values() for name in used)
+
+
+def _find_idle(name: str, own: Traffic, others: Mapping[str, Traffic]) -> Cause | None:
+    queues = [f"{found.waiting} wait at {other}" for other, found in others.items() if found.waiting >= MIN_QUEUE]
+    if not queues or own.has_clients or own.rates.requests >= max(o.rates.requests for o in others.values()) / 10 > 0:
+        return None
+    return Cause(Reason.IDLE_REPLICA, "gets no requests, although a replica has a queue", ", ".join(queues), name)
+
+
+def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None:
+    """It must be slower than each equal that has at least about as much to do."""
+    timed = {other: rates for other, rates in equals.items() if _is_timed(rates)}
+    times = {other: r.token_gaps_s / r.token_gaps for other, r in timed.items() if _has_like_load(own, r)}
+    if not times or not _is_timed(own):
+        return None
+    own_s = own.token_gaps_s / own.token_gaps
+    other, other_s = max(times.items(), key=lambda item: item[1])
+    if own_s < max(SLOW_FACTOR * other_s, other_s + MIN_DIFFERENCE_S):
+        return None
+    detail = f"{1000 * own_s:.0f} ms per token, but {1000 * other_s:.0f} ms on {other}"
+    return Cause(Reason.SLOW_REPLICA, "is much slower than its replicas under a like load", detail, name)
+
+
+def _is_timed(rates: Flow) -> bool:
+    return rates.token_gaps * WINDOW_S >= MIN_TOKEN_GAPS and rates.requests > 0
+
+
+def _has_like_load(own: Flow, other: Flow) -> bool:
+    """Longer prompts and longer answers make each step slower. So do more requests, but a slow replica collects
+    them, so their rate counts instead of their number."""
+
+    def list_loads(rates: Flow) -> tuple[float, ...]:
+        begun = max(rates.requests, sum(rates.first_tokens.values()), 1 / WINDOW_S)
+        return begun, rates.tokens, max(SHORT_PROMPT, rates.prompt_tokens / begun), rates.tokens / begun
+
+    return all(a <= LIKE_LOAD_FACTOR * b for a, b in zip(list_loads(own), list_loads(other), strict=True))

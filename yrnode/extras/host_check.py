@@ -1,0 +1,67 @@
+"""All checks of this host, for `yrnode check` and `yrnode deploy`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import partial
+
+from yrnode.compat.migration.format_mark import reject_later_format
+from yrnode.compat.migration.processes import describe_old_processes
+from yrnode.config.cluster import Cluster
+from yrnode.config.paths import CONTROL_SOCKET
+from yrnode.model.errors import UsageError
+from yrnode.process.lock import is_node_locked
+from yrnode.programs import specs as components
+from yrnode.programs.base.preflight.directories import is_node_running
+from yrnode.programs.base.preflight.finding import Finding, HostCheck, PreflightContext
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.host_checks import run_all_checks
+from yrnode.programs.vllm.preflight import vllm_config
+from yrnode.store.connect import check_client_settings
+
+
+def create_context(cluster: Cluster, node: str, *, is_here: bool = True) -> PreflightContext:
+    """Raises UsageError if the cluster cannot run."""
+    host = _create_host(cluster, node, is_here)
+    reject_later_format(host.directories.state_dir)
+    is_running = is_here and (_is_daemon_running(host) or is_node_running(host))
+    return PreflightContext(host, components.build_specs(host), is_running)
+
+
+def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick: bool) -> list[Finding]:
+    """`compare_nodes`: is used if a daemon runs."""
+    findings = run_all_checks(context, compare_nodes if _is_daemon_running(context.host) else None)
+    if problem := describe_old_processes(context.host.owner):
+        findings.append(Finding.blocker("earlier yrnode", problem))
+    if not is_quick:
+        # In this thread, so that Ctrl-C also ends vLLM's process.
+        findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))
+    return findings
+
+
+def _create_host(cluster: Cluster, node: str, is_here: bool) -> Host:
+    """Only the node itself needs the certificates, and scripts such as those of CANN. One error names all missing."""
+    errors: list[str] = []
+    try:
+        host = components.create_host(
+            cluster, node, os.environ, [s for s in cluster.env_from if is_here or s.exists()]
+        )
+    except UsageError as e:
+        errors += e.lines
+    try:
+        if is_here:
+            check_client_settings(cluster)
+    except UsageError as e:
+        errors += e.lines
+    if errors:
+        raise UsageError(*errors)
+    return host
+
+
+def _is_daemon_running(host: Host) -> bool:
+    try:
+        return is_node_locked(host.directories.state_dir)
+    except OSError:
+        # Another user's lock cannot be read, but its socket shows that the daemon runs or has run.
+        return (host.directories.run_dir / CONTROL_SOCKET).exists()

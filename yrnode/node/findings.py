@@ -1,0 +1,33 @@
+"""Record the problems that background tasks find. They are only shown: no start or stop depends on them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.event import EventType
+from yrnode.model.snapshot import Failure
+from yrnode.node.state import NodeState
+from yrnode.setbacks import list_setbacks
+from yrnode.telemetry.events import EventLog
+
+
+def record_findings(state: NodeState, events: EventLog, source: str, found: Mapping[str, Failure]) -> None:
+    """Replace those of one source, with an event for each that begins or ends. One that lasts keeps its beginning."""
+    previous = state.findings.get(source, {})
+    present = {key: Failure(previous.get(key, new).at, state.redact_cause(new.cause)) for key, new in found.items()}
+    state.findings = {**state.findings, source: present}
+    for key in sorted(present.keys() - previous.keys()):
+        events.emit("node", EventType.CHECK_FAILED, present[key].cause)
+    for key in sorted(previous.keys() - present.keys()):
+        ended = Cause(Reason.RECOVERED, f"over: {previous[key].cause.describe()}")
+        events.emit("node", EventType.CHECK_PASSED, ended)
+
+
+async def record_setbacks(state: NodeState, events: EventLog) -> None:
+    found = {
+        subject: Failure(setback.first_at, Cause(Reason.DEGRADED, message, str(setback.error)))
+        for subject, message, setback in list_setbacks(time.monotonic())
+    }
+    record_findings(state, events, "setbacks", found)

@@ -1,0 +1,120 @@
+"""Find the starts whose process answers, although a check keeps failing.
+
+Such a start is shown as a problem. It ends a rollout only if nothing that it may wait for is still at work.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckStatus
+from yrnode.model.group import GroupState, Phase
+from yrnode.model.lifecycle import PAST_STARTUP, ComponentState, Tier
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.ranks.excuses import find_excuse
+
+SHOWN_AFTER_S = 30.0
+STUCK_AFTER_S = 120.0
+
+
+def find_failing_gate(component: ComponentView, now: float, for_s: float = SHOWN_AFTER_S) -> str:
+    """Return the startup check that has failed for so long although the process answers, or an empty string."""
+    if component.state is not ComponentState.STARTING or component.exit_cause is not None:
+        return ""
+    answers = any(component.checks[gate.name].passed and not gate.host_only for gate in component.spec.gates)
+    for name in component.missing_gates:
+        history = component.checks[name]
+        result = history.last_result
+        # The first failure has taken about as long as the last one.
+        has_lasted = history.consecutive_failures and now - history.failing_since + result.duration_s >= for_s
+        if has_lasted and (answers or "answered" in result.measurements) and "waits" not in result.measurements:
+            return name
+    return ""
+
+
+def explain_failing_gate(component: ComponentView, gate: str) -> Cause:
+    message = f"answers, but does not complete its start: check {gate} keeps failing"
+    return Cause(Reason.START_STUCK, message, component.checks[gate].last_result.detail, component.name)
+
+
+def is_stuck_here(group: GroupView, snapshot: Snapshot) -> bool:
+    """Whether all members on this node that are not ready have failed a check for long, and none computes."""
+    members = snapshot.list_members(group)
+    if any(member.ready_at and snapshot.now - member.ready_at < STUCK_AFTER_S for member in members):
+        return False
+    starting = [member for member in members if member.state not in PAST_STARTUP]
+    return bool(starting) and all(_is_stuck(member, snapshot) for member in starting)
+
+
+def _is_stuck(rank: ComponentView, snapshot: Snapshot) -> bool:
+    gate = find_failing_gate(rank, snapshot.now, STUCK_AFTER_S) if rank.tier is Tier.ENGINE else ""
+    if not any(check.name == gate and check.triggers_restart for check in rank.spec.checks):
+        return False
+    if (
+        rank.get_result("health").status is not CheckStatus.OK
+        or "server_busy" in rank.get_result("engine").measurements
+    ):
+        return False
+    outages = (outage for outage in snapshot.mount_outages.values() if rank.name in outage.components)
+    is_excused = find_excuse(rank, snapshot) or any(not o.ended_at or snapshot.now < o.recovered_by for o in outages)
+    return not is_excused and rank.get_result("processes").measurements.get("resting_s", 0.0) >= STUCK_AFTER_S
+
+
+def list_involved_groups(name: str, snapshot: Snapshot) -> tuple[str, ...]:
+    """The group, and those with which it exchanges blocks."""
+    return name, *(snapshot.group_layouts[name].peers if name in snapshot.group_layouts else ())
+
+
+def find_stuck_trial(group: GroupView, snapshot: Snapshot) -> Cause | None:
+    """Return why the group's new revision has failed: its start is stuck, or one that its rollout has caused."""
+    record = group.record
+    names = [] if record.rollout.has_served else [group.name]
+    if record.cause.reason is Reason.OPERATOR and record.began_at:
+        records = snapshot.cluster.records.items()
+        names += [n for n, other in records if n != group.name and other.record.began_at == record.began_at]
+    for name in names:
+        nodes = _list_stuck_nodes(name, snapshot)
+        if nodes and not any(_is_at_work(other, snapshot) for other in list_involved_groups(name, snapshot)):
+            return _explain_stuck_group(name, nodes[0], snapshot)
+    return None
+
+
+def _list_stuck_nodes(name: str, snapshot: Snapshot) -> list[str]:
+    record = get_group_record(name, snapshot)
+    reports = snapshot.cluster.phase_reports(name).items()
+    return sorted(node for node, r in reports if r.is_stuck and record and r.generation == record.generation)
+
+
+def _is_at_work(name: str, snapshot: Snapshot) -> bool:
+    """Whether one of its ranks may be loading or compiling. So may those of a node that does not report."""
+    record = get_group_record(name, snapshot)
+    if record is None or record.state is not GroupState.RUNNING:
+        return False
+    if snapshot.now - snapshot.last_ready_at.get(name, -math.inf) < STUCK_AFTER_S:
+        # The checks may have failed only until then.
+        return True
+    reports = snapshot.cluster.phase_reports(name).items()
+    done = {n for n, r in reports if r.generation == record.generation and (r.is_stuck or r.phase is Phase.READY)}
+    return not done.issuperset(record.recovery.list_remaining_nodes(record.nodes))
+
+
+def list_published_causes(reason: Reason, group: str, snapshot: Snapshot) -> Iterator[Cause]:
+    """Those about the ranks of a group."""
+    layout = snapshot.group_layouts.get(group)
+    for node in filter(None, map(snapshot.cluster.nodes.get, layout.nodes if layout else ())):
+        causes = (problem.cause for problem in node.health.problems)
+        yield from (c for c in causes if c.reason is reason and c.component.startswith(f"rank/{group}/"))
+
+
+def _explain_stuck_group(name: str, node: str, snapshot: Snapshot) -> Cause:
+    general = Cause(Reason.START_STUCK, f"does not complete the start of {name}", component=name, node=node)
+    cause = next(list_published_causes(Reason.START_STUCK, name, snapshot), general)
+    details = [cause.detail]
+    for other in list_involved_groups(name, snapshot):
+        if logged := next(list_published_causes(Reason.LOGGED_ERROR, other, snapshot), None):
+            details.append(f"{logged.culprit} logs: {logged.detail}")
+    return replace(cause, reason=Reason.START_FAILED, detail="; ".join(filter(None, details)))

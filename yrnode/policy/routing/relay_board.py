@@ -1,0 +1,95 @@
+"""Decide what this node's relay is to know: which groups have ceased to serve, and why."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import GroupRecord
+from yrnode.model.incident import DeadlyRequest
+from yrnode.model.known_errors import PROCESS_DIED, is_victim
+from yrnode.model.layout import ROUTER
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.routing import BackendStatus
+from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.components.routers import list_other_serving_routers, list_present_routers
+from yrnode.policy.routing.backends import find_fault
+from yrnode.policy.routing.route import list_routes
+from yrnode.relay.messages import Board, Departure, DepartureCause
+
+_MAY_BE_RAISED = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT, Reason.HUNG)
+
+
+def build_board(snapshot: Snapshot) -> Board:
+    layout = snapshot.router_layout
+    groups = [name for route in list_routes(snapshot) for name in route.groups]
+    has_fault = snapshot.ladder.failing_since or any(find_fault(name, snapshot) for name in groups)
+    return {
+        "departures": dict(_list_departures(snapshot)),
+        "groups": groups,
+        "is_complete": layout.can_serve_with(groups) and not has_fault,
+        "has_substitute": bool(list_other_serving_routers(snapshot.node_name, snapshot)),
+        "refused": [request.fingerprint for request in list_deadly_requests(snapshot)],
+    }
+
+
+def list_deadly_requests(snapshot: Snapshot) -> list[DeadlyRequest]:
+    return [request for node in list_present_routers(snapshot).values() for request in node.health.deadly_requests]
+
+
+def _list_departures(snapshot: Snapshot) -> Iterator[tuple[str, Departure]]:
+    if snapshot.components[ROUTER].state is not ComponentState.READY:
+        yield ROUTER, Departure(group="", cause="other", incident="")
+    for name in snapshot.router_layout.groups:
+        if record := get_group_record(name, snapshot):
+            incident = record.incident.name if record.incident else ""
+            key = f"{name} {record.generation}.{record.recovery.count}"
+            # Only a router without an API sends requests to a rank that starts.
+            if (
+                record.cause.reason is not Reason.START_FAILED
+                or not _list_backends(name, snapshot)
+                or record.recovery.count
+            ):
+                yield key, Departure(group=name, cause=_classify_end(name, record), incident=incident)
+        if cause := _find_silence(name, snapshot):
+            yield f"{name} {cause}", Departure(group=name, cause=cause, incident="")
+
+
+def _classify_end(name: str, record: GroupRecord) -> DepartureCause:
+    """Why the requests of the previous generation have ended, or those before a recovery inside the engines."""
+    if record.recovery.count:
+        return "raised" if record.recovery.cause and _has_raised(record.recovery.cause) else "other"
+    if _has_raised(record.cause):
+        return "raised"
+    incident = record.incident
+    if (
+        incident is None
+        or incident.name != f"{name}/{record.generation}"
+        or record.cause.reason not in _MAY_BE_RAISED
+    ):
+        return "other"
+    return "raised" if any(map(_has_raised, incident.culprits)) else "other" if incident.is_final else "unknown"
+
+
+def _has_raised(cause: Cause) -> bool:
+    return (
+        cause.reason in _MAY_BE_RAISED and cause.error not in ("", PROCESS_DIED.name) and not is_victim(cause.error)
+    )
+
+
+def _list_backends(name: str, snapshot: Snapshot) -> list[BackendStatus]:
+    return [s for s in (snapshot.router.backends.values() if snapshot.router else ()) if s.backend.group == name]
+
+
+def _find_silence(name: str, snapshot: Snapshot) -> DepartureCause | None:
+    """Only after the group has left the router, or its requests would return to it."""
+    backends = _list_backends(name, snapshot)
+    if any(status.serving for status in backends):
+        return None
+    absent = (snapshot.absent_nodes.get(node) for node in snapshot.group_layouts[name].nodes)
+    probed = (failure for failure in snapshot.replica_failures if failure.group == name)
+    connections = [*(found.connection for found in absent if found), *(found.connection for found in probed)]
+    if Connection.NO_ANSWER in connections:
+        return "lost"
+    return "hung" if any(status.desired.substitutes for status in backends) else None

@@ -1,0 +1,90 @@
+"""The relay in front of this node's router. Its code is in `yrnode/relay/`, and the router describes its rollout."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from yrnode.config.layout import get_inner_router_url, get_router_url
+from yrnode.model.check_params import RelayParams
+from yrnode.model.layout import RELAY
+from yrnode.model.lifecycle import Tier
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.versions import THIRD_VERSION
+from yrnode.programs.base.exit_causes import explain_by_last_message
+from yrnode.programs.base.process_check import PROCESS, build_process_check
+from yrnode.programs.base.program import CheckDescription, Program
+from yrnode.programs.base.rollout import RolloutRules
+from yrnode.programs.base.spec import environment
+from yrnode.programs.base.spec.account import find_account_or_default
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.relay.relay_health import RelayHealthCheck
+from yrnode.programs.router.router_spec import DEFAULT_USER, find_node_router
+from yrnode.relay import messages
+
+CORES_PER_PROCESS = 16
+MAX_DEFAULT_PROCESSES = 4
+ALLOCATOR = {"PYTHONMALLOC": "malloc"}
+"""Python's own allocator would keep most of the memory of a peak."""
+
+
+def build_command(settings: messages.RelaySettings) -> tuple[str, ...]:
+    """Isolated mode would ignore ALLOCATOR. The relay inherits no other variable of Python."""
+    return sys.executable, "-s", str(Path(messages.__file__).with_name("__main__.py")), json.dumps(asdict(settings))
+
+
+def _build_specs(host: Host) -> list[ComponentSpec]:
+    router = find_node_router(host)
+    if router is None or router.relay is None:
+        return []
+    run_dir = host.get_run_dir(RELAY)
+    processes = min(MAX_DEFAULT_PROCESSES, (os.cpu_count() or 0) // CORES_PER_PROCESS)
+    settings = messages.RelaySettings(
+        host=router.relay_host or host.address,
+        port=router.port,
+        router_url=get_inner_router_url(host.cluster, host.node),
+        run_dir=str(run_dir),
+        processes=router.relay.processes or processes or 1,
+        sends_tickets=router.resumes_streams,
+        **{key: value for key, value in router.relay if key not in ("processes", "router_port")},
+    )
+    params = RelayParams(sockets=settings.list_sockets())
+    # A restart loses its streams, so a busy relay gets much time.
+    health = CheckSpec("health", period_s=0.5, timeout_s=5.0, gate=True, params=params)
+    spec = ComponentSpec(
+        RELAY,
+        RELAY,
+        Tier.RELAY,
+        build_command(settings),
+        environment.filter_environment(host.caller_env) | ALLOCATOR,
+        host.get_working_dir(RELAY),
+        host.get_log_file(RELAY),
+        checks=(build_process_check(confirmed_by=("health",)), health),
+        required_ports=(RequiredPort(settings.host, router.port, "router.port"),),
+        created_dirs=(run_dir,),
+        stale_paths=(run_dir,),
+        url=get_router_url(host.cluster, host.node),
+        starts_without=tuple(Tier),
+        account=find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir),
+    )
+    return [spec]
+
+
+PROGRAM = Program(
+    kind=RELAY,
+    build_specs=_build_specs,
+    rollout=RolloutRules(lambda *_: {}),
+    explain_exit=explain_by_last_message,
+    checks=(
+        replace(PROCESS, added_in=THIRD_VERSION),
+        CheckDescription(
+            name="health",
+            create=RelayHealthCheck,
+            passes_if="each of its processes takes the state of the groups, and reports its requests",
+            added_in=THIRD_VERSION,
+        ),
+    ),
+)

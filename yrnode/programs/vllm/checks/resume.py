@@ -1,0 +1,105 @@
+"""Prove once for each instance that it continues a cut stream. Otherwise it serves without resumption."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+
+import aiohttp
+
+from yrnode.model.check_params import ResumeParams
+from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.programs.base.checks.check_context import CheckSubject
+from yrnode.programs.base.checks.http import describe_request_error, send_request
+from yrnode.programs.vllm.checks.rank_check import PromptCheck
+from yrnode.programs.vllm.client import completion, handshake
+from yrnode.programs.vllm.spec.resumption import PROVING_FILE, read_off_reason, write_marker
+from yrnode.relay.rank import marks, switch
+from yrnode.timing import run_with_timeout
+
+TOKENS = 16
+"""More than one step of speculative decoding has."""
+ATTEMPTS = 3
+
+
+class _NoProof(Exception):
+    """The message is the reason. Another attempt may succeed."""
+
+
+class ResumeCheck(PromptCheck):
+    params: ResumeParams
+    _result = unknown("not tested yet", passes_gate=True)
+    _attempts = 0
+
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        directory = Path(self.params["working_dir"])
+        if reason := await self.lane.run(read_off_reason, directory):
+            detail = f"it serves without resumption: {reason}"
+            return fail(detail) if subject.is_ready else unknown(detail, passes_gate=True)
+        if self.params["is_prefill"] or self.params["is_encoder"]:
+            return ok("not tested: it gives no streams")
+        if self._attempts < ATTEMPTS and self._may_send(subject):
+            await self.lane.run(write_marker, directory / PROVING_FILE)
+            self._result = await self._attempt_proof(subject, directory)
+        return self._result
+
+    def _may_send(self, subject: CheckSubject) -> bool:
+        group = self.params["group"]
+        if self.server.is_decode and not self.shared.list_prefill_servers(group):
+            return False
+        is_incomplete = subject.is_ready and self.shared.describe_other_unready_nodes(group)
+        return self.get_activity(subject).may_be_probed and not is_incomplete
+
+    async def _attempt_proof(self, subject: CheckSubject, directory: Path) -> CheckResult:
+        self._attempts += 1
+        try:
+            result = ok(await run_with_timeout(self._cut_and_resume(subject), self.spec.timeout_s / 2))
+            self._attempts = ATTEMPTS
+        except (handshake.NotTested, asyncio.TimeoutError) as e:
+            result = unknown(f"not tested: {describe_request_error(e)}", passes_gate=True)
+        except (_NoProof, aiohttp.ClientError) as e:
+            result = unknown(describe_request_error(e))
+            # The server may be dying. Then its other checks fail, and this one does not run again.
+            await asyncio.sleep(self.spec.period_s)
+            if self._attempts < ATTEMPTS or not await self._is_alive():
+                return replace(result, passes_gate=self._attempts == ATTEMPTS)
+            await self.lane.run(write_marker, directory / switch.OFF_FILE, result.detail)
+        await self.lane.run((directory / PROVING_FILE).unlink, True)
+        return result
+
+    async def _is_alive(self) -> bool:
+        with contextlib.suppress(aiohttp.ClientError):
+            return (await send_request(self.context.http, "GET", f"{self.server.url}/health"))[0] == 200
+        return False
+
+    async def _cut_and_resume(self, subject: CheckSubject) -> str:
+        """The rank itself compares the replayed events. The later ones may differ, as an NPU rounds differently."""
+        text = completion.create_short_prompt().text
+        status, found = await self._request_marks(subject, text, b"")
+        if 400 <= status < 500 or status == 501:
+            return f"not tested: it rejects the test stream (HTTP {status})"
+        steps = [mark for mark in found if mark.startswith(b"[")]
+        if marks.END not in found:
+            raise _NoProof(f"the test stream lacks its marks (HTTP {status})")
+        if not steps:
+            return "not tested: the test stream has a single event"
+        status, found = await self._request_marks(subject, text, b"," + b",".join(steps[: len(steps) // 2 + 1]))
+        if marks.END not in found:
+            raise _NoProof(f"the test stream did not continue (HTTP {status})")
+        return "a cut test stream has continued"
+
+    async def _request_marks(self, subject: CheckSubject, text: str, steps: bytes) -> tuple[int, list[bytes]]:
+        http = self.context.http
+        prompt = completion.Prompt(text, {marks.ARGUMENTS: marks.create_ticket(steps)})
+        if self.server.is_decode:
+            if not (servers := self.shared.list_prefill_servers(self.params["group"])):
+                raise handshake.NotTested("no prefill rank is ready")
+            prefill = servers[0].with_default_key(self.server)
+            prompt = await handshake.prefill_prompt(http, prefill, self.spec.timeout_s / 4, prompt)
+        prompt = completion.Prompt(text, {**prompt.fields, "stream": True, "ignore_eos": True})
+        with self.get_activity(subject).count_test(TOKENS):
+            status, body = await completion.request_completion(http, self.server, prompt, TOKENS)
+        lines = str(body).encode().split(b"\n")
+        return status, [line.removeprefix(marks.PREFIX) for line in lines if line.startswith(marks.PREFIX)]
