@@ -1,4 +1,4 @@
-"""Write the transcript in docs/changing.md: one flag is changed on eight nodes, with two commands on one of them.
+"""Write the transcript in docs/guides/changing.md: one flag is changed on eight nodes.
 
 `make examples` runs it: eight daemons on this machine with a real etcd and the fake vLLM, without the datasystem.
 """
@@ -12,7 +12,7 @@ from ruamel.yaml import YAML
 from docs.examples import READY_TIMEOUT_S, Nodes, wait_until
 from yrnode.extras.demo.stack import DemoStack
 
-PAGE = Path(__file__).with_name("changing.md")
+PAGE = Path(__file__).parent / "guides/changing.md"
 NODE = "n5"
 
 

@@ -1,4 +1,4 @@
-"""Write the tables of docs/cluster-file.md from the schema of the cluster file.
+"""Write the tables of docs/reference/cluster-file.md from the schema of the cluster file.
 
 `make docs` runs it. tests/docs fails if the page is outdated.
 """
@@ -12,7 +12,7 @@ from typing import Any
 
 from yrnode.config.cluster import Cluster
 
-PAGE = Path(__file__).with_name("cluster-file.md")
+PAGE = Path(__file__).parent / "reference/cluster-file.md"
 BEGIN, END = "<!-- tables: begin -->\n", "<!-- tables: end -->\n"
 WHOLE_FILE = "the file itself"
 _UNITS = {"ms|s|m|h": "duration", "B|KB|MB": "size"}

@@ -1,4 +1,4 @@
-"""Write docs/examples.md: what `yrnode status` and `yrnode incidents` print during six real faults.
+"""Write docs/reference/examples.md: what `yrnode status` and `yrnode incidents` print during six real faults.
 
 `make examples` starts two nodes on this machine with a real etcd, real datasystem workers and the fake vLLM, causes
 one fault after another, and records the output of both commands as it is printed.
@@ -26,7 +26,7 @@ from yrnode.cli.main import main as run_command
 from yrnode.extras.demo.stack import DemoStack
 from yrnode.model.errors import CommandFailed, UsageError
 
-PAGE = Path(__file__).with_name("examples.md")
+PAGE = Path(__file__).parent / "reference/examples.md"
 READY_TIMEOUT_S = 180.0
 FAULT_TIMEOUT_S = 60.0
 POLL_S = 0.3

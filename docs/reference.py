@@ -1,4 +1,4 @@
-"""Write the generated parts of the reference pages: commands, API, events, metrics and how-it-decides.md.
+"""Write the generated parts of the reference pages: commands, API, events, metrics and checks.
 
 `make docs` runs it. A part is the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->`, and `PARTS` says what
 writes it. tests/docs fails if a page is outdated.
@@ -16,6 +16,7 @@ from typing import Any
 
 from docs import api_reference
 from docs.markdown_table import format_table
+from yrnode.cli.help import EXAMPLES
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.compat.deprecated import names as deprecated
 from yrnode.config.load import parse_cluster_file
@@ -48,7 +49,7 @@ STATES = {
     ComponentState.CLEANING: "leftovers are removed. Then it may wait for dependencies, its group, or free memory",
     ComponentState.STARTING: "a process runs, but its startup checks have not passed yet",
     ComponentState.READY: "the startup checks have passed. Further checks run continually",
-    ComponentState.UNHEALTHY: "was ready, and a check has failed or it does not deliver",
+    ComponentState.UNHEALTHY: "was ready, and a check has failed or it does not answer",
     ComponentState.STOPPING: "its processes are being ended, until none is left",
     ComponentState.BACKOFF: "waits before the next start",
     ComponentState.FAILED: "is not started again until an operator runs `yrnode restart NAME`",
@@ -57,7 +58,7 @@ EVENT_NOTES = {
     EventType.ADOPTED: "a new yrnode has taken ownership of the running component",
     EventType.STARTING_SLOWLY: "takes more than twice as long as usual. Nothing is done about it",
     EventType.CHECK_FAILED: "a check that does not restart anything by itself",
-    EventType.REMEDY_STARTED: "a step of [the ladder](how-it-decides.md#the-ladder); only on the router's node",
+    EventType.REMEDY_STARTED: "on a router's node: an [escalation](../explanation/restarts.md#escalation)",
     EventType.GROUP_RECORD_RESTORED: "etcd had lost the group record, or had an older one",
     EventType.RANK_DEREGISTERED: "before it stops",
     EventType.DEREGISTRATION_FAILED: "the rank stops anyway",
@@ -82,7 +83,7 @@ etcd: {nodes: [n0, n1, n2]}
 groups:
   serve: {ranks: {n0: 1}, model: m, args: {enable-sleep-mode: true}, kv_connector: {ascend_store: {}}}
   other: {ranks: {n1: 1}, model: other}
-router: {node: n0, kind: command, argv: [r], groups: [serve, other]}
+router: {node: n0, kind: command, argv: [r], relay: {router_port: 8001}, groups: [serve, other]}
 services: {s: {nodes: [n0], argv: [s], check: "tcp://127.0.0.1:9000"}}
 """
 """Its first node has every check."""
@@ -101,7 +102,7 @@ def format_commands() -> str:
         parser = create_parser(name)
         sections += [f"## {name}", parser.description or "", f"```\n{manual.format_usage(name, parser)}\n```"]
         sections += _format_options(manual.list_own_options(parser))
-        sections += filter(None, [parser.epilog])
+        sections += filter(None, [parser.epilog, f"Example: `{EXAMPLES[name]}`"])
     sections += ["## Common options", *_format_options(manual.list_common_options(create_parser("run")))]
     return "\n\n".join(sections)
 
@@ -173,15 +174,15 @@ def format_labels() -> str:
         ),
         ("incident`, `culprit", "as in `yrnode incidents`"),
         ("reason", "the [reason](events.md#reasons) of an event"),
-        ("check", "a [check](how-it-decides.md#checks), without the kind of component"),
-        ("use", f"{_list_values(CacheUse)}: see [YrnodeCacheOff](runbook.md#yrnodecacheoff)"),
+        ("check", "a [check](checks.md#health-checks), without the kind of component"),
+        ("use", f"{_list_values(CacheUse)}: see [YrnodeCacheOff](../runbook.md#yrnodecacheoff)"),
         ("window", "`60s`: the last minute; `total`: since the start of the rank"),
         (
             "phase",
             "of a recovery, in order: `detected`, "
             + ", ".join(f"`{phase}`" for phase in restart_timing.GROUP_PHASES),
         ),
-        ("start_phase", f"{_list_values(StartPhase)}: see [starts](status.md#starts)"),
+        ("start_phase", f"{_list_values(StartPhase)}: see [faster starts](../guides/recovery.md)"),
         ("kind", "of an incident or problem: its [reason](events.md#reasons); of leftovers: as in `yrnode clean`"),
     )
     return format_table(("label", "values"), ((f"`{name}`", text) for name, text in rows))
@@ -237,7 +238,7 @@ def describe_effect(check: CheckSpec) -> str:
 def format_restarts() -> str:
     settings, reset = RestartSettings(), f"ready for {FAILURE_RESET_S / 60:g} min"
     limits = {
-        "etcd, worker, service, router: each alone": settings.max_delay_s,
+        "etcd, worker, service, router, relay: each alone": settings.max_delay_s,
         "a group of ranks that was ready on all its nodes": restart.MAX_DELAY_AFTER_SERVING_S,
         "a group of ranks whose start has failed": settings.group_max_delay_s,
     }
@@ -298,7 +299,7 @@ def format_deprecated_keys() -> str:
         for document, objects in deprecated.JSON_KEYS.items()
         for path, keys in objects.items()
     )
-    return format_table(("document", "below", "old key → today's"), rows)
+    return format_table(("document", "parent key", "old key → today's"), rows)
 
 
 def format_deprecated_metrics() -> str:
@@ -351,5 +352,5 @@ PARTS: dict[str, Callable[[], str]] = {
 
 
 if __name__ == "__main__":
-    for page in sorted(DOCS.glob("*.md")):
+    for page in sorted(DOCS.rglob("*.md")):
         page.write_text(update_page(page.read_text("utf-8")), "utf-8")

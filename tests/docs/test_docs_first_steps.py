@@ -1,4 +1,4 @@
-"""Every command of the READMEs, the quick starts and containers.md is parsed, and those that can run here are run."""
+"""Every command of the READMEs, the tutorials and containers.md is parsed, and those that can run here are run."""
 
 import contextlib
 import os
@@ -17,12 +17,13 @@ from tests.packaging.test_containers import words as read_dockerfile
 from tests.support.checkout import copy_checkout
 from tests.support.node import BIN
 from tests.support.pages import ROOT
+from tests.support.ssh_site import MODEL, PARTS, VENV, SshSite
 from tests.support.waiting import wait_until
 from yrnode.cli.main import create_parser
 from yrnode.programs.base.spec.environment import filter_environment
 
-HOST_PAGES = ("docs/quickstart.md", "docs/quickstart.zh.md", "README.md", "README.zh-CN.md")
-CONTAINERS = "docs/containers.md"
+HOST_PAGES = ("README.md", *(f"docs/tutorials/{name}.md" for name in ("demo", "first-machine", "several-machines")))
+CONTAINERS = "docs/guides/containers.md"
 _CODE = re.compile(r"```(\w*)\n(.*?)```|`([^`\n]+)`", re.DOTALL)
 
 
@@ -172,21 +173,12 @@ class Machine:
         if process.wait(300) != 0:
             self.failures[command] = output.read_text()[-1500:]
 
-    def run_until_interrupted(self, command, shown):
-        process, output = self.start(command)
-        wait_for_command(lambda: re.search(shown, output.read_text()) or process.poll() is not None, output)
-        assert process.poll() is None, f"{command}:\n{output.read_text()}"
-        self.interrupt(process)
-
     def interrupt(self, process):
         """Press Ctrl-C, and wait until nothing of the command is left."""
         processes = psutil.Process(process.pid).children(recursive=True)
         os.killpg(process.pid, signal.SIGINT)
         process.wait(120)
         assert not psutil.wait_procs(processes, 120)[1]
-
-    def wait_until_ready(self, output):
-        wait_for_command(lambda: self.start("yrnode probe ready")[0].wait(60) == 0, output)
 
     def close(self):
         self._holder.communicate(timeout=60)
@@ -199,18 +191,6 @@ def wait_for_command(condition, output):
     wait_until(condition, 300, lambda: output.read_text()[-3000:], pause_s=1)
 
 
-def edit_cluster_file(machine):
-    """What the comments of the example mark, and one NPU instead of 16, each of which would be a process."""
-    changes = {
-        "env_from": "[]",
-        "shared_memory": "256MB",
-        "model": machine.directory / "model",
-        "tensor_parallel": 1,
-    }
-    for key, value in changes.items():
-        machine.run(f"sed -i -E 's|^( *{key}:).*|\\1 {value}|' /etc/yrnode/cluster.yaml")
-
-
 @pytest.fixture
 def machine(tmp_path):
     if os.geteuid() != 0 or not (BIN.parent / "wheels").exists():
@@ -221,28 +201,23 @@ def machine(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_the_commands_work_on_a_new_machine(machine):
-    blocks = [command for page in HOST_PAGES for command in list_commands(page, blocks_only=True)]
-    in_text = [command for page in HOST_PAGES for command in list_commands(page)]
-    daemon = None
-    for command in dict.fromkeys(blocks + in_text):
-        if command.startswith(("make", "yrnode import", "yrnode run --init")):
-            continue
-        if command == "yrnode run":
-            daemon, log = machine.start(command)
-            machine.wait_until_ready(log)
-        elif command == "yrnode status --watch":
-            machine.run_until_interrupted(command, "SERVING")
-        else:
-            # systemd does not run here. tests/systemd/ starts the unit.
-            machine.run(command.replace("enable --now", "enable"))
-        if command.endswith("/etc/yrnode/cluster.yaml"):
-            edit_cluster_file(machine)
-    machine.interrupt(daemon)
-    assert not machine.failures, "\n".join(f"{command}:\n{output}" for command, output in machine.failures.items())
+def test_the_tutorial_of_the_demo(machine):
+    start, *others = list_commands("docs/tutorials/demo.md", blocks_only=True)
+    demo, output = machine.start(start)
+    wait_for_command(lambda: "in a browser" in output.read_text() or demo.poll() is not None, output)
+    machine.run(" && ".join([*others, "yrnode config diff | grep max-num-seqs"]))
+    assert (machine.failures, demo.poll()) == ({}, None)
+    machine.interrupt(demo)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_the_demo_runs_on_a_new_machine(machine):
-    machine.run_until_interrupted("make demo", "yrnode ready")
+def test_the_tutorial_of_the_first_machine():
+    with SshSite(None) as site:
+        host = site.add_host("systemd")
+        host.sh(f"mv {MODEL} /models/GLM-5-w4a8; cp {PARTS}/bin/etcd /usr/local/bin; rm -rf /root/.cache/yrnode")
+        offline = f"export PIP_NO_INDEX=1 PIP_FIND_LINKS='{VENV}/wheels {VENV}/router-wheels'"
+        confirming = 'yrnode() { verb=$1; shift; command yrnode $verb --yes "$@" >&2; }'
+        commands = list_commands("docs/tutorials/first-machine.md", blocks_only=True)
+        host.run("bash", "-exc", "\n".join([f"cd {ROOT}", offline, confirming, *commands]), timeout=800)
+        assert host.status()["cluster_groups"]["replica1"]["generation"] == 3

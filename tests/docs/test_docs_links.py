@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import ROOT, list_anchors, list_links
+from tests.support.pages import ROOT, list_anchors, list_links, list_pages
 
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "packaging").rglob("*.md")])
+PAGES = list_pages()
 
 
 def find_broken_links(page: Path, text: str) -> list[str]:
@@ -27,7 +27,7 @@ def test_every_link_leads_somewhere(page: Path) -> None:
 
 
 def test_broken_links_are_detected() -> None:
-    text = "[a](docs/none.md) [b](README.md#no-such-heading) [c](README.md#run-it) [d](https://a.b/c)"
+    text = "[a](docs/none.md) [b](README.md#no-such-heading) [c](README.md#documentation) [d](https://a.b/c)"
     assert find_broken_links(ROOT / "page.md", text) == ["docs/none.md", "README.md#no-such-heading"]
 
 
@@ -40,3 +40,10 @@ def test_every_page_is_reached_from_a_readme() -> None:
         links = {(page.parent / link.partition("#")[0]).resolve() for link in list_links(page.read_text("utf-8"))}
         pending |= {link for link in links if link.suffix == ".md" and link.exists()} - reached
     assert set(PAGES) <= reached
+
+
+def test_the_index_has_every_page_of_the_manual():
+    manual = ROOT / "docs"
+    assert {manual / link for link in ("index.md", *list_links((manual / "index.md").read_text()))} == set(
+        manual.rglob("*.md")
+    )

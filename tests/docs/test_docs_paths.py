@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import ROOT, list_code_lines
+from tests.support.pages import ROOT, list_code_lines, list_pages
 
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
-TOPS = (ROOT, ROOT / "yrnode", ROOT / "tests")
+PAGES = list_pages()
+TOPS = (ROOT, ROOT / "yrnode", ROOT / "tests", ROOT / "yrnode/extras/deploy")
 """A path with several parts begins in one of these."""
 NAMES = {path.name for top in ("yrnode", "tests", "bench", "docs") for path in (ROOT / top).rglob("*")}
 NOT_SOURCE = (
@@ -36,7 +36,7 @@ def find_missing_paths(text: str) -> list[str]:
     return sorted(name for name in names if not name.startswith(NOT_SOURCE) and not exists(name))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_named_source_file_exists(page: Path) -> None:
     assert find_missing_paths(page.read_text("utf-8")) == []
 

@@ -1,4 +1,4 @@
-"""The cluster file of docs/prefill-decode.md is valid, and fits the commands and the output on that page."""
+"""The cluster file of yrnode/extras/fake_vllm/README.md is valid, and fits the commands and the output there."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import parse_cluster_file
 
-PAGE = "docs/prefill-decode.md"
+PAGE = "yrnode/extras/fake_vllm/README.md"
 TEXT = (ROOT / PAGE).read_text("utf-8")
 (CLUSTER_FILE,) = re.findall(r"```yaml\n(.*?)```", TEXT, re.DOTALL)
 

@@ -17,7 +17,7 @@ from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
 from yrnode.programs.health_checks import list_checks
 
-PAGES = {page.name: page.read_text("utf-8") for page in sorted(reference.DOCS.glob("*.md"))}
+PAGES = {page.name: page.read_text("utf-8") for page in sorted(reference.DOCS.rglob("*.md"))}
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -27,8 +27,8 @@ def test_the_page_is_up_to_date(name: str) -> None:
 
 def test_every_part_is_on_a_page() -> None:
     parts = {part for text in PAGES.values() for part in re.findall(r"<!-- ([a-z-]+): begin -->", text)}
-    # docs/cluster_file.py and bench/outages write the others.
-    assert parts == {*reference.PARTS, "tables", "outages"}
+    # docs/cluster_file.py writes the tables.
+    assert parts == {*reference.PARTS, "tables"}
 
 
 def test_every_check_is_listed() -> None:
@@ -43,15 +43,15 @@ def test_every_event_and_reason_is_listed() -> None:
 
 
 def test_an_outdated_page_is_detected() -> None:
-    page = PAGES["how-it-decides.md"]
+    page = PAGES["checks.md"]
     outdated = page.replace("| `etcd.read` | 1 s |", "| `etcd.read` | 9 s |")
     assert outdated != page == reference.update_page(outdated)
 
 
-# docs/limits.md has every limit of the code.
+# docs/reference/limits.md has every limit of the code.
 
 
-PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference/limits.md"
 
 
 @pytest.mark.parametrize(("module", "title"), [(limits, "The cluster file"), (script_limits, "Start scripts")])
@@ -63,7 +63,7 @@ def test_each_limit_is_in_its_section(module: ModuleType, title: str) -> None:
     assert not [name for name, value in values.items() if not written & {f"{value:,}", limits.format_length(value)}]
 
 
-# docs/cluster-file.md has every key of the schema.
+# docs/reference/cluster-file.md has every key of the schema.
 
 
 def test_the_page_of_the_cluster_file_is_up_to_date() -> None:

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import re
+import subprocess
 
 import pytest
 
-from tests.support.pages import ROOT
+from tests.support.pages import ROOT, list_anchors
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_2_0
+from yrnode.api.runbook_page import render_runbook
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
+from yrnode.explain.incidents.chinese import WORDS_ZH
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
+from yrnode.runbook import find_section, make_anchor
 
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")
 TEMPLATES = (*ADVICE.values(), *PATTERN_ADVICE.values(), CANNOT_START, AdviceTemplate(True, "", GENERAL_SECTION))
@@ -40,3 +45,19 @@ def test_every_section_says_what_the_alert_means_where_to_look_and_what_to_do() 
     for name, text in sections:
         parts = [part for part in ("**Means:**", "**Look:**", "**Do:**") if part not in text]
         assert parts == [], name
+
+
+@pytest.mark.parametrize("heading", sorted({advice.runbook for advice in TEMPLATES}))
+def test_the_terminal_and_the_page_open_the_section_of_an_advice(heading):
+    for language, text in {"en": heading, "zh": WORDS_ZH.get(heading, heading)}.items():
+        assert find_section(make_anchor(text)).startswith(text)
+        assert f'<h2 id="{make_anchor(text)}">' in render_runbook(language)
+
+
+@pytest.mark.parametrize("commit", [FORMAT_1, FORMAT_2, VERSION_0_2_0])
+def test_the_links_of_earlier_alerts_lead_to_a_section(commit):
+    argv = ["git", "grep", "-oh", "docs/runbook.md#[a-z]*", commit, "--", "*alerts.yaml"]
+    links = subprocess.check_output(argv, cwd=ROOT, text=True).split()
+    assert {link.partition("#")[2] for link in links} <= list_anchors(RUNBOOK) | set(
+        re.findall('<a id="(.*)">', RUNBOOK)
+    )

@@ -1,0 +1,68 @@
+site_name: yrnode
+site_dir: build/manual
+strict: true
+# So that the pages open from a directory, without a server or a network.
+use_directory_urls: false
+theme: {name: readthedocs, highlightjs: false, navigation_depth: 2}
+hooks: [docs/site/hooks.py]
+extra_css: [site/manual.css]
+exclude_docs: |
+  *.py
+  __pycache__
+  site/search.js
+validation: {omitted_files: warn, unrecognized_links: warn, anchors: warn}
+nav:
+  - index.md
+  - Tutorials:
+      - tutorials/demo.md
+      - tutorials/first-machine.md
+      - tutorials/several-machines.md
+  - How-to guides:
+      - guides/deploy.md
+      - guides/install.md
+      - guides/containers.md
+      - guides/certificates.md
+      - guides/migrating.md
+      - guides/changing.md
+      - guides/replicas.md
+      - guides/routers.md
+      - guides/prefill-decode.md
+      - guides/services.md
+      - guides/etcd.md
+      - guides/upgrading.md
+      - guides/nodes.md
+      - guides/machine-died.md
+      - guides/slow.md
+      - guides/notifications.md
+      - guides/recovery.md
+      - guides/clients.md
+      - runbook.md
+  - Reference:
+      - reference/commands.md
+      - reference/cluster-file.md
+      - reference/ranks.md
+      - reference/hosts.md
+      - reference/status.md
+      - reference/examples.md
+      - reference/errors.md
+      - reference/events.md
+      - reference/metrics.md
+      - reference/api.md
+      - reference/checks.md
+      - reference/failures.md
+      - reference/limits.md
+      - reference/glossary.md
+      - reference/deprecated.md
+      - not-verified.md
+  - Explanation:
+      - explanation/how-it-works.md
+      - explanation/restarts.md
+      - explanation/relay.md
+      - explanation/security.md
+      - explanation/measurements.md
+  - 中文:
+      - tutorials/demo.zh.md
+      - tutorials/first-machine.zh.md
+      - tutorials/several-machines.zh.md
+      - runbook.zh.md
+      - reference/errors.zh.md
