@@ -1,9 +1,13 @@
-"""The text of `yrnode kv-check`."""
+"""The nodes and the text of `yrnode kv-check`."""
 
 from __future__ import annotations
 
+import json
+from unittest.mock import AsyncMock
+
+from tests.support.commands import call_yrnode
 from yrnode.cli.kv_check import format_text
-from yrnode.programs.datasystem.kv_benchmark import SizeResult
+from yrnode.programs.datasystem.kv_benchmark import KvBenchmark, SizeResult
 
 
 def test_each_size_has_a_row_with_its_counts_and_latencies() -> None:
@@ -15,3 +19,20 @@ def test_each_size_has_a_row_with_its_counts_and_latencies() -> None:
     assert titles.split()[:6] == ["SIZE", "KEYS", "HITS", "MISSES", "MISMATCHES", "ERRORS"]
     assert row.split() == ["4KB", "4", "1", "2", "0", "1", "1.0", "1.0", "2.0", "2.0"]
     assert ["timeout" in errors[0], "3 keys" in errors[1], result] == [True, True, "FAILED"]
+
+
+def test_a_spare_is_neither_chosen_nor_accepted(tmp_path, monkeypatch):
+    file = tmp_path / "cluster.yaml"
+    file.write_text(
+        f"cluster: c\nstate_dir: {tmp_path}/state\n"
+        "nodes: {a: {address: 127.0.0.2}, b: {address: 127.0.0.3}, s: {address: 127.0.0.4}}\n"
+        "etcd: {nodes: [a]}\nspares: [s]\ngroups: {serve: {model: /m, ranks: {a: 1, b: 1}}}\n"
+    )
+    monkeypatch.setattr(KvBenchmark, "run", AsyncMock(return_value=([], 0)))
+    command = ("kv-check", "--config", file, "--node", "b")
+    chosen = call_yrnode(*command, "-o", "json")
+    assert chosen.stderr == ""
+    assert json.loads(chosen.stdout)["to"] == "a"
+    refused = call_yrnode(*command, "--to", "s")
+    assert refused.returncode == 2
+    assert "s is a spare and has no worker" in refused.stderr

@@ -44,7 +44,7 @@ def run(args: argparse.Namespace) -> int:
     if not cluster.datasystem.enabled:
         raise UsageError("kv-check: the configuration disables the datasystem, so there is no worker to check")
     writer = _validate_node(cluster, "--from", args.writer or own_node)
-    names = list(cluster.nodes)
+    names = cluster.active_nodes
     next_node = names[(names.index(writer) + 1) % len(names)]
     reader = _validate_node(cluster, "--to", args.reader) if args.reader else next_node
     with tempfile.TemporaryDirectory(prefix="yrnode-kv-check-") as log_dir:
@@ -84,6 +84,8 @@ def _find_cache(args: argparse.Namespace) -> tuple[Cluster, str]:
 def _validate_node(cluster: Cluster, option: str, name: str) -> str:
     if name not in cluster.nodes:
         raise UsageError(f"kv-check: {option} {name}: there is no such node; {suggest_word(name, cluster.nodes)}")
+    if name not in cluster.active_nodes:
+        raise UsageError(f"kv-check: {name} is a spare and has no worker; name another node with {option}")
     return name
 
 
