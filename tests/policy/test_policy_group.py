@@ -139,7 +139,9 @@ def test_a_group_restarts_ever_later_up_to_a_configured_limit(
 ) -> None:
     ranks = [view(RANKS[0], generation=7), view(RANKS[1], generation=7, exit_cause=DEATH)]
     found = decide(
-        serve(record(n=7, failures=failures, nodes=("n0",))), *ranks, settings=RestartSettings(restart_limit=20)
+        serve(record(n=7, failures=failures, nodes=("n0",), backoff_s=400.0)),
+        *ranks,
+        settings=RestartSettings(restart_limit=20),
     )
     assert found is not None
     new = found[1]
@@ -238,7 +240,13 @@ def test_the_next_reconcile_is_at_the_nearest_deadline() -> None:
 
 @pytest.mark.parametrize(
     ("ready_since", "previous_s", "limit_s", "backoff_s"),
-    [(99.0, 600.0, 600, 10.0), (99.0, 0.0, 2, 2.0), (None, 10.0, 600, 20.0), (None, 400.0, 600, 600.0)],
+    [
+        (99.0, 600.0, 600, 10.0),
+        (99.0, 0.0, 2, 2.0),
+        (None, 0.0, 600, 10.0),
+        (None, 10.0, 600, 20.0),
+        (None, 400.0, 600, 600.0),
+    ],
 )
 def test_long_delays_are_only_for_starts_that_fail(
     ready_since: float | None, previous_s: float, limit_s: float, backoff_s: float

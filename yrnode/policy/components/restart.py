@@ -53,8 +53,7 @@ def limit_group_delay(group: GroupView, max_delay_s: float) -> float:
     if group.ready_since is not None:
         return min(max_delay_s, MAX_DELAY_AFTER_SERVING_S)
     # The failure count may be high after many good starts, so the delay grows from the last one.
-    previous_s = group.record.backoff_s
-    return min(max_delay_s, max(2 * previous_s, MAX_DELAY_AFTER_SERVING_S)) if previous_s else max_delay_s
+    return min(max_delay_s, max(2 * group.record.backoff_s, MAX_DELAY_AFTER_SERVING_S))
 
 
 def decide_restart(
