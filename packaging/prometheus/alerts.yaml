@@ -249,7 +249,7 @@ groups:
         annotations:
           summary: '{{ $labels.component }} on {{ $labels.node }} has no hits in the external cache'
           description: >-
-            For an hour {{ $labels.component }} on {{ $labels.node }} has queried the external cache without a hit,
+            For an hour {{ $labels.component }} on {{ $labels.node }} has queried the external cache with almost no hits,
             although its worker has been running for long. The prompts may have nothing in common, or the cache loses
             its values: run yrnode kv-check.
           runbook: docs/runbook.md#yrnodecachecold
@@ -276,7 +276,7 @@ groups:
         annotations:
           summary: 'Check {{ $labels.check }} on {{ $labels.node }} fails: a disk is full, read-only or does not answer, or a log is not rotated'
           description: >-
-            No component can start on {{ $labels.node }} until its directories can be written. yrnode status shows the
+            Starts on {{ $labels.node }} may wait until its directories can be written. yrnode status shows the
             directory, and its mount or the component that fills it.
           runbook: docs/runbook.md#yrnodedisktrouble
 

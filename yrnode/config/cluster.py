@@ -105,7 +105,7 @@ class Restarts(Model):
     """Restarts after failures. The first one is immediate. Then the delay is 1 s, and doubles with each failure."""
 
     max_delay: MaxDelay = Field(default="1m", validate_default=True)
-    """The longest delay for etcd, the worker, a service and the router."""
+    """The longest delay for all components but the ranks, and for a group that a problem of its host blocks."""
     group_max_delay: MaxDelay = Field(default="10m", validate_default=True)
     """The longest delay for a group of ranks. One that was ready waits for at most 10 s."""
     limit: Annotated[int, Field(ge=0)] | None = None
@@ -167,7 +167,7 @@ class Cluster(Model):
     env_from: Seq[FilePath] = ()
     """Shell scripts that yrnode sources once. Every rank gets the variables that they export."""
     env: Env = Field(default={})
-    """Environment variables of every rank. `"/a:${LD_LIBRARY_PATH}"` uses the previous value."""
+    """Environment variables of every rank. `"/a:${LD_LIBRARY_PATH}"` extends the value without any `env`."""
     etcd: Etcd = Etcd()
     """etcd."""
     datasystem: DatasystemOrBoolean = Datasystem()

@@ -43,7 +43,7 @@ class Numa(Model):
 
 
 class Datasystem(Model):
-    """The KV cache: one worker of the openYuanrong datasystem on every node."""
+    """The KV cache: one worker of the openYuanrong datasystem on every node that is no spare."""
 
     enabled: Annotated[bool, Effect.CLUSTER_STOP] = True
     """Whether the nodes run workers. `datasystem: false` is short for `datasystem: {enabled: false}`."""
@@ -70,7 +70,7 @@ class Datasystem(Model):
     on_worker_restart: Literal["keep", "group"] = "keep"
     """What happens to the groups of a node when its worker restarts. keep: they keep running. group: they restart."""
     args: Flags = Field(default={})
-    """Any other flag of the worker."""
+    """More flags of the worker. Those that yrnode must control are refused."""
 
 
 def _expand_boolean(value: object) -> object:

@@ -98,11 +98,12 @@ class Etcd(Model):
     """gateway: the JSON gateway of etcd. etcd3: gRPC with the package etcd3 (extra `etcd3`), for an external etcd
     whose gateway is disabled. yrnode always uses the gateway to replace members on its own nodes."""
     user: Annotated[User | None, Effect.CLUSTER_STOP] = None
-    """The user that etcd runs as. When left out: `yrnode-etcd` if that user exists and yrnode runs as root, otherwise
-    the user that runs yrnode."""
+    """The user that etcd runs as. When left out: `yrnode-etcd` if that user exists and yrnode runs as root and
+    can switch to it, otherwise the user that runs yrnode."""
     args: Flags = Field(default={})
-    """More flags of etcd, such as quota-backend-bytes. They override those of yrnode. Without `tls`, etcd rejects
-    HTTP requests whose Host is neither its own address nor localhost; `host-whitelist` allows others."""
+    """More flags of etcd, such as quota-backend-bytes. They override yrnode's defaults; those that it must
+    control are refused. Without `tls`, etcd rejects HTTP requests whose Host is neither its own address nor
+    localhost; `host-whitelist` allows others."""
 
     @property
     def is_protected(self) -> bool:

@@ -104,7 +104,7 @@ class Group(Model):
     model: ModelRef
     """Directory of the model (absolute, or `./` relative to this file), or its name."""
     tensor_parallel: int = Field(default=1, ge=1)
-    """Number of NPUs of one rank."""
+    """Number of NPUs of one rank. Pipeline and prefill context parallelism multiply it."""
     nodes_per_rank: Annotated[int, AddedIn(SECOND_VERSION)] = Field(default=1, ge=1)
     """Number of nodes that share the NPUs of one rank. Each of them has 1 in `ranks`, and the first one of a rank
     runs its engine."""

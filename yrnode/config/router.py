@@ -73,8 +73,8 @@ class Router(Model):
     ] = None
     """`true`, or a mapping with settings: requests wait through faults, and streams continue on another rank."""
     user: User | None = None
-    """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root,
-    otherwise the user that runs yrnode."""
+    """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root
+    and can switch to it, otherwise the user that runs yrnode."""
     args: Args = Field(default={})
     """More flags of the router."""
     env: Env = Field(default={})

@@ -39,7 +39,7 @@ class Service(Model):
     env: Env = Field(default={})
     """Its environment variables, in addition to those of `env_from`."""
     user: User | None = None
-    """The user that it runs as. When left out: the user that runs yrnode."""
+    """The user that it runs as. When left out: that of the group in `part_of`, or the user that runs yrnode."""
     check: Annotated[str, AfterValidator(_validate_check)] | None = None
     """`tcp://<address>:PORT` must accept a connection, `http://<address>:PORT/PATH` must answer with status 200.
     When left out, the service is ready as long as its process runs."""
