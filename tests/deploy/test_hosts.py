@@ -40,7 +40,7 @@ def test_an_upgrade_keeps_the_ranks(site):
             host.write(f"/etc/yrnode/certs/{file.name}", file.read_text())
         host.write("/etc/yrnode/cluster.yaml", site.file.read_text())
         host.run("ln", "-s", str(old / "yrnode"), "/usr/bin/yrnode")
-    by_hand.sh("setsid yrnode run --init </dev/null >/var/log/old.log 2>&1 &")
+    by_hand.sh("cd /etc/yrnode; setsid yrnode run --init --config cluster.yaml </dev/null >/var/log/old.log 2>&1 &")
     service.sh(f"cp {old}/../source/systemd/yrnode.service /etc/systemd/system; systemctl enable --now yrnode")
     wait_until(lambda: all(host.status().get("ready") for host in hosts), 120)
     before = by_hand.pids()
@@ -105,6 +105,24 @@ def test_a_full_disk_and_a_host_of_another_cluster(site):
         last = site.deploy(code=1).splitlines()[-1]
     assert last.startswith("npu1: /usr/lib/yrnode/")
     assert last.endswith("No space left on device")
+
+
+def test_a_foreign_command_and_a_foreign_pid_are_left_alone(site):
+    host = site.add_host()
+    write_file(site)
+    host.write_program("/usr/bin/yrnode", "echo own wrapper")
+    with site.unchanged():
+        assert "npu1: its /usr/bin/yrnode is a file" in site.deploy(code=1)
+
+    host.run("rm", "/usr/bin/yrnode")
+    lock = "/var/lib/yrnode/yrnode.lock"
+    sleep = "setsid sleep 900 </dev/null >/dev/null 2>&1 &"
+    bystander = host.sh(f"{sleep} echo $!")
+    host.write(lock, bystander)
+    host.sh(f"exec 9<{lock}; flock 9; {sleep}")
+    with site.unchanged():
+        assert f"npu1: an unknown process holds {lock}" in site.deploy(code=1)
+    assert "sleeping" in host.run("cat", f"/proc/{bystander}/status")
 
 
 def test_text_stays_text(site):

@@ -57,6 +57,9 @@ def test_an_unchanged_image(site, tmp_path):
     with site.unchanged():
         site.deploy()
 
+    host.run("podman", "stop", "yrnode")
+    assert site.complete(site.deploy(*options)) == 4
+
     before = host.pids()
     site.deploy(program=copy_as_version(site.program, "9.0.0", tmp_path))
     assert (host.status()["version"], host.pids()) == ("9.0.0", before)

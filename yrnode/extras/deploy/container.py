@@ -54,7 +54,7 @@ class Container:
         """`files` are mounted read-only."""
         self.host.run("mkdir", "-p", "-m", "711", "--", *directories)
         self.stop()
-        self.host.query(self.runtime, "rm", NAME)
+        self._run_on_own("rm")
         restart = "unless-stopped"
         # Podman has no daemon, and a unit starts only the containers with this policy after a reboot.
         if self.runtime == "podman":
@@ -74,7 +74,13 @@ class Container:
         )
 
     def stop(self) -> None:
-        self.host.query(self.runtime, "stop", NAME)
+        self._run_on_own("stop")
+
+    def _run_on_own(self, command: str) -> None:
+        """A container with this name but without the label is somebody else's."""
+        _, image = _inspect(self.host, self.runtime)
+        if image:
+            self.host.query(self.runtime, command, NAME)
 
     def build_command_script(self) -> bytes:
         """`yrnode` for the host."""
@@ -102,23 +108,31 @@ class Container:
         ]
 
 
+def _inspect(host: Shell, runtime: str) -> tuple[str, str]:
+    """Return the container's status, and the image in its label. Each is empty if it does not exist."""
+    template = f'{{{{.State.Status}}}} {{{{index .Config.Labels "{LABEL}"}}}}'
+    status, _, image = (host.query(runtime, "container", "inspect", "--format", template, NAME) or "").partition(" ")
+    return status, image.removeprefix("<no value>")
+
+
 def find_container(host: Shell, image: str, options: Sequence[str]) -> Container | None:
     """Without `image`, the container that an earlier deployment has created, if it runs."""
     # Even a query changes files of a runtime, or may hang.
     if not image and not host.list_existing(COMMAND_SCRIPT):
         return None
     runtimes = [name for name in RUNTIMES if host.connection.call(agent.which, name)]
-    template = f'{{{{.State.Status}}}} {{{{index .Config.Labels "{LABEL}"}}}}'
     for runtime in runtimes:
-        if state := host.query(runtime, "container", "inspect", "--format", template, NAME):
-            status, _, used = state.partition(" ")
+        status, used = _inspect(host, runtime)
+        if status:
             removal = f"run yrnode drain there, then {runtime} stop {NAME} and {runtime} rm {NAME}"
-            if used in ("", "<no value>"):
+            if not used:
                 raise CommandFailed(
                     f"its container {NAME} was not created by yrnode deploy; to replace it, {removal}"
                 )
+            if status == "paused":
+                raise CommandFailed(f"its container is paused; run {runtime} unpause {NAME} there")
             # Without `image`, the options of its start would be unknown.
-            if status == "paused" or (status != "running" and not image):
+            if status != "running" and not image:
                 raise CommandFailed(f"its container is {status}; run {runtime} start {NAME} there, or pass --image")
             if status == "running":
                 return Container(host, runtime, used, options, is_running=True)

@@ -79,6 +79,8 @@ class DeployedNode:
             and self._call(agent.is_locked, self._own.state_dir / LOCK_FILE)
         ):
             raise CommandFailed("yrnode runs there without a container; stop and disable it, or remove --image")
+        if machine.host.list_existing(COMMAND) and not self._call(agent.read_link, COMMAND):
+            raise CommandFailed(f"its {COMMAND} is a file, which a link would replace; rename it")
         unit = (
             machine.host.run("systemctl", "show", "-p", "ExecStart", "-p", "KillMode", UNIT)
             if self.has_systemd
@@ -212,7 +214,8 @@ class DeployedNode:
         elif by_systemd:
             machine.host.run("systemctl", "restart", UNIT)
         else:
-            self._call(agent.start_daemon, argv, self.inspection.env, self._log, self._own.state_dir / LOCK_FILE)
+            lock = self._own.state_dir / LOCK_FILE
+            self._call(agent.start_daemon, argv, self.inspection.env, self.inspection.working_dir, self._log, lock)
 
     @property
     def _log(self) -> Path:

@@ -119,16 +119,15 @@ def run(argv: list[str], timeout_s: float, is_followed: bool) -> tuple[int, str,
     raise TimeoutError(f"{argv[0]} did not end within {timeout_s:.0f} s")
 
 
-def start_daemon(argv: list[str], env: dict[str, str], log: str, lock: str) -> None:
+def start_daemon(argv: list[str], env: dict[str, str], working_dir: str, log: str, lock: str) -> None:
     """Replace the daemon that holds `lock`, if any. It is one request, so that an interruption leaves a daemon."""
     os.makedirs(os.path.dirname(log), mode=0o750, exist_ok=True)
     with open(log, "ab") as out:
-        if is_locked(lock):
-            pid = int(Path(lock).read_text())
+        pid = find_daemon(lock)
+        if pid:
             parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-            is_below_init = f"YRNODE_INIT_PID={parent}".encode() in Path(f"/proc/{pid}/environ").read_bytes().split(
-                b"\0"
-            )
+            variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+            is_below_init = f"YRNODE_INIT_PID={parent}".encode() in variables
             # An init process of an earlier release would start its own version again.
             if is_below_init and parent != 1:
                 os.kill(parent, signal.SIGKILL)
@@ -137,11 +136,23 @@ def start_daemon(argv: list[str], env: dict[str, str], log: str, lock: str) -> N
                 return
             _wait(lambda: not is_locked(lock), EXIT_TIMEOUT_S, f"the daemon with pid {pid} does not end")
         process = subprocess.Popen(
-            argv, env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
+            argv, env=env, cwd=working_dir, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
         )
     _wait(lambda: is_locked(lock) or process.poll() is not None, 3 * EXIT_TIMEOUT_S, f"yrnode hangs; see {log}")
     if process.returncode is not None:
         raise OSError("yrnode did not start: " + Path(log).read_text(errors="replace").strip().rpartition("\n")[2])
+
+
+def find_daemon(lock: str) -> int | None:
+    """A daemon in a container writes a pid that belongs to another process here, so the pid is checked."""
+    if not is_locked(lock):
+        return None
+    pid = Path(lock).read_text().strip()
+    for descriptor in glob.glob(f"/proc/{pid}/fd/*") if pid.isdecimal() else ():
+        with contextlib.suppress(OSError):
+            if os.path.samefile(descriptor, lock):
+                return int(pid)
+    raise OSError(f"an unknown process holds {lock}, perhaps a yrnode in another container; stop it")
 
 
 def is_locked(path: str) -> bool:

@@ -18,6 +18,7 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, find_file
+from yrnode.extras.deploy.on_host.agent import find_daemon
 from yrnode.extras.deploy.on_host.environment import read_environment
 from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import UsageError
@@ -62,6 +63,8 @@ class Inspection:
     models: dict[str, dict[str, str]]
     env: dict[str, str]
     daemon: list[str]
+    working_dir: str
+    """That of the daemon, whose command line may have relative paths."""
     revision: UsedRevision | None
 
 
@@ -76,9 +79,13 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     if find_interface(address) is None:
         raise UsageError(f"ssh leads to a host without the address {address}; correct nodes.{node}")
     state_dir = get_node_directories(cluster, node).state_dir
-    daemon = None
-    with contextlib.suppress(OSError, ValueError, psutil.Error):
-        daemon = psutil.Process(int((state_dir / LOCK_FILE).read_text())) if is_node_locked(state_dir) else None
+    try:
+        pid = find_daemon(str(state_dir / LOCK_FILE))
+        daemon = psutil.Process(pid) if pid else None
+    except (OSError, psutil.Error) as e:
+        if not request.is_draft:
+            raise UsageError(str(e)) from None
+        daemon = None
     env = read_environment(daemon, request.is_in_image)
     os.environ.clear()
     os.environ.update(env)
@@ -101,6 +108,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         models={model: _describe_files(Path(model)) for model in models if os.path.isdir(model)},
         env=env,
         daemon=daemon.cmdline() if daemon else [],
+        working_dir=daemon.cwd() if daemon and os.path.isdir(daemon.cwd()) else "/",
         revision=revision,
     )
 
