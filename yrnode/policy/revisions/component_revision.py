@@ -40,11 +40,11 @@ def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRol
     if component is None or snapshot.revisions.is_outdated(name):
         return None
     can_return = state.may_return and good and good.list_specs(name)
-    parts = (part for part in snapshot.components.values() if part.spec.rollout_target == name)
+    parts = [part for part in snapshot.components.values() if part.spec.rollout_target == name]
     if can_return and (cause := next(filter(None, (trial.find_component_failure(p, snapshot) for p in parts)), None)):
         reason = str(replace(cause, node=snapshot.node_name))
         return SaveRollout(name, state.return_to_good(reason))
-    is_ready = component.state is ComponentState.READY and component.exit_cause is None
+    is_ready = all(part.state is ComponentState.READY and part.exit_cause is None for part in parts)
     if is_ready and (proven := trial.record_success(state, component.ready_at, snapshot.now)):
         return SaveRollout(name, proven)
     return None

@@ -164,7 +164,8 @@ def find_prompt_hazard(cluster: Cluster) -> str:
 
 
 def _list_required_ports(host: Host, router: Router) -> Iterable[RequiredPort]:
-    yield RequiredPort(get_router_host(host.cluster, router, host.node), router.own_port, "router.port")
+    key = "router.relay.router_port" if router.relay else "router.port"
+    yield RequiredPort(get_router_host(host.cluster, router, host.node), router.own_port, key)
     if address := find_metrics_address(router):
         yield RequiredPort(*address, "router.args.prometheus-port")
 
