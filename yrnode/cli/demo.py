@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import shlex
 import signal
 import sys
@@ -21,7 +20,9 @@ from yrnode.cli.verify import run_verification
 from yrnode.extras.demo.stack import MAX_NODES, DemoStack
 from yrnode.extras.demo.surviving_stream import stream_through_kill
 from yrnode.model.errors import EXIT_USAGE, CommandFailed, UsageError
+from yrnode.process.process_table import read_process
 from yrnode.process.python_command import build_yrnode_command
+from yrnode.process.termination import signal_processes
 from yrnode.programs.vllm.client.verification import VerificationReport
 
 if TYPE_CHECKING:
@@ -177,11 +178,8 @@ def _show_stream(stack: DemoStack) -> list[str]:
     if not status["ready"]:
         return []
 
-    def kill_ranks() -> None:
-        for name, component in status["components"].items():
-            if name.startswith("rank/"):
-                os.kill(component["pid"], signal.SIGKILL)
-
+    ranks = [read_process(part["pid"]) for name, part in status["components"].items() if name.startswith("rank/")]
+    kill_ranks = partial(signal_processes, filter(None, ranks), signal.SIGKILL)
     text = ""
     try:
         for part in stream_through_kill(f"{status['router']['url']}/v1", kill_ranks):

@@ -14,7 +14,7 @@ KILL_AFTER = 10
 READ_TIMEOUT_S = 30.0
 
 
-def stream_through_kill(url: str, kill: Callable[[], None]) -> Iterator[str]:
+def stream_through_kill(url: str, kill: Callable[[], object]) -> Iterator[str]:
     """Yield the parts of a text for the user. Raises OSError, or LookupError for an error event."""
     body = {"model": "demo", "prompt": PROMPT, "max_tokens": TOKENS, "stream": True}
     request = urllib.request.Request(  # noqa: S310
