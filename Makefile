@@ -153,6 +153,7 @@ $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
 	@touch $@
 
 test-ascend: $(VENV)/.dev $(VENV)/wheels/.done $(VENV)/router-wheels/.done $(VENV)/quickstart/.installed $(LABS:%=$(ASCEND)/%/.installed)
+	@tests/tools/debian_parts.sh $(VENV)/parts
 	YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PYTEST) -m ascend $(ARGS)
 
 # Other versions of the datasystem, of Python and of etcd. Needs micromamba and Debian.

@@ -71,7 +71,7 @@ def test_setting_the_clock_changes_no_duration(moved_s: float) -> None:
 def test_an_incident_of_another_node_is_not_closed_while_it_cannot_be_read(unreadable: Snapshot) -> None:
     events, worker = EventLog(None), ComponentIncident("worker", incident(KILL, "n1/7"))
     run_daemon(events, add_health(cluster(), "n1", incidents=(worker,)), unreadable)
-    assert ("n1/7", "unknown", 12) in list_history(events)
+    assert [row for row in list_history(events) if not row[0].startswith("n1/lost-")] == [("n1/7", "unknown", 12)]
 
 
 def test_the_history_is_newest_first_and_has_no_merged_incident() -> None:
