@@ -42,7 +42,9 @@ class AvailabilityJson(TypedDict):
     until: Annotated[str, Doc("the end of the window")]
     percent: Annotated[float | None, Doc("of the known time, the part in which requests were served")]
     percent_without_planned: Annotated[float | None, Doc("the percentage without the planned outages")]
-    requests_in_flight: Annotated[int, Doc("the requests that were on what was lost, in all incidents")]
+    requests_in_flight: Annotated[
+        int, Doc("the requests that were on what was lost, in the incidents that are named as causes")
+    ]
     incidents_without_count: Annotated[int, Doc("how many incidents that sum lacks")]
     relays: Relays
     serving_s: Annotated[float, Doc("the time at full strength")]
