@@ -62,14 +62,22 @@ def test_the_sample_proxy_gets_the_key_of_its_backends(create_host: HostOf) -> N
         router(create_host, other + "script: /p.py")
 
 
-def test_a_key_from_another_variable_is_expanded(create_host, tmp_path):
-    (script := tmp_path / "key.sh").write_text("export MYKEY=sk\n")
+@pytest.mark.parametrize(("name", "env"), [("MYKEY", '{VLLM_API_KEY: "${MYKEY}"}'), ("VLLM_API_KEY", "{}")])
+def test_the_router_gets_a_key_from_a_script(create_host, tmp_path, name, env):
+    (script := tmp_path / "key.sh").write_text(f"export {name}=sk\n")
     script.chmod(0o600)
-    text = f'env_from: [{script}]\nenv: {{VLLM_API_KEY: "${{MYKEY}}"}}{SPLIT}kind: vllm-router'
+    text = f"env_from: [{script}]\nenv: {env}{SPLIT}kind: vllm-router"
     spec = router(create_host, text)
     params = {check.name: check.params for check in spec.checks}
     assert params["health"]["headers"] == {"Authorization": "Bearer sk"}
     assert (params["completion"]["key"], spec.env["OPENAI_API_KEY"]) == ("sk", "sk")
+
+
+def test_a_key_in_the_file_takes_precedence_over_that_of_a_script(create_host, tmp_path):
+    (script := tmp_path / "key.sh").write_text("export VLLM_API_KEY=other\n")
+    script.chmod(0o600)
+    keyed = SPLIT.replace("PMORE", "args: {api-key: sk}")
+    assert router(create_host, f"env_from: [{script}]{keyed}script: /p.py").env["OPENAI_API_KEY"] == "sk"
 
 
 def test_vllm_router_gets_the_key_of_the_prefill_servers(create_host: HostOf) -> None:

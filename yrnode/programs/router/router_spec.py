@@ -221,6 +221,8 @@ def _build_variables(host: Host, router: Router) -> dict[str, str]:
     # The sample proxy sends its key to all servers. vllm-router sends it to prefill servers, others get the client's.
     groups = list_router_groups(host.cluster) if router.is_sample_proxy else router.prefill_groups
     keys = {rank_spec.get_request_settings(host, host.cluster.groups[name])[1] for name in groups} - {""}
+    # A key in the cluster file takes precedence, so that no script can make a stored revision invalid.
+    keys = keys - {rank_spec.get_api_key({}, host.engine_env)} or keys
     if len(keys) > 1:
         raise UsageError(f"router.kind: {router.kind} has one key for all its servers; give both groups the same")
     return {**env, KEY_VARIABLE: keys.pop()} if keys else env

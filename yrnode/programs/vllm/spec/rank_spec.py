@@ -396,9 +396,8 @@ def get_api_key(args: Mapping[str, Any], env: Mapping[str, str]) -> str:
 
 
 def expand_api_key(args: Mapping[str, Any], env: Mapping[str, str], engine_env: Mapping[str, str]) -> str:
-    """The key that the cluster file gives a rank. `env`: as written there, with `${NAME}`."""
-    expanded = environment.expand_variables(env, engine_env)
-    return get_api_key(args, {name: expanded[name] for name in env})
+    """A rank's key, also if a script of `env_from` sets it. `env`: as written in the file, with `${NAME}`."""
+    return get_api_key(args, environment.expand_variables(env, engine_env))
 
 
 def get_memory_share(args: Mapping[str, Any]) -> float:
