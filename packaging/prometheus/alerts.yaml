@@ -26,7 +26,7 @@ groups:
         annotations:
           summary: Prometheus scrapes no yrnode
           description: >-
-            The job "yrnode" has no targets, so no other alert of yrnode can fire. Add the nodes to the configuration of
+            The job "yrnode" has no targets, so other alerts of yrnode may not fire. Add the nodes to the configuration of
             Prometheus.
           runbook: docs/runbook.md#yrnodenotscraped
 
@@ -379,6 +379,6 @@ groups:
           summary: A certificate of {{ $labels.node }} expires within 30 days
           description: >-
             {{ $labels.file }} on {{ $labels.node }} expires within 30 days, or has expired. Without a valid certificate
-            the node cannot reach etcd: running components are not affected, but none is restarted. Renew it with yrnode
+            the node cannot reach etcd: running components are not affected, but no group restarts. Renew it with yrnode
             certs.
           runbook: docs/runbook.md#yrnodecertificateexpires

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     from yrnode.interface.commands import CertificatesJson
 
 CREATED = "Created a new CA: nodes with files of an earlier CA cannot connect until they have the new files."
-RENEWED = "Renewed with the existing CA."
+RENEWED = (
+    "Renewed with the existing CA. Before the old files expire, copy these, and restart etcd and the worker on one "
+    "node after another."
+)
 OTHER_CA = (
     "CAUTION: this node uses another CA ({installed}), and rejects nodes with these files. To add a node or to "
     "renew, copy nothing: put the original directory ca in place of {ca_dir}, and run this again."

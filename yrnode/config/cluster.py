@@ -82,7 +82,8 @@ class Node(Model):
 
 
 class Programs(Model):
-    """Programs: a name (searched beside yrnode's own interpreter, then in PATH), a path, or a list of words."""
+    """Programs: a name, a path, or a list of words. A name is searched beside yrnode's own interpreter, among the
+    copies of `yrnode deploy`, and then in PATH."""
 
     vllm: Argv = ("vllm",)
     """`vllm`, without `serve`."""
@@ -152,7 +153,7 @@ class CheckSettings(Model):
     to four times this value."""
     mode: Annotated[Literal["act", "observe", "off"], AddedIn(SECOND_VERSION, "off")] = "act"
     """act: restart what has failed. observe: only report it. off: send no test requests, for the checks that send
-    some. Without this key, rank.answers only reports."""
+    some. Without this key, rank.answers only reports. worker.ring always acts."""
 
 
 class Cluster(Model):
@@ -165,7 +166,7 @@ class Cluster(Model):
     bin: Programs = Programs()
     """Programs to run."""
     env_from: Seq[FilePath] = ()
-    """Shell scripts that yrnode sources once. Every rank gets the variables that they export."""
+    """Shell scripts that yrnode sources once. Ranks, routers and services get the variables that they export."""
     env: Env = Field(default={})
     """Environment variables of every rank. `"/a:${LD_LIBRARY_PATH}"` extends the value without any `env`."""
     etcd: Etcd = Etcd()

@@ -77,7 +77,9 @@ class RenderedComponentJson(TypedDict):
     directory: Annotated[str, Doc("its working directory")]
     unset: Annotated[list[str], Doc("variables that it does not inherit")]
     files: Annotated[dict[str, str], Doc("by path, the files that are written for it")]
-    after: Annotated[list[str], Doc("the components that must be ready first")]
+    after: Annotated[
+        list[str], Doc("the components before it in the order of a start. It waits for those that it needs")
+    ]
 
 
 class RenderedNodeJson(TypedDict):

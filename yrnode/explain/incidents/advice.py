@@ -290,8 +290,8 @@ ADVICE = {
     ),
     Reason.ETCD_MEMBERS_LOST: _act(
         "etcd 所在机器无响应",
-        "switch on or reconnect {node}, or nothing can restart; only if it stays off, start a new etcd on one node",
-        "需要处理：请启动 {node} 或恢复其网络，否则任何组件都无法重启；若无法恢复，再在某一个节点上启动新的 etcd。",
+        "switch on or reconnect {node}, or no group can restart; only if it stays off, start a new etcd on one node",
+        "需要处理：请启动 {node} 或恢复其网络，否则各组都无法重启；若无法恢复，再在某一个节点上启动新的 etcd。",
         _DEAD_ETCD,
         "yrnode recover-etcd --confirm-off",
     ),
@@ -304,8 +304,8 @@ ADVICE = {
     ),
     Reason.ETCD_FULL: _act(
         "etcd 拒绝写入",
-        "free space in etcd or grant the missing rights, or nothing can restart",
-        "需要处理：请释放 etcd 的存储空间或授予缺少的权限，否则任何组件都无法重启。",
+        "free space in etcd or grant the missing rights, or no group can restart",
+        "需要处理：请释放 etcd 的存储空间或授予缺少的权限，否则各组都无法重启。",
         "YrnodeEtcdRejectsWrites",
     ),
     Reason.WRONG_ANSWERS: _act(

@@ -75,7 +75,8 @@ class Bundles:
         try:
             return wheels.select_wheels(required, pins, platform, wheels.download_wheels(pins, platform, cache))
         except CommandFailed as e:
-            raise CommandFailed(f"{e}; unpack the wheelhouse of make packages, and name it with --packages") from None
+            advice = "unpack the wheelhouse of make packages, and name the directory of its wheels with --packages"
+            raise CommandFailed(f"{e}; {advice}") from None
 
 
 def _build_program(name: str, path: Path, platform: Platform) -> Bundle:

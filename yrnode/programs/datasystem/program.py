@@ -31,7 +31,9 @@ CHECKS = (
         name="registration", create=WorkerRegistrationCheck, passes_if="its key in etcd has the state `ready`"
     ),
     CheckDescription(
-        name="ring", create=WorkerRingCheck, passes_if="it is in the ring. If it is not, all workers restart"
+        name="ring",
+        create=WorkerRingCheck,
+        passes_if="it is in the ring. If it is not, all workers restart, in every mode",
     ),
     CheckDescription(name="kv", create=WorkerKvCheck, passes_if="a key is written and read with the SDK"),
     CheckDescription(

@@ -140,7 +140,7 @@ def explain_exit(ended: UnexpectedExit) -> Cause:
     elif _DATA_ERRORS.search(error) and not _ACCESS_ERRORS.search(error):
         effect = "it then copies the data of the other members, and nothing else restarts"
         if ended.spec.replicas == 1:
-            effect = "it then starts empty: the workers restart and lose their cached data, ranks keep running"
+            effect = "it then starts empty: the workers restart and lose their cached data"
         advice = f"restore a copy of {ended.spec.data_dir} or move it away, then run: yrnode restart etcd ({effect})"
         return Cause(Reason.DATA_CORRUPTED, f"cannot read its damaged data; {advice}", error, ETCD_COMPONENT)
     return create_exit_cause(ended, error, reason)
