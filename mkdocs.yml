@@ -33,7 +33,7 @@ nav:
       - guides/nodes.md
       - guides/machine-died.md
       - guides/slow.md
-      - guides/notifications.md
+      - Chat messages and Prometheus: guides/notifications.md
       - guides/recovery.md
       - guides/clients.md
       - runbook.md

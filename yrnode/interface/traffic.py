@@ -14,7 +14,9 @@ class TrafficFiguresJson(TypedDict):
     running: Annotated[int | None, Doc("requests that the engines compute")]
     waiting: Annotated[int | None, Doc("the other requests that the ranks have")]
     first_token_s: Annotated[float | None, Doc("the median time to the first token")]
-    per_token_s: Annotated[float | None, Doc("the mean time between two tokens")]
+    per_token_s: Annotated[
+        float | None, Doc("the mean time between two tokens, or two steps of speculative decoding")
+    ]
     kv_cache_usage: Annotated[float | None, Doc("of the fullest KV cache, from 0 to 1")]
 
 
