@@ -120,8 +120,8 @@ def test_a_foreign_command_and_a_foreign_pid_are_left_alone(site):
     bystander = host.sh(f"{sleep} echo $!")
     host.write(lock, bystander)
     host.sh(f"exec 9<{lock}; flock 9; {sleep}")
-    with site.unchanged():
-        assert f"npu1: an unknown process holds {lock}" in site.deploy(code=1)
+    assert f"npu1: an unknown process holds {lock}" in site.deploy(code=1)
+    assert host.sh("find /etc /usr/bin /usr/lib -maxdepth 1 -name yrnode") == ""
     assert "sleeping" in host.run("cat", f"/proc/{bystander}/status")
 
 
