@@ -77,7 +77,7 @@ class Container:
         self._run_on_own("stop")
 
     def _run_on_own(self, command: str) -> None:
-        """A container with this name but without the label is somebody else's."""
+        """A container with this name but without the label was not created by a deployment."""
         _, image = _inspect(self.host, self.runtime)
         if image:
             self.host.query(self.runtime, command, NAME)
