@@ -9,13 +9,14 @@ from ruamel.yaml import YAML
 from tests.ascend.installed_cluster import FIRST, InstalledNode, adapt_to_lab, install_checkout, kill_and_wait, start
 from tests.support import netns
 from tests.support.ascend import ROOT
-from tests.support.ascend_cluster import running
+from tests.support.ascend_cluster import READY_S, running
 from tests.support.node import BIN
 from tests.support.rank_client import check
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(2400)]
 EXAMPLE = ROOT / "config" / "glm5-w8a8-a2-pd-8node-v2.yaml"
 CONNECTOR = "MooncakeConnectorV2"
+FAULT = "injected fault at prompt"
 
 
 def reduce_example(lab):
@@ -72,6 +73,10 @@ def test_it_serves_passes_verify_and_heals_without_a_prompt_on_decode(lab, tmp_p
         assert all(count_tokens(cluster["d0"], port, "external_kv_transfer") > 0 for port in (6600, 6601))
 
         # The fault was on all the time, so no prompt has reached decode before this one.
+        log = cluster.dir / "d0/log/rank-decode-0.log"
+        assert FAULT not in log.read_text()
         body = {"model": "glm5", "prompt": "an ordinary prompt", "max_tokens": 1}
         cluster["d0"].request(f"http://{netns.address(1)}:6600/v1/completions", body)
-        cluster.wait("a restart", lambda: len(cluster.list_restarts("decode")) == 2, 120)
+        cluster.wait("the fault", lambda: FAULT in log.read_text(), 120)
+        # An idle group hangs instead of exiting, because its engines meet before they read the first step's result.
+        cluster.wait("a restart", lambda: len(cluster.list_restarts("decode")) == 2, READY_S)
