@@ -91,6 +91,18 @@ def answer_test(activity: EngineActivity, now: float, tokens: int = 1) -> None:
         activity.record_answer(now)
 
 
+@pytest.mark.parametrize("clients", [0, 1, 3])
+@pytest.mark.parametrize("is_counted", [False, True])
+def test_a_new_test_request_does_not_change_the_number_of_clients(clients: int, is_counted: bool) -> None:
+    activity = EngineActivity()
+    read(activity, 0, clients)
+    with activity.count_test():
+        read(activity, 1, clients + is_counted)
+        assert activity.client_requests == clients
+        read(activity, 2, 1)
+        assert activity.client_requests == 0
+
+
 def test_an_engine_without_demand_does_not_stall() -> None:
     activity = EngineActivity()
     for now in range(100):

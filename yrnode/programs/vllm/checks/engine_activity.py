@@ -148,7 +148,6 @@ class EngineActivity:
         """`in_flight`: at the API server. `unfinished`: in the engine, which is done with a request before a slow
         client has read the answer."""
         tests = self.tests_in_flight
-        self.client_requests = max(0, in_flight - tests)
         has_demand = bool(in_flight or tests or self.missed_canaries or self.is_silent)
         # The server may count a test that has just ended, or lack a new one. So only bounds of the clients are known.
         least = in_flight - len(self._tests)
@@ -158,6 +157,8 @@ class EngineActivity:
         self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
         self._clients_since = self._update_period(self._clients_since, least > 0, most > 0, now)
         self._backlog_since = self._update_period(self._backlog_since, has_backlog, may_have_backlog, now)
+        still_waiting = min(self.client_requests, most) if self._clients_since <= now else 0
+        self.client_requests = max(still_waiting, in_flight - tests)
         for test in self._tests:
             test.has_arrived = True
 
