@@ -28,7 +28,9 @@ def nodes() -> Iterator[SeveralRouters]:
 def test_the_address_stays_while_its_daemon_restarts(nodes: SeveralRouters) -> None:
     holder = nodes.wait_serving()
     print(status := nodes["n2"].cli("status").stdout)
-    assert [line.split()[:2] for line in status.splitlines() if ADDRESS in line] == [[holder, "ready"]]
+    endpoint, router = (line.split()[:2] for line in status.splitlines() if ADDRESS in line)
+    assert endpoint[1].startswith(f"http://{ADDRESS}:")
+    assert router == [holder, "ready"]
     assert nodes[holder].cli("probe", "router").stdout == "serving\n"
     assert nodes["n2"].cli("probe", "router").returncode == 1
     pids = nodes[holder].pids()
