@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -64,9 +65,11 @@ async def test_a_process_without_the_right_token_is_foreign(process_lab: Process
 
 async def test_a_session_is_removed_from_the_record_when_its_leader_has_exited(process_lab: ProcessLab) -> None:
     """A foreign process can get its pid."""
-    instance = await process_lab.start_until_up("setsid sleep 0.5 & : >up; exec sleep 60")
+    instance = await process_lab.start_until_up("setsid sh -c 'echo $$ > leader; exec sleep 60' & " + UP)
+    leader = await process_lab.wait_for_pid("leader")
     await instance.record_leftovers()
-    assert len(instance.record.sessions) == 1
+    assert [session.pid for session in instance.record.sessions] == [leader]
+    os.kill(leader, signal.SIGKILL)
     await until(lambda: len(instance.list_processes()) == 1)
     await instance.record_leftovers()
     assert instance.record.sessions == ()
