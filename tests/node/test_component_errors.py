@@ -31,7 +31,7 @@ RUNNER = "yrnode.node.runner.component_runner:"
 HOOKS = "yrnode.programs.vllm.lifecycle.hooks:"
 INSTANCE = "yrnode.process.instance:Instance."
 WITH_CHILD = ("sh", "-c", "sleep 300 & wait")
-LAUNCHER = ("sh", "-c", "setsid sleep 300 & sleep 0.1")
+LAUNCHER = ("sh", "-c", "setsid sh -c ': >up; exec sleep 300' & until [ -e up ]; do sleep 0.01; done")
 
 
 class Component:
