@@ -21,6 +21,9 @@ PROVEN = "a cut test stream has continued"
 
 def reciting(lab, **keys):
     env = {**RANK_ENV, **lab.quick_env, "ASCEND_LAB_ANSWERS": json.dumps(recited.ANSWERS)}
+    if lab.release == "0.18.0":
+        # Its parsers lose text of an unbroken stream too, if a busy API server takes two steps at once.
+        env["ASCEND_LAB_STEP_SECONDS"] = "0.2"
     return build_group(lab, {}, args=recited.PARSERS, env=env, **keys)
 
 
