@@ -103,6 +103,19 @@ def test_a_new_test_request_does_not_change_the_number_of_clients(clients: int, 
         assert activity.client_requests == 0
 
 
+def test_tests_in_quick_succession_do_not_hide_a_client() -> None:
+    activity = EngineActivity()
+    read(activity, 0, 0)
+    answer_test(activity, 0.5)
+    read(activity, 1, 1)
+    for now in range(2, 6):
+        with activity.count_test(), activity.count_test():
+            read(activity, now, 1)
+        assert activity.client_requests == 1
+    read(activity, 6, 0)
+    assert activity.client_requests == 0
+
+
 def test_an_engine_without_demand_does_not_stall() -> None:
     activity = EngineActivity()
     for now in range(100):

@@ -157,7 +157,7 @@ class EngineActivity:
         self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
         self._clients_since = self._update_period(self._clients_since, least > 0, most > 0, now)
         self._backlog_since = self._update_period(self._backlog_since, has_backlog, may_have_backlog, now)
-        still_waiting = min(self.client_requests, most) if self._clients_since <= now else 0
+        still_waiting = min(self.client_requests, most)
         self.client_requests = max(still_waiting, in_flight - tests)
         for test in self._tests:
             test.has_arrived = True
