@@ -204,6 +204,19 @@ def test_a_timeline_fits_into_one_value_and_keeps_its_end(cause: IntervalCause |
     assert history.intervals[-1] == timeline[-1]
 
 
+@pytest.mark.parametrize(
+    ("level", "incident", "is_planned"), [(DOWN, "", True), (DOWN, "blue/2", False), (REDUCED, "", False)]
+)
+def test_the_first_start_may_begin_without_any_answer(level, incident, is_planned) -> None:
+    starting = IntervalCause("starting", "blue is starting")
+    timeline = (
+        Interval(0, 10, level, WITNESSED, cause=IntervalCause("not-answering", "no answer", incident=incident)),
+        Interval(10, 20, DOWN, AGREED, is_planned=True, cause=starting),
+        Interval(20, 30, REDUCED, AGREED, cause=starting),
+    )
+    assert select_window(timeline, 0, 30)[-1].is_planned == is_planned
+
+
 def test_neither_the_first_start_nor_an_unknown_time_counts() -> None:
     timeline = (
         Interval(0, 100, DOWN, AGREED, is_planned=True),

@@ -27,11 +27,13 @@ def select_window(timeline: Timeline, since: float, until: float) -> Timeline:
 
 def _plan_first_start(timeline: Timeline) -> Timeline:
     """Until all nodes have started for the first time, what is missing without an incident is no fault."""
-    if not timeline or not timeline[0].cause or timeline[0].cause.kind != Condition.STARTING:
-        return timeline
     first = list(
         takewhile(lambda i: i.level is not ServingLevel.SERVING and not (i.cause and i.cause.incident), timeline)
     )
+    # Until etcd runs, a node only sees that nothing answers.
+    before_service = takewhile(lambda i: i.level not in _SERVED, first)
+    if not any(i.cause and i.cause.kind == Condition.STARTING for i in (*first[:1], *before_service)):
+        return timeline
     planned = (replace(i, is_planned=True) if i.level is ServingLevel.REDUCED else i for i in first)
     return (*planned, *timeline[len(first) :])
 
