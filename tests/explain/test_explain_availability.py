@@ -207,11 +207,12 @@ def test_a_timeline_fits_into_one_value_and_keeps_its_end(cause: IntervalCause |
 @pytest.mark.parametrize(
     ("level", "incident", "is_planned"), [(DOWN, "", True), (DOWN, "blue/2", False), (REDUCED, "", False)]
 )
-def test_the_first_start_may_begin_without_any_answer(level, incident, is_planned) -> None:
+@pytest.mark.parametrize("next_level", [DOWN, REDUCED])
+def test_the_first_start_may_begin_without_any_answer(level, incident, is_planned, next_level) -> None:
     starting = IntervalCause("starting", "blue is starting")
     timeline = (
         Interval(0, 10, level, WITNESSED, cause=IntervalCause("not-answering", "no answer", incident=incident)),
-        Interval(10, 20, DOWN, AGREED, is_planned=True, cause=starting),
+        Interval(10, 20, next_level, AGREED, is_planned=next_level is DOWN, cause=starting),
         Interval(20, 30, REDUCED, AGREED, cause=starting),
     )
     assert select_window(timeline, 0, 30)[-1].is_planned == is_planned

@@ -30,9 +30,9 @@ def _plan_first_start(timeline: Timeline) -> Timeline:
     first = list(
         takewhile(lambda i: i.level is not ServingLevel.SERVING and not (i.cause and i.cause.incident), timeline)
     )
-    # Until etcd runs, a node only sees that nothing answers.
-    before_service = takewhile(lambda i: i.level not in _SERVED, first)
-    if not any(i.cause and i.cause.kind == Condition.STARTING for i in (*first[:1], *before_service)):
+    # A node may first see only that nothing answers.
+    before_start = takewhile(lambda i: not i.cause or i.cause.kind != Condition.STARTING, first)
+    if any(i.level in _SERVED for i in before_start):
         return timeline
     planned = (replace(i, is_planned=True) if i.level is ServingLevel.REDUCED else i for i in first)
     return (*planned, *timeline[len(first) :])
