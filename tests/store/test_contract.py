@@ -481,12 +481,14 @@ async def test_a_frozen_etcd_is_reported_as_unavailable(connect: StoreFactory, o
         await read_events_until(watch, prefix + "leased")
         await until(lambda: granted)
         own_etcd.freeze()
+        # etcd may still execute these requests after the thaw, so none of them may change the leased key.
+        other = prefix + "other"
         calls = (
             store.get(prefix),
             store.list(prefix),
-            store.put(prefix, b""),
-            delete(store, prefix),
-            delete(store, prefix, prefix=True),
+            store.put(other, b""),
+            delete(store, other),
+            delete(store, other, prefix=True),
             store.txn([absent(prefix)]),
             store.lease_grant(5),
             store.lease_keepalive(1),
