@@ -268,6 +268,7 @@ def test_the_etcd_of_a_failed_test_is_killed(etcd_binary: Path, tmp_path: Path) 
         raise KeyError
     assert process is not None
     assert process.returncode == -9
+    assert list(tmp_path.iterdir()) == [etcd.log]
     with pytest.raises(OSError, match="refused"):
         etcd.call("kv/range", {"key": "AA=="})
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import shutil
 import signal
 import ssl
 import subprocess
@@ -200,6 +201,8 @@ def start_etcd(
 ) -> Iterator[Etcd]:
     """Run etcd for the duration of the block, with its data, log and working directory in `directory`.
 
+    The data are removed at the end of the block, and the log stays.
+
     `extra` are more flags of etcd. Ports that are not given are chosen automatically, with a retry on conflicts.
     """
     given = None if client_port is None or peer_port is None else (client_port, peer_port)
@@ -239,6 +242,8 @@ def start_etcds(
     finally:
         for etcd in etcds:
             etcd.kill()
+            # Each member reserves 128 MB, and pytest keeps the directories of three runs.
+            shutil.rmtree(etcd.directory / "data", ignore_errors=True)
         for etcd in etcds:
             assert etcd.process is not None
             assert not Path(f"/proc/{etcd.process.pid}").exists(), "etcd outlived its test"
