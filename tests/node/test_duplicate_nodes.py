@@ -31,12 +31,24 @@ Network = tuple[RunningCluster, Switch]
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture(scope="module")
-def network() -> Iterator[Network]:
-    text = cluster_of(2, at=address, first=21000).replace(", node_timeout: 5s, node_dead_timeout: 10s", "")
+def run_network(groups: str = "") -> Iterator[Network]:
+    text = cluster_of(2, groups=groups, at=address, first=21000)
+    text = text.replace(", node_timeout: 5s, node_dead_timeout: 10s", "")
     with manage(NetCluster(text, ["n0", "n1"])) as cluster:
         cluster.wait_ready(150)
         yield cluster, cluster.switch
+
+
+@pytest.fixture(scope="module")
+def network() -> Iterator[Network]:
+    yield from run_network()
+
+
+@pytest.fixture
+def separate_groups() -> Iterator[Network]:
+    """Each node has its own group, because the ranks of one group exit when their connection breaks."""
+    group = {"port": 21004, "model": "demo", "kv_connector": {"ascend_store": {}}}
+    yield from run_network(" " + json.dumps({f"serve{i}": {**group, "ranks": {f"n{i}": 1}} for i in range(2)}))
 
 
 def list_blockers(node: RunningNode) -> str:
@@ -71,8 +83,8 @@ def test_a_second_machine_with_the_same_address_starts_nothing(
     assert cluster.pids() == before
 
 
-def test_a_node_keeps_its_name_when_it_gets_the_address_of_another_node(network: Network) -> None:
-    cluster, switch = network
+def test_a_node_keeps_its_name_when_it_gets_the_address_of_another_node(separate_groups: Network) -> None:
+    cluster, switch = separate_groups
     node, before = cluster["n1"], cluster.pids("rank")
     node.wait("its saved name", (node.home / "node-name").exists)
     assert node.process is not None
@@ -90,6 +102,8 @@ def test_a_node_keeps_its_name_when_it_gets_the_address_of_another_node(network:
     finally:
         switch.nodes["n1"].run("ip", "address", "del", f"{address(0)}/32", "dev", "eth0")
     cluster.wait("n1 registered", lambda: cluster["n0"].status()["peers"]["n1"]["up"])
+    node.wait_for_etcd()
+    cluster.wait_ready()
     assert cluster.pids("rank") == before
 
 
