@@ -41,9 +41,14 @@ class Proxy:
 
     async def cut(self) -> None:
         """Close all connections and refuse new ones, until `open`."""
-        if self._server is not None:
-            self._server.close()
-            self._server = None
+        server, self._server = self._server, None
+        if server is not None:
+            # asyncio leaves a connection open if the server closes in the step after it has accepted it.
+            asyncio.get_running_loop().remove_reader(server.sockets[0].fileno())
+            try:
+                await asyncio.sleep(0)
+            finally:
+                server.close()
         for writer in self._writers:
             writer.transport.abort()
         for task in self._handlers:
@@ -65,13 +70,16 @@ class Proxy:
         self._flowing.set()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._server is None:
+            writer.transport.abort()
+            return
         self.connections += 1
+        self._writers.add(writer)
         task = asyncio.ensure_future(self._serve(reader, writer))
         self._handlers.add(task)
         task.add_done_callback(self._handlers.discard)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._writers.add(writer)
         upstream: asyncio.StreamWriter | None = None
         pumps: set[asyncio.Task[None]] = set()
         try:
