@@ -55,15 +55,38 @@ def test_a_complete_model(tmp_path: Path) -> None:
         ),
         (lambda p: (p / "model.safetensors.index.json").write_text("[]"), "index.json cannot be read"),
         (lambda p: [f.unlink() for f in p.glob("model*")], "has no weights"),
-        (lambda p: (p / "rot.safetensors").write_bytes(b"x"), "contains rot.safetensors"),
     ],
 )
-def test_missing_damaged_and_unwanted_files(tmp_path: Path, spoil: Any, words: str) -> None:
+def test_missing_and_damaged_files(tmp_path: Path, spoil: Any, words: str) -> None:
     path = model(tmp_path / "glm")
     spoil(path)
     blockers = [f for f in check(tmp_path, path) if f.severity == "blocker"]
     assert [words in f.message for f in blockers] == [True]
     assert blockers[0].advice
+
+
+@pytest.mark.parametrize("index", ["model", "quant_model_weights"])
+@pytest.mark.parametrize(
+    ("is_listed", "exists", "severity", "words"),
+    [
+        (True, True, "good", "6 files, complete"),
+        (True, False, "blocker", "lacks rot.safetensors (missing)"),
+        (False, True, "warning", "rot.safetensors, which no index of the weights lists"),
+    ],
+)
+def test_a_rotation_that_the_index_lists_is_a_normal_file(
+    tmp_path: Path, index: str, is_listed: bool, exists: bool, severity: str, words: str
+) -> None:
+    path = model(tmp_path / "glm")
+    file = (path / "model.safetensors.index.json").rename(path / f"{index}.safetensors.index.json")
+    if is_listed:
+        weights = json.loads(file.read_text())["weight_map"]
+        file.write_text(json.dumps({"weight_map": {**weights, "rot.weight": "rot.safetensors"}}))
+    if exists:
+        (path / "rot.safetensors").write_bytes(b"x")
+    (found,) = check(tmp_path, path)
+    assert (found.severity, found.blocks_start) == (severity, not exists)
+    assert words in found.message
 
 
 LEFT = "quant_model_weights.safetensors.index.json"

@@ -19,6 +19,7 @@ from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 GLM5 = "glm_moe_dsa"
 """`model_type` of GLM-5."""
 ROTATION = "rot.safetensors"
+"""The quantizer msmodelslim writes it beside rotated weights, and lists it in their index."""
 INDEX = "*.safetensors.index.json"
 WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.gguf")
 TOKENIZERS = ("tokenizer.json", "tokenizer.model", "vocab.json", "*.tiktoken", "tiktoken.model", "tekken.json")
@@ -121,9 +122,11 @@ def _check_weights(
 ) -> Iterator[Finding]:
     """`indexes`: see `read_weight_indexes`. If one of them is complete, the others are leftovers."""
     needed = "all files in its index"
-    if (path / ROTATION).exists():
-        advice = f"move {ROTATION} to another directory"
-        yield Finding.start_blocker(title, f"{path} contains {ROTATION}", "weights without this file", advice)
+    is_rotation_listed = any(ROTATION in files for files in indexes.values() if files)
+    if ROTATION in sizes and not is_rotation_listed:
+        message = f"{path} contains {ROTATION}, which no index of the weights lists"
+        advice = f"if vLLM fails to load the weights, move {ROTATION} to another directory"
+        yield Finding.warning(title, message, "", advice)
     missing = {
         index: [f"{file} ({problem})" for file in sorted(files) if (problem := _find_problem(path, file, sizes))]
         for index, files in indexes.items()
