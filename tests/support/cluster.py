@@ -10,18 +10,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+from tests.support.cluster_file import ClusterFile, address, free_everywhere, name_nodes
 from tests.support.node import SMALL_WORKER, RunningNode, manage
-from tests.support.ports import allocate_ports
 from tests.support.waiting import wait_until
-
-
-def address(i: int) -> str:
-    return f"127.0.0.{i + 2}"
-
-
-def free_everywhere(nodes: int, width: int = 1) -> int:
-    """The first of `width` consecutive ports that are free on every node's address."""
-    return allocate_ports(width, [address(i) for i in range(nodes)])
 
 
 def cluster_of(
@@ -67,9 +58,9 @@ groups:{groups or serve}
 class RunningCluster:
     """`nodes` by name, all below one directory."""
 
-    def __init__(self, text: str, names: Sequence[str], kind: type[RunningNode] = RunningNode) -> None:
+    def __init__(self, file: ClusterFile | str, names: Sequence[str], kind: type[RunningNode] = RunningNode) -> None:
         self.dir = Path(tempfile.mkdtemp(prefix="yrc-", dir="/tmp"))
-        self.nodes = {name: kind(text, name, self.dir) for name in names}
+        self.nodes = {name: kind(file, name, self.dir) for name in names}
 
     def __getitem__(self, name: str) -> RunningNode:
         return self.nodes[name]
@@ -142,11 +133,7 @@ class RunningCluster:
         shutil.rmtree(self.dir, ignore_errors=True)
 
 
-def name_nodes(count: int) -> list[str]:
-    return [f"n{i}" for i in range(count)]
-
-
 def cluster(
-    text: str, nodes: int, *, start: bool = True, ready: bool = False
+    file: ClusterFile | str, nodes: int, *, start: bool = True, ready: bool = False
 ) -> AbstractContextManager[RunningCluster]:
-    return manage(RunningCluster(text, name_nodes(nodes)), start=start, ready=ready)
+    return manage(RunningCluster(file, name_nodes(nodes)), start=start, ready=ready)

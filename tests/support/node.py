@@ -18,10 +18,14 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from ruamel.yaml import YAMLError
+
 from tests.support import guarded_daemon
+from tests.support.cluster_file import ClusterFile
 from tests.support.etcd import free_ports
 from tests.support.ports import allocate_ports
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
+from tests.support.windows import add_windows
 from yrnode.process import process_table
 
 BIN = Path(sys.executable).parent
@@ -49,15 +53,15 @@ class RunningNode:
 
     program = BIN / "yrnode"
 
-    def __init__(self, text: str, name: str = "", where: Path | None = None) -> None:
+    def __init__(self, file: ClusterFile | str, name: str = "", where: Path | None = None) -> None:
         # a short path, because sockets are created in it
         self.dir = where or Path(tempfile.mkdtemp(prefix="yrt-", dir="/tmp"))
         self.name = name
         self.config = self.dir / "cluster.yaml"
-        self.config.write_text(text)
+        self.config.write_text(str(file))
         self.output = self.dir / f"out{name}.log"
         self.process: subprocess.Popen[bytes] | None = None
-        self.api = text.partition(f"{name}: " if name else "api: ")[2].partition('listen: "')[2].partition('"')[0]
+        self.api = _find_api(file, name)
         self.home = self.dir / (f"{name}/state" if name else "state")
         self._which = ("--config", str(self.config), *(("--node", name) if name else ()))
 
@@ -71,7 +75,7 @@ class RunningNode:
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
-                env={**os.environ, **(env or {})},
+                env=add_windows({**os.environ, **(env or {})}),
                 start_new_session=True,
             )
 
@@ -80,7 +84,7 @@ class RunningNode:
             [str(self.program), *words, *self._which],
             capture_output=True,
             text=True,
-            timeout=timeout,
+            timeout=scale(timeout),
             check=False,
             # Linux divides the CPU among sessions, so in that of the tests it would compete with all of them.
             start_new_session=True,
@@ -89,7 +93,7 @@ class RunningNode:
     def get(self, path: str) -> tuple[int, str]:
         """HTTP status and body, or (0, "") if no process listens."""
         try:
-            with open_url(f"http://{self.api}{path}", timeout=5) as response:
+            with open_url(f"http://{self.api}{path}", timeout=scale(5)) as response:
                 return response.status, response.read().decode()
         except urllib.error.HTTPError as e:
             return e.code, e.read().decode()
@@ -175,13 +179,13 @@ class RunningNode:
         """Send SIGTERM, and return the exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(seconds)
+        return self.process.wait(scale(seconds))
 
     def kill(self) -> None:
         """Send SIGKILL to the daemon only."""
         assert self.process is not None
         self.process.kill()
-        self.process.wait(30)
+        self.process.wait(scale(30))
 
     def signal_components(self, number: int) -> None:
         home = str(self.home)
@@ -209,6 +213,16 @@ class RunningNode:
                 self.kill()
         self.signal_components(signal.SIGKILL)
         shutil.rmtree(self.dir, ignore_errors=True)
+
+
+def _find_api(file: ClusterFile | str, name: str) -> str:
+    """The address of a node's API, by default of the first node. Empty if the file has none, or is invalid."""
+    try:
+        keys = ClusterFile.parse(file) if isinstance(file, str) else file
+        node = keys["nodes"][name or next(iter(keys["nodes"]))]
+        return (node if "api" in node else keys)["api"]["listen"]
+    except (YAMLError, LookupError, TypeError, ValueError):
+        return ""
 
 
 def read_existing(paths: Iterable[Path]) -> dict[str, str]:
@@ -265,5 +279,7 @@ def manage(stack: Stack, *, start: bool = True, ready: bool = False) -> Iterator
         yield stack
 
 
-def yrnode(text: str, *, start: bool = True, ready: bool = False) -> AbstractContextManager[RunningNode]:
-    return manage(RunningNode(text), start=start, ready=ready)
+def yrnode(
+    file: ClusterFile | str, *, start: bool = True, ready: bool = False
+) -> AbstractContextManager[RunningNode]:
+    return manage(RunningNode(file), start=start, ready=ready)

@@ -7,15 +7,25 @@ import sys
 import sysconfig
 from pathlib import Path
 
+import pytest
+
 from tests.support.pages import ROOT
 
 FORMAT_1 = "1140e47"
 FORMAT_2 = "750b868"
 VERSION_0_2_0 = "66112e3f"
-VERSIONS = {FORMAT_2: "0.1.0", VERSION_0_2_0: "0.2.0"}
+VERSION_0_3_0 = "2ac813c2"
+VERSIONS = {FORMAT_2: "0.1.0", VERSION_0_2_0: "0.2.0", VERSION_0_3_0: "0.3.0"}
 """Of the releases whose daemon can be replaced while its components run."""
 _PROGRAMS = ("etcd", "etcdctl", "dscli")
 _SCRIPT = "#!{python}\nimport sys\nfrom yrnode.cli.main import main\nsys.exit(main())\n"
+
+
+def require_commit(commit):
+    """Skip the test in a source archive or a shallow clone."""
+    argv = ["git", "cat-file", "-e", commit]
+    if not shutil.which("git") or subprocess.run(argv, cwd=ROOT, capture_output=True, check=False).returncode:
+        pytest.skip("needs the earlier releases from the git history")
 
 
 def build_release(commit):
@@ -23,6 +33,7 @@ def build_release(commit):
 
     It is built once and without a network, because it uses the packages of the running environment.
     """
+    require_commit(commit)
     home = Path(sys.prefix) / "releases" / commit
     home.parent.mkdir(exist_ok=True)
     with (home.parent / "lock").open("w") as lock:
@@ -39,8 +50,7 @@ def _install(commit, home):
     python = home / "bin" / "python"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", home], check=True)
     source.mkdir()
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
-    assert archive.returncode == 0, f"commit {commit} is missing; run: git fetch --unshallow"
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
     # Python reads no .pth files in a directory that is added this way, so it does not find this checkout.
     packages = Path(sysconfig.get_path("purelib"))

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 DEADLINE_S = 60.0
 MAX_RELIEF_S = 0.3
+DEADLINE_FACTOR = float(os.environ.get("YRNODE_TEST_DEADLINE_FACTOR", "1"))
+"""A slow or busy machine needs a larger one."""
+
+
+def scale(seconds: float) -> float:
+    """Return a deadline for this machine. The functions of this module scale theirs by themselves."""
+    return seconds * DEADLINE_FACTOR
 
 
 def wait_until(
@@ -19,6 +27,7 @@ def wait_until(
     pause_s: float = 0.1,
 ) -> Any:
     """Return the first true value of the condition, or fail with the result of `report`."""
+    seconds = scale(seconds)
     began = polled_at = time.monotonic()
     while not (value := condition()):
         waited_s = time.monotonic() - began
@@ -35,6 +44,7 @@ def wait_until(
 
 async def until(condition: Callable[[], Any], seconds: float = DEADLINE_S, report: Callable[[], object] = str) -> Any:
     """The same for an event loop. The condition may be asynchronous, such as a request, and is then polled less."""
+    seconds = scale(seconds)
     deadline = time.monotonic() + seconds
     while True:
         value = condition()
