@@ -1,10 +1,10 @@
 """Three machines, each with its own network, boot ID and memory, and the ways to break them.
 
-    n0: etcd, worker, router, rank/prefill/0
-    n1: worker, rank/decode/0
-    n2: worker, rank/decode/1
+    n0: etcd, router, rank/prefill/0
+    n1: rank/decode/0
+    n2: rank/decode/1
 
-So each group has a node that is not its member.
+So each group has a node that is not its member. With `Settings.cache`, each node also has a worker.
 """
 
 from __future__ import annotations
@@ -21,10 +21,8 @@ from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from pathlib import Path
 
-import yaml
-
 from tests.support import netns
-from tests.support.cluster import cluster_of
+from tests.support.cluster_file import NO_PROBES, REMOVED, Changes, ClusterFile, cluster_file, fake_group
 from tests.support.freezable_mount import FreezableMount
 from tests.support.node import BIN
 from tests.support.routed_node import FAKE_PROXY
@@ -33,14 +31,7 @@ from yrnode.process import process_table
 NODES = ("n0", "n1", "n2")
 ETCD_PORT, RANK_PORT, ROUTER_PORT = 21000, 21010, 21020
 ETCD_URL = f"http://{netns.address(0)}:{ETCD_PORT}"
-_RANK = f"port: {RANK_PORT}, model: demo, kv_connector: {{ascend_store: {{}}}}, args: {{shutdown-timeout: 1}}"
-_GROUPS = f"""
-  prefill: {{ranks: {{n0: 1}}, {_RANK}}}
-  decode: {{ranks: {{n1: 1, n2: 1}}, {_RANK}, nodes: {{n2: {{args: {{max-num-seqs: 16}}}}}}}}"""
-_MORE = f"""
-router: {{node: n0, script: {FAKE_PROXY}, port: {ROUTER_PORT}, prefill: prefill, decode: decode}}
-restarts: {{max_delay: 1s, group_max_delay: 1s}}
-"""
+DEFAULT_WORKER_TIMES = {"datasystem.node_timeout": REMOVED, "datasystem.node_dead_timeout": REMOVED}
 _PROGRAMS = {
     "vllm": [sys.executable, "-m", "yrnode.fake_vllm"],
     "dscli": [str(BIN / "dscli")],
@@ -66,20 +57,45 @@ mount --bind "$0/meminfo" /proc/meminfo
 mount --bind "$0/shm" /dev/shm
 PATH="$0/bin:$PATH" exec "$@"
 """
-NO_PROBES = {"rank.answers": {"mode": "off"}, "rank.speed": {"mode": "off"}}
 _RARE_TESTS = {name: {"period": "30m"} for name in ("rank.canary", "rank.cache", "router.completion")}
 """Otherwise the headline during another fault would depend on whether a test request happens to meet it."""
 
 
 @dataclass(frozen=True)
 class Settings:
-    """`short_times`: lines of the cluster file. `changes`: texts in it, and their replacements. `checks`: further
-    ones."""
+    """`short_times` and `changes` both change the cluster file, so that a test can replace one of them."""
 
-    short_times: str = ""
-    changes: tuple[tuple[str, str], ...] = ()
+    short_times: Changes = field(default_factory=dict)
+    changes: Changes = field(default_factory=dict)
+    cache: bool = False
     log_mount: bool = False
     checks: dict = field(default_factory=lambda: NO_PROBES | _RARE_TESTS)
+
+    def build_file(self) -> ClusterFile:
+        group = {"port": RANK_PORT, "cache": self.cache, "args": {"shutdown-timeout": 1}}
+        file = cluster_file(
+            len(NODES),
+            cache=self.cache,
+            at=netns.address,
+            first=ETCD_PORT,
+            bin={name: f"./gates/{name}" for name in _PROGRAMS},
+            groups={
+                "prefill": fake_group({"n0": 1}, **group),
+                "decode": fake_group({"n1": 1, "n2": 1}, **group, nodes={"n2": {"args": {"max-num-seqs": 16}}}),
+            },
+            router={
+                "node": "n0",
+                "script": FAKE_PROXY,
+                "port": ROUTER_PORT,
+                "prefill": "prefill",
+                "decode": "decode",
+            },
+            restarts={"max_delay": "1s", "group_max_delay": "1s"},
+            checks=self.checks,
+        )
+        if self.cache:
+            file = file.changed(DEFAULT_WORKER_TIMES)
+        return file.changed(self.short_times).changed(self.changes)
 
 
 class Machine(netns.NetNode):
@@ -127,8 +143,8 @@ class Machine(netns.NetNode):
 
 
 class MachineCluster(netns.NetCluster):
-    def __init__(self, text: str, names: Sequence[str]) -> None:
-        super().__init__(text, names, Machine)
+    def __init__(self, file: ClusterFile, names: Sequence[str]) -> None:
+        super().__init__(file, names, Machine)
 
     def __getitem__(self, name: str) -> Machine:
         machine = self.nodes[name]
@@ -160,16 +176,7 @@ class MachineCluster(netns.NetCluster):
 
 class Machines(MachineCluster):
     def __init__(self, settings: Settings) -> None:
-        keys = yaml.safe_load(settings.short_times) or {}
-        keys["checks"] = settings.checks | keys.get("checks", {})
-        more = "\n".join(f"{key}: {json.dumps(value)}" for key, value in keys.items())
-        text = cluster_of(3, groups=_GROUPS, more=_MORE + more, at=netns.address, first=ETCD_PORT)
-        gates = ", ".join(f"{name}: ./gates/{name}" for name in _PROGRAMS)
-        text = text.replace("vllm: [python, -m, yrnode.fake_vllm]", gates)
-        for old, new in ((", node_timeout: 5s, node_dead_timeout: 10s", ""), *settings.changes):
-            assert old in text
-            text = text.replace(old, new)
-        super().__init__(text, NODES)
+        super().__init__(settings.build_file(), NODES)
         self.settings = settings
         (self.dir / "gates").mkdir()
         for name, argv in _PROGRAMS.items():

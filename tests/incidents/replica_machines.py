@@ -11,40 +11,41 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from tests.incidents.machines import ETCD_PORT, NO_PROBES, RANK_PORT, ROUTER_PORT, MachineCluster
+from tests.incidents.machines import ETCD_PORT, RANK_PORT, ROUTER_PORT, MachineCluster
 from tests.support import netns
-from tests.support.cluster import cluster_of
+from tests.support.cluster_file import NO_PROBES, REMOVED, cluster_file, fake_group
 from tests.support.node import BIN
-from tests.support.revisions import remove_datasystem
-from tests.support.routed_node import FAKE_PROXY
+from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
 from yrnode.store.datasystem import DatasystemKeys, parse_worker_state
 
 NODES = ("n0", "n1", "n2", "n3")
-VLLM_ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
-_KIND = "kind: vllm-router" if VLLM_ROUTER else f"script: {FAKE_PROXY}, args: {{fake-v018: true}}"
-_GROUP = f"""
-    port: {RANK_PORT}
-    model: demo
-    args: {{shutdown-timeout: 1}}
-    kv_connector: {{ascend_store: {{}}}}"""
-_GROUPS = f"\n  blue:\n    ranks: {{n0: 1, n1: 1}}{_GROUP}\n  green:\n    ranks: {{n2: 1, n3: 1}}{_GROUP}"
-_MORE = f"router: {{node: n3, {_KIND}, port: {ROUTER_PORT}, groups: [blue, green]}}\nchecks: {json.dumps(NO_PROBES)}"
+_RANKS = {"blue": {"n0": 1, "n1": 1}, "green": {"n2": 1, "n3": 1}}
 
 
 class ReplicaMachines(MachineCluster):
     """With the real vllm-router if YRNODE_VLLM_ROUTER names it, else with a fake of the sample proxy."""
 
-    def __init__(self, members: str, *, datasystem: bool) -> None:
-        text = cluster_of(len(NODES), groups=_GROUPS, more=_MORE, at=netns.address, first=ETCD_PORT)
-        text = text.replace(", node_timeout: 5s, node_dead_timeout: 10s", ", node_timeout: 55s")
-        text = text.replace("nodes: [n0]", f"nodes: [{members}], tls: ./certs")
-        text = text.replace("bin: {", f"bin: {{vllm_router: {VLLM_ROUTER}, " if VLLM_ROUTER else "bin: {")
-        super().__init__(text if datasystem else remove_datasystem(text), NODES)
+    def __init__(self, members: Sequence[str], *, cache: bool) -> None:
+        groups = {
+            name: fake_group(ranks, RANK_PORT, cache=cache, args={"shutdown-timeout": 1})
+            for name, ranks in _RANKS.items()
+        }
+        file = cluster_file(
+            len(NODES), cache=cache, groups=groups, checks=NO_PROBES, at=netns.address, first=ETCD_PORT
+        )
+        router = {"node": "n3", "port": ROUTER_PORT, "groups": list(groups)}
+        changes = {"etcd.nodes": members, "etcd.tls": "./certs", "router": router}
+        if VLLM_ROUTER:
+            changes |= {"router.kind": "vllm-router", "bin.vllm_router": VLLM_ROUTER}
+        else:
+            changes |= {"router.script": FAKE_PROXY, "router.args.fake-v018": True}
+        if cache:
+            changes |= {"datasystem.node_timeout": "55s", "datasystem.node_dead_timeout": REMOVED}
+        super().__init__(file.changed(changes), NODES)
 
     def start(self) -> None:
         assert self["n0"].cli("certs", "--shared").returncode == 0
@@ -84,9 +85,9 @@ class ReplicaMachines(MachineCluster):
 
 
 @contextlib.contextmanager
-def replica_machines(members: str, *, datasystem: bool) -> Iterator[ReplicaMachines]:
+def replica_machines(members: Sequence[str], *, cache: bool) -> Iterator[ReplicaMachines]:
     """`members`: the nodes of etcd. Both replicas are in the router."""
-    machines = ReplicaMachines(members, datasystem=datasystem)
+    machines = ReplicaMachines(members, cache=cache)
     try:
         machines.start()
         machines.wait_ready(240)

@@ -27,7 +27,7 @@ def row(failure: str) -> Callable[[Any], Any]:
 
 @row("a node of one of several replicas does not answer")
 def test_the_router_follows_the_replicas_without_etcd() -> None:
-    with replica_machines("n0", datasystem=False) as machines:
+    with replica_machines(["n0"], cache=False) as machines:
         router = machines["n3"]
         run_command(machines["n0"], "stop", "etcd")
         machines.wait("the outage", lambda: machines["n0"].component("etcd")["state"] == "stopped")
@@ -52,8 +52,9 @@ def test_the_router_follows_the_replicas_without_etcd() -> None:
 
 
 @row("the machine of one of three members fails")
+@pytest.mark.heavy
 def test_a_lost_member_of_etcd_restarts_no_other_worker() -> None:
-    with replica_machines("n0, n1, n2", datasystem=True) as machines:
+    with replica_machines(["n0", "n1", "n2"], cache=True) as machines:
         # A worker uses the member that has answered it first.
         lost = statistics.mode(machines.list_worker_members("n3"))
         group, head, other = ("blue", "n0", "n1") if lost == "n2" else ("green", "n2", "n3")

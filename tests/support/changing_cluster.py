@@ -6,50 +6,52 @@ import contextlib
 import itertools
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster import RunningCluster, cluster_of, free_everywhere, name_nodes
+from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import Changes, ClusterFile, cluster_file, fake_group, free_everywhere, name_nodes
 from tests.support.node import RunningNode, Stack
-from tests.support.revisions import get_target, remove_datasystem, run_command
+from tests.support.revisions import get_target, run_command
+
+SEQS = "groups.serve.args.max-num-seqs"
+"""A flag whose change needs a rollout, and keeps the cache valid. It begins as 8."""
 
 
 class NodeWithOwnFile(RunningNode):
-    def __init__(self, text: str, name: str = "", where: Path | None = None) -> None:
-        super().__init__(text, name, where)
+    def __init__(self, file: ClusterFile | str, name: str = "", where: Path | None = None) -> None:
+        super().__init__(file, name, where)
         self.config = self.config.rename(self.dir / f"{name}.yaml")
         self._which = ("--config", str(self.config), "--node", name)
 
 
 class ChangingCluster(RunningCluster):
-    """`text`: what was last applied. `port`: of the group serve; the next seven are free too."""
+    """`file`: what `apply` applies next. `port`: of the group serve; the next seven are free too."""
 
-    def __init__(self, nodes: int, ranks: str, *, datasystem: bool) -> None:
+    def __init__(self, nodes: int, ranks: Mapping[str, int], *, cache: bool) -> None:
         first = free_everywhere(nodes, 12)
         self.port = first + 4
-        group = f"\n  serve:\n    ranks: {{{ranks}}}\n    port: {self.port}\n    model: demo"
-        group += "\n    args: {served-model-name: demo, max-num-seqs: 8}\n    kv_connector: {ascend_store: {}}"
-        text = cluster_of(nodes, groups=group, first=first)
-        self.text = text if datasystem else remove_datasystem(text)
-        super().__init__(self.text, name_nodes(nodes), NodeWithOwnFile)
+        serve = fake_group(ranks, self.port, cache=cache, args={"max-num-seqs": 8})
+        self.file = cluster_file(nodes, cache=cache, first=first, groups={"serve": serve})
+        super().__init__(self.file, name_nodes(nodes), NodeWithOwnFile)
 
-    def edit(self, old: str, new: str) -> None:
-        assert old in self.text
-        self.text = self.text.replace(old, new)
+    def change(self, changes: Changes) -> None:
+        self.file = self.file.changed(changes)
+
+    def write_file(self, on: str, changes: Changes | None = None) -> None:
+        """Only this node's copy gets the `changes`."""
+        self[on].config.write_text(str(self.file.changed(changes or {})))
 
     def distribute_file(self) -> None:
-        for node in self.nodes.values():
-            node.config.write_text(self.text)
-
-    def get_node_line(self, name: str) -> str:
-        return next(line for line in self.text.splitlines(keepends=True) if line.startswith(f"  {name}: "))
+        for name in self.nodes:
+            self.write_file(name)
 
     def apply(self, *options: str, on: str = "n0", code: int = 0) -> str:
-        """Only that node's file gets the text."""
-        self[on].config.write_text(self.text)
+        """Only that node gets the file."""
+        self.write_file(on)
         self.wait("etcd", lambda: get_config(self[on]).get("blocker") == "")
         return run_command(self[on], "apply", *options, code=code)
 
@@ -113,9 +115,11 @@ def get_config(node: RunningNode) -> dict[str, Any]:
     return node.status().get("config", {})
 
 
-def changing_cluster(nodes: int, ranks: str, *, datasystem: bool = False) -> AbstractContextManager[ChangingCluster]:
+def changing_cluster(
+    nodes: int, ranks: Mapping[str, int], *, cache: bool = False
+) -> AbstractContextManager[ChangingCluster]:
     """No node is started yet."""
-    return supervise(ChangingCluster(nodes, ranks, datasystem=datasystem))
+    return supervise(ChangingCluster(nodes, ranks, cache=cache))
 
 
 @contextlib.contextmanager

@@ -3,11 +3,10 @@
 import asyncio
 import json
 import os
-import re
 import sys
 from functools import partial
 
-from tests.support.cluster import address, cluster_of, free_everywhere
+from tests.support.cluster_file import address, cluster_file, free_everywhere
 from tests.support.node import RunningNode, manage
 from tests.support.relay import open_client, read_stream
 from tests.support.waiting import until
@@ -56,10 +55,8 @@ def relayed(groups, router=None, programs=None, relay=None):
         programs = {**(programs or {}), "vllm_router": os.environ["YRNODE_VLLM_ROUTER"]}
     routed = {} if "prefill" in router else {"groups": list(groups)}
     router = {"node": "n0", "port": first + 4, "relay": relay or True, **routed, **router}
-    text = cluster_of(1, groups=f" {json.dumps(placed)}", more=f"router: {json.dumps(router)}", first=first)
     programs = {"vllm": ["python", "-m", "yrnode.fake_vllm"], "python": sys.executable, **(programs or {})}
-    text = re.sub("bin: .*", f"bin: {json.dumps(programs)}", text)
-    return manage(RelayedNode(re.sub("datasystem: .*", "datasystem: false", text)))
+    return manage(RelayedNode(cluster_file(1, first=first, groups=placed, router=router, bin=programs), "n0"))
 
 
 async def send_deadly_among_streams(node, deadly, ordinary):

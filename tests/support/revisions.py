@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from tests.support.cluster_file import Changes, ClusterFile
 from tests.support.node import RunningNode
 
 
@@ -23,7 +24,21 @@ def run_command(node: RunningNode, *words: str, code: int = 0, timeout: float = 
     return output
 
 
+def read_file(node: RunningNode) -> ClusterFile:
+    return ClusterFile.parse(node.config.read_text())
+
+
+def change_file(node: RunningNode, changes: Changes) -> None:
+    node.config.write_text(str(read_file(node).changed(changes)))
+
+
+def apply_changes(node: RunningNode, changes: Changes, *options: str, code: int = 0) -> str:
+    change_file(node, changes)
+    return run_command(node, "apply", *options, code=code)
+
+
 def edit_file(node: RunningNode, old: str, new: str) -> None:
+    """For tests about the text itself, such as its comments and spellings. Others use `change_file`."""
     text = node.config.read_text()
     assert old in text
     node.config.write_text(text.replace(old, new))

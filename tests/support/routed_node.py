@@ -4,34 +4,53 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import urllib.request
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import Any
 
-from tests.support.cluster import cluster_of, free_everywhere
+from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode, manage, open_url
 
 FAKE_PROXY = Path(__file__).with_name("ascend_proxy.py")
 PROXY = os.environ.get("YRNODE_ASCEND_PROXY", str(FAKE_PROXY))
 """May be the path of the real proxy. YRNODE_ASCEND_PYTHON then is an interpreter with its dependencies."""
 PYTHON = os.environ.get("YRNODE_ASCEND_PYTHON", "python")
+VLLM_ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 P, D = "rank/p/0", "rank/d/0"
 
 
-def two_groups(kind: str, router_args: str, args: str = "") -> str:
-    """One node with a prefill rank, a decode rank and a router; `{metrics}` in its args is a free port."""
-    first = free_everywhere(1, 9)
-    rank = "kv_connector: {ascend_store: {}}, model: demo, ranks: {n0: 1}, args: {served-model-name: demo" + args
-    groups = f"\n  p: {{{rank}}}, port: {first + 5}}}\n  d: {{{rank}}}, port: {first + 6}, devices: {{n0: [1]}}}}"
-    router = f"router: {{node: n0, {kind}, port: {first + 7}, prefill: p, decode: d"
-    router += f", args: {{{router_args.replace('{metrics}', str(first + 8))}}}}}"
-    return cluster_of(1, groups=groups, more=router, first=first).replace("bin: {", f"bin: {{python: {PYTHON}, ")
+def routed_file(
+    groups: Mapping[str, Mapping[str, Any]], router: Mapping[str, Any], *, cache: bool = False
+) -> ClusterFile:
+    """One node with a router, and groups of one rank. `groups`: their further keys, by name.
+
+    Unless `router` has a `kind`, it is the sample proxy.
+    """
+    first = free_everywhere(1, 6 + len(groups))
+    placed = {
+        name: fake_group({"n0": 1}, first + 6 + at, cache=cache, devices={"n0": [at]}) | dict(keys)
+        for at, (name, keys) in enumerate(groups.items())
+    }
+    file = cluster_file(
+        1, cache=cache, first=first, groups=placed, router={"node": "n0", "port": first + 4, **router}
+    )
+    if router.get("kind") == "vllm-router":
+        return file.changed({"bin.vllm_router": VLLM_ROUTER, "router.args.prometheus-port": first + 5})
+    return file.changed({"bin.python": PYTHON, "router.script": router.get("script", PROXY)})
 
 
-def split(args: str = "", router_args: str = "") -> str:
-    """One node with a prefill rank, a decode rank and the proxy."""
-    return two_groups(f"script: {PROXY}", router_args, args)
+def split(args: Mapping[str, Any] | None = None, *, cache: bool = False, **router: Any) -> ClusterFile:
+    """The prefill group p and the decode group d, both with these `args`, behind a router with these keys."""
+    group = {"args": {"served-model-name": "demo", **(args or {})}}
+    return routed_file({"p": group, "d": group}, {"prefill": "p", "decode": "d", **router}, cache=cache)
+
+
+def two_replicas(**router: Any) -> ClusterFile:
+    """The groups blue and green behind a router with these keys."""
+    group = {"args": {"served-model-name": "demo", "fake-token-time": 0.05}}
+    return routed_file({"blue": group, "green": group}, {"groups": ["blue", "green"], **router})
 
 
 def list_proxy_servers(url: str) -> set[str]:
@@ -68,16 +87,5 @@ class Node(RunningNode):
         self.wait(f"members {expected}", lambda: self.members() == wanted, 30)
 
 
-def running(text: str) -> AbstractContextManager[Node]:
-    return manage(Node(text), ready=True)
-
-
-def two_replicas(kind: str, router_args: str = "") -> str:
-    """One node with the groups blue and green behind a router; `{metrics}` in its args is a free port."""
-    first = free_everywhere(1, 9)
-    rank = "model: demo, ranks: {n0: 1}, args: {served-model-name: demo, fake-token-time: 0.05}"
-    groups = f"\n  blue: {{{rank}, port: {first + 5}}}\n  green: {{{rank}, port: {first + 6}, devices: {{n0: [1]}}}}"
-    router = f"router: {{node: n0, {kind}, port: {first + 7}, groups: [blue, green]"
-    router += f", args: {{{router_args.replace('{metrics}', str(first + 8))}}}}}"
-    text = cluster_of(1, groups=groups, more=router, first=first).replace("bin: {", f"bin: {{python: {PYTHON}, ")
-    return re.sub(r"datasystem: .*", "datasystem: false", text)
+def running(file: ClusterFile) -> AbstractContextManager[Node]:
+    return manage(Node(file, "n0"), ready=True)

@@ -16,9 +16,9 @@ import pytest
 
 from tests.incidents.machines import Machine, MachineCluster
 from tests.support import netns
-from tests.support.cluster import cluster_of
+from tests.support.cluster_file import NO_PROBES, ClusterFile, cluster_file, fake_group
 from tests.support.etcd import PARTS
-from tests.support.revisions import remove_datasystem, run_command
+from tests.support.revisions import read_file, run_command
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.steady_client import SteadyClient
 
@@ -26,17 +26,10 @@ NODES = ("n0", "n1", "n2")
 ADDRESS, PORT = "10.77.0.100", 21020
 STREAM_TOKENS = 250
 """A stream takes 5 s, so ten are open at any time."""
-_GROUPS = "".join(
-    f"\n  {name}: {{ranks: {{{node}: 1}}, port: 21010, model: demo, args: {{fake-token-time: 0.02}}}}"
+_GROUPS = {
+    name: fake_group({node: 1}, 21010, args={"fake-token-time": 0.02})
     for name, node in (("blue", "n0"), ("green", "n2"))
-)
-_ROUTER = f"""router:
-  nodes: [n0, n1]
-  address: {ADDRESS}
-  port: {PORT}
-  groups: [blue, green]
-  KIND
-checks: {{rank.answers: {{mode: off}}, rank.speed: {{mode: off}}}}"""
+}
 
 
 def get_other(router: str) -> str:
@@ -52,29 +45,31 @@ def find_programs() -> dict[str, str]:
     return found
 
 
+def add_two_routers(file: ClusterFile, vllm_router: str = "") -> ClusterFile:
+    """On n0 and n1, for the groups blue and green. `vllm_router`: the program, instead of the sample proxy."""
+    router = {"nodes": ["n0", "n1"], "address": ADDRESS, "port": PORT, "groups": ["blue", "green"]}
+    file = file.changed({"router": router, "bin": file["bin"] | find_programs()})
+    if vllm_router:
+        return file.changed({"router.kind": "vllm-router", "bin.vllm_router": vllm_router})
+    return file.changed({"router.script": FAKE_PROXY, "bin.python": "python"})
+
+
 class SeveralRouters(MachineCluster):
     """`vllm_router`: the program, instead of the sample proxy."""
 
     def __init__(self, vllm_router: str = "") -> None:
-        own = {"vllm_router": vllm_router} if vllm_router else {"python": "python"}
-        programs = "".join(f"{key}: {path}, " for key, path in (find_programs() | own).items())
-        kind = "kind: vllm-router\n  args: {request-timeout-secs: 600}" if vllm_router else f"script: {FAKE_PROXY}"
-        more = _ROUTER.replace("KIND", kind)
-        text = remove_datasystem(cluster_of(3, groups=_GROUPS, more=more, at=netns.address, first=21000))
-        text = text.replace("etcd: {nodes: [n0]", "etcd: {nodes: [n2]").replace("bin: {", f"bin: {{{programs}")
-        super().__init__(text, NODES)
+        file = cluster_file(3, groups=_GROUPS, checks=NO_PROBES, at=netns.address, first=21000)
+        super().__init__(add_two_routers(file.changed({"etcd.nodes": ["n2"]}), vllm_router), NODES)
         self._client_host = self.switch.add_host("client", "10.77.0.200")
         self.start()
 
     def add_spare(self, name: str) -> None:
-        text = self["n2"].config.read_text()
-        own = netns.address(int(name[1:]))
-        last = next(line for line in text.splitlines() if line.startswith("  n2: "))
-        line = last.replace("n2", name).replace(netns.address(2), own)
-        text = text.replace(last, f"{last}\n{line}") + f"spares: [{name}]\n"
-        self.nodes[name] = Machine(text, name, self.dir)
+        number = int(name.removeprefix("n"))
+        nodes = cluster_file(number + 1, at=netns.address, first=21000)["nodes"]
+        file = read_file(self["n2"]).changed({f"nodes.{name}": nodes[name], "spares": [name]})
+        self.nodes[name] = Machine(file, name, self.dir)
         run_command(self["n2"], "apply")
-        self.switch.add_host(name, own)
+        self.switch.add_host(name, netns.address(number))
         self.power_on(name)
         self[name].wait_for_etcd()
 
