@@ -11,7 +11,8 @@ from functools import partial
 import pytest
 
 from tests.support import routed_node
-from tests.support.cluster import RunningCluster, name_nodes
+from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import name_nodes
 from tests.support.node import BIN
 from tests.support.releases import FORMAT_2, VERSIONS, build_release
 from yrnode.model.substitutes import SUBSTITUTES
@@ -48,11 +49,14 @@ class UpgradedNode(routed_node.Node):
 
 
 @contextlib.contextmanager
-def start_old_cluster(text, nodes=1, release=FORMAT_2):
-    """Yield it when it is ready. Afterwards, no daemon may have met data that it could not read."""
+def start_old_cluster(file, nodes=1, release=FORMAT_2, spelled=""):
+    """Yield it when it is ready. Afterwards, no daemon may have met data that it could not read.
+
+    `spelled`: further lines of the file, whose exact spelling matters.
+    """
     # Otherwise each daemon would take the Python beside it.
-    text = text.replace("vllm: [python,", f"vllm: [{sys.executable},")
-    cluster = RunningCluster(text, name_nodes(nodes), partial(UpgradedNode, release))
+    file = file.changed({"bin.vllm": [sys.executable, "-m", "yrnode.fake_vllm"]})
+    cluster = RunningCluster(f"{file}{spelled}", name_nodes(nodes), partial(UpgradedNode, release))
     try:
         cluster.start()
         cluster.wait_ready(240)

@@ -46,7 +46,7 @@ MAX_OF_ONE_KIND = 3
 """Of more incidents, problems or notices of one kind, a text shows only the first one in full."""
 _SPARE_NOTICES = ("not-replaced", "replacement-due", "spare-unavailable", "replaced")
 _FAILURE_NOTICES = (
-    *("not-replaced", "rejected", "returned", "flags-rejected", "withdrawn"),
+    *("not-replaced", "rejected", "returned", "flags-rejected", "withdrawn", "router-breaker"),
     *("open-etcd", "open-external-etcd"),
 )
 

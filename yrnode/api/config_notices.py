@@ -62,21 +62,32 @@ NOTICES = {
         "{nodes} can be switched off: not in revision {current}, and no longer used; run this only there",
         "systemctl disable --now yrnode",
     ),
+    "router-breaker": (
+        "the router on {nodes} still has its circuit breaker on, so a few bad requests can block all clients; "
+        "restart it there",
+        "yrnode restart router",
+    ),
     "open-etcd": (f"{_OPEN_ETCD}; enable certificates, or {ACCEPTANCE}", "yrnode certs --shared"),
     "open-external-etcd": (f"{_OPEN_ETCD}; let it require one and name it in etcd.tls, or {ACCEPTANCE}",),
 }
 """By kind, the most urgent one first: the text, then the commands."""
-_ONLY_ON_NODES = ("unapplied", "unused")
+_ONLY_ON_NODES = ("unapplied", "unused", "router-breaker")
 """Their commands do harm on any other node, or show another file."""
 
 
-def list_config_notices(config: ConfigJson, node: str, apply_command: str) -> list[NoticeJson]:
-    """`node`: this one. `apply_command`: how a correction of the file begins here."""
+def list_config_notices(
+    config: ConfigJson, node: str, apply_command: str, earlier_routers: Sequence[str]
+) -> list[NoticeJson]:
+    """`node`: this one. `apply_command`: how a correction of the file begins here.
+
+    `earlier_routers`: the nodes whose router still runs with the command of an earlier version.
+    """
     # Nodes of a target with the same text share a notice.
     found = (
         *_list_node_notices(config),
         *_list_spare_notices(config["spares"]),
         *(_describe_target(target, config) for target in config["targets"]),
+        _create_notice("router-breaker", {}, [], earlier_routers) if earlier_routers else None,
     )
     notices = {notice["text"]: notice for notice in found if notice}
     for notice in notices.values():

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from yrnode.api.config_notices import describe_open_etcd, list_config_notices
 from yrnode.config.diff import format_config_change
 from yrnode.explain.incidents.commands import choose_apply_command
-from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 from yrnode.model.replacement import find_successors
 from yrnode.model.revision import get_number
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
@@ -53,7 +53,11 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         "spares": _build_spares_status(snapshot),
         "notices": [],
     }
-    config["notices"] = list_config_notices(config, snapshot.node_name, choose_apply_command(snapshot))
+    routers = {node: report.components.get(ROUTER) for node, report in reports.items()}
+    earlier_routers = sorted(node for node, router in routers.items() if router and router.has_earlier_command)
+    config["notices"] = list_config_notices(
+        config, snapshot.node_name, choose_apply_command(snapshot), earlier_routers
+    )
     rendered = revisions.rendered.get(revisions.current)
     if rendered and rendered.is_etcd_open:
         config["notices"].append(describe_open_etcd(is_external=not rendered.list_nodes(ETCD_COMPONENT)))

@@ -192,6 +192,7 @@ class ComponentRollout:
     rollout: RolloutState
     state: ComponentState
     should_run: bool = True
+    has_earlier_command: bool = False
 
 
 @dataclass(frozen=True)

@@ -101,7 +101,7 @@ class RequiredPort:
 
 @dataclass(frozen=True)
 class EarlierCommand:
-    """How the versions of yrnode `before` this one start a rank."""
+    """How the versions of yrnode `before` this one start a rank or a router."""
 
     before: str
     argv: tuple[str, ...]

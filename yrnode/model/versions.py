@@ -13,6 +13,7 @@ FIRST_VERSION = "0.1.0"
 """It knows no cluster version, keeps no unknown field, and takes an unknown name for damage."""
 SECOND_VERSION = "0.2.0"
 THIRD_VERSION = "0.3.0"
+FOURTH_VERSION = "0.4.0"
 COMMAND_CHANGES = (SECOND_VERSION,)
 """The versions that changed the command line or environment of a rank for the same cluster file, oldest first."""
 READINGS = (FIRST_VERSION, SECOND_VERSION, THIRD_VERSION)

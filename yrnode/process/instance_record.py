@@ -67,6 +67,8 @@ class InstanceRecord(Extensible):
     """Device and inode of the file that it writes to."""
     digests: dict[str, str] = field(default_factory=dict)
     """For a standby: of the settings that it was started with."""
+    version: str = ""
+    """Of the yrnode that launched it. Versions before 0.4.0 have not recorded it."""
 
     @property
     def marks(self) -> InstanceMarks:

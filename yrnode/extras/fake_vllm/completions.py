@@ -24,6 +24,8 @@ RESUMPTION = "yrnode_resumption"
 CRASH_MARK = "[fake:crash]"
 STUCK_MARK = "[fake:stuck]"
 """A request with this text in its prompt makes no progress."""
+ERROR_MARK = "[fake:error]"
+"""A request with this text gets status 500 and harms no other, as one with a dead image link does in vLLM."""
 FAULTED = "The engine has faulted and cannot accept new requests. Please try again later or on a different instance."
 
 
@@ -102,6 +104,8 @@ class Completions:
         rank = request.headers.get("X-data-parallel-rank", "")
         transfer = (body.get("kv_transfer_params") if has_mooncake(self._options) else None) or {}
         prompt = json.dumps(body.get("messages" if is_chat else "prompt"))
+        if ERROR_MARK in prompt:
+            raise BadRequest(f"cannot process {ERROR_MARK}", "InternalServerError", 500)
         message = {
             "id": request_id,
             "tokens": tokens,

@@ -32,7 +32,8 @@ from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Role
-from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
+from yrnode.model.versions import FOURTH_VERSION
 from yrnode.process.paths import read_text
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.spec import environment, proxy_variables
@@ -56,6 +57,7 @@ _IMPORT = re.compile(r"^(?:import|from(?= [\w.]+ import )) (\w+)", re.MULTILINE)
 KEY_VARIABLE = "OPENAI_API_KEY"
 PROMETHEUS_PORT = 29000
 """The default of vllm-router, which does not start if the port is in use."""
+NO_BREAKER_FLAG = "disable-circuit-breaker"
 
 
 def find_node_router(host: Host) -> Router | None:
@@ -106,7 +108,7 @@ def build_spec(host: Host, router: Router) -> ComponentSpec:
     env = environment.prepend_program_dir({**host.engine_env, **login, **_build_variables(host, router)}, program)
     script = [str(router.script)] if router.is_sample_proxy else []
     url = get_inner_router_url(cluster, host.node)
-    return ComponentSpec(
+    spec = ComponentSpec(
         NAME,
         "router",
         Tier.ROUTER,
@@ -125,6 +127,10 @@ def build_spec(host: Host, router: Router) -> ComponentSpec:
         starts_without=(Tier.CACHE,),
         account=account,
     )
+    if not _turns_breaker_off(router):
+        return spec
+    earlier = EarlierCommand(FOURTH_VERSION, spec.argv, spec.env)
+    return replace(spec, argv=(*spec.argv, f"--{NO_BREAKER_FLAG}"), earlier_commands=(earlier,))
 
 
 def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]:
@@ -186,6 +192,15 @@ def _derive_arguments(host: Host, router: Router) -> dict[str, Any]:
         # It starts without backends. It needs --enable-igw to add prefill and decode later, or to route by model.
         return {**address, "enable-igw": True} if _needs_gateway(build_router_layout(host.cluster)) else address
     return {}
+
+
+def _turns_breaker_off(router: Router) -> bool:
+    """Whether yrnode turns off the circuit breaker of vllm-router. It does not if `args` configure the breaker.
+
+    The relay repeats requests that get status 500, so a few bad ones would keep the breaker open for all clients.
+    """
+    is_configured = any(flag == NO_BREAKER_FLAG or flag.startswith("cb-") for flag in router.args)
+    return router.kind == "vllm-router" and router.relay is not None and not is_configured
 
 
 def _derive_relay_arguments(host: Host, router: Router) -> dict[str, Any]:
