@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,13 +25,8 @@ def users() -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def node(users: dict[str, str]) -> Iterator[Node]:
-    text = split()
-    for where, name in (("\n  p: {", P), ("\n  d: {", D), ("\nrouter: {", "router")):
-        assert where in text
-        text = text.replace(where, f"{where}user: {users[name]}, ")
-    text, count = re.subn(r"\netcd: {", f"\\netcd: {{user: {users['etcd']}, ", text)
-    assert count == 1
-    found = Node(text)
+    keys = {"etcd": "etcd.user", "router": "router.user", P: "groups.p.user", D: "groups.d.user"}
+    found = Node(split(cache=True).changed({keys[name]: user for name, user in users.items()}), "n0")
     try:
         found.start(prefix=opened(found))
         found.wait_ready()

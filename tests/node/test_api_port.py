@@ -9,7 +9,8 @@ import sys
 
 import pytest
 
-from tests.support.node import cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import yrnode
 
 LISTEN = """import socket, sys
 server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
@@ -22,7 +23,7 @@ NOBODY = ("setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups", "
 @pytest.mark.long
 def test_the_daemon_starts_without_its_port_and_uses_it_when_it_is_free() -> None:
     other = NOBODY if os.geteuid() == 0 else ()
-    with yrnode(cluster_text(ranks=1), start=False) as node:
+    with yrnode(node_file(ranks=1), start=False) as node:
         port = node.api.rpartition(":")[2]
         # the system's Python: another user may not be able to read this environment
         argv = [*other, "/usr/bin/python3" if other else sys.executable, "-I", "-c", LISTEN, port]

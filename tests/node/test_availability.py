@@ -8,7 +8,6 @@ n2: the replica green
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import threading
 import time
@@ -21,23 +20,26 @@ from typing import Any
 
 import pytest
 
-from tests.incidents.machines import NO_PROBES, NODES, ROUTER_PORT, Machines, Settings
+from tests.incidents.machines import NODES, RANK_PORT, ROUTER_PORT, Machines, Settings
 from tests.support import netns
-from tests.support.routed_node import FAKE_PROXY
+from tests.support.cluster_file import NO_PROBES, fake_group
+from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
-ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 PERIOD_S = 0.25
 TIMEOUT_S = 3.0
-CHANGES = (
-    ("prefill: prefill, decode: decode", "groups: [blue, green]"),
-    ("  prefill: {ranks", "  blue: {ranks"),
-    ("  decode: {ranks: {n1: 1, n2: 1}", "  green: {ranks: {n2: 1}"),
-    ("router: {node: n0", "router: {node: n1"),
-    ("kv_connector: {ascend_store: {}}, ", ""),
-    ("datasystem: {", "datasystem: {enabled: false, "),
-    *([(f"script: {FAKE_PROXY}", "kind: vllm-router"), ("bin: {", f"bin: {{vllm_router: {ROUTER}, ")] * bool(ROUTER)),
-)
+CHANGES = {
+    "groups": {
+        "blue": fake_group({"n0": 1}, RANK_PORT, args={"shutdown-timeout": 1}),
+        "green": fake_group({"n2": 1}, RANK_PORT, args={"shutdown-timeout": 1}),
+    },
+    "router": {"node": "n1", "port": ROUTER_PORT, "groups": ["blue", "green"]},
+    **(
+        {"router.kind": "vllm-router", "bin.vllm_router": VLLM_ROUTER}
+        if VLLM_ROUTER
+        else {"router.script": FAKE_PROXY}
+    ),
+}
 
 
 class Client(threading.Thread):

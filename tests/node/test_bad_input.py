@@ -10,15 +10,22 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster_file import node_file
 from tests.support.commands import call_yrnode
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
-from tests.support.revisions import edit_file
+from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.revisions import change_file, edit_file
 
 
 @pytest.fixture
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1), start=False) as node:
+    with yrnode(node_file(ranks=1, cache=True), start=False) as node:
         yield node
+
+
+def locate(node: RunningNode, text: str) -> str:
+    """The file and line of a text, as an error names them."""
+    lines = node.config.read_text().splitlines()
+    return next(f"cluster.yaml:{number}:" for number, line in enumerate(lines, 1) if text in line)
 
 
 def broken_yaml(node: RunningNode) -> tuple[str, ...]:
@@ -28,17 +35,17 @@ def broken_yaml(node: RunningNode) -> tuple[str, ...]:
 
 def unknown_key(node: RunningNode) -> tuple[str, ...]:
     edit_file(node, "shared_memory: 256MB", "shared_memorry: 256MB")
-    return ("cluster.yaml:6", "shared_memorry", "shared_memory")
+    return (locate(node, "shared_memorry"), "shared_memorry", "shared_memory")
 
 
 def wrong_unit(node: RunningNode) -> tuple[str, ...]:
-    edit_file(node, "node_timeout: 5s", "node_timeout: 5")
-    return ("cluster.yaml:6", "node_timeout", "5s")
+    change_file(node, {"datasystem.node_timeout": 5})
+    return (locate(node, "node_timeout"), "node_timeout", "5s")
 
 
 def node_not_in_file(node: RunningNode) -> tuple[str, ...]:
-    edit_file(node, "nodes: [n0]", "nodes: [n1]")
-    return ("cluster.yaml:5", "n1")
+    change_file(node, {"etcd.nodes": ["n1"]})
+    return (locate(node, "[n1]"), "n1")
 
 
 def no_such_file(node: RunningNode) -> tuple[str, ...]:
@@ -47,12 +54,12 @@ def no_such_file(node: RunningNode) -> tuple[str, ...]:
 
 
 def missing_binary(node: RunningNode) -> tuple[str, ...]:
-    edit_file(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], dscli: /nowhere/dscli")
+    change_file(node, {"bin.dscli": "/nowhere/dscli"})
     return ("/nowhere/dscli", "bin")
 
 
 def missing_model(node: RunningNode) -> tuple[str, ...]:
-    edit_file(node, "model: demo", "model: /nowhere/model")
+    change_file(node, {"groups.serve.model": "/nowhere/model"})
     return ("/nowhere/model", "groups.serve.model")
 
 
@@ -61,7 +68,7 @@ def incomplete_model(node: RunningNode) -> tuple[str, ...]:
     model.mkdir()
     (model / "config.json").write_text('{"model_type": "x"}')
     (model / "model.safetensors.index.json").write_text('{"weight_map": {"a": "model-1.safetensors"}}')
-    edit_file(node, "model: demo", "model: ./model")
+    change_file(node, {"groups.serve.model": "./model"})
     return ("model-1.safetensors", "index")
 
 
@@ -83,12 +90,12 @@ def file_in_the_way(node: RunningNode) -> tuple[str, ...]:
 
 
 def run_dir_too_long(node: RunningNode) -> tuple[str, ...]:
-    edit_file(node, "run_dir: ./run", f"run_dir: ./{'r' * 60}")
+    change_file(node, {"run_dir": f"./{'r' * 60}"})
     return ("run_dir", "shorter")
 
 
 def group_names_itself(node: RunningNode) -> tuple[str, ...]:
-    edit_file(node, "model: demo", "model: demo\n    restart_with: [serve]")
+    change_file(node, {"groups.serve.restart_with": ["serve"]})
     return ("groups.serve.restart_with", "itself")
 
 
@@ -173,7 +180,7 @@ def test_a_full_disk_is_reported(node: RunningNode, full: Path) -> None:
 def test_a_program_that_is_removed_later_fails_the_start(node: RunningNode) -> None:
     link = node.dir / "etcd-link"
     link.symlink_to(BIN / "etcd")
-    edit_file(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], etcd: ./etcd-link")
+    change_file(node, {"bin.etcd": "./etcd-link"})
     node.start()
     pid = node.wait("etcd", lambda: node.component("etcd").get("pid"))
     link.unlink()

@@ -28,7 +28,7 @@ def kill_rank(node: Node, rank: str) -> None:
 
 
 def test_a_killed_rank_restarts_and_returns_to_the_router() -> None:
-    node = Node(split(), "n0")
+    node = Node(split(cache=True), "n0")
     try:
         node.start(prefix=BROKEN_EXPLANATIONS)
         node.wait("the API", lambda: node.get("/events?since=0")[0] == 200)

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import ask, check, generation, url
 from tests.support.waiting import repeat_for
 from yrnode.process import process_table
@@ -21,18 +22,17 @@ pytestmark = pytest.mark.long
 
 HEALTHY, BROKEN = "rank/serve/0", "rank/serve/1"
 STALL_S = 5.0
-CHECKS = f"""
-checks:
-  rank.progress: {{period: 200ms, stall_timeout: {STALL_S:g}s}}
-  rank.canary: {{period: 1s, timeout: 1s}}
-  rank.cache: {{period: 1s, timeout: 1s}}
-"""
+CHECKS = {
+    "rank.progress": {"period": "200ms", "stall_timeout": f"{STALL_S:g}s"},
+    "rank.canary": {"period": "1s", "timeout": "1s"},
+    "rank.cache": {"period": "1s", "timeout": "1s"},
+}
 LOST = "short ones are answered"
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(extra_args=", shutdown-timeout: 1", more=CHECKS), ready=True) as node:
+    with yrnode(node_file(cache=True, args={"shutdown-timeout": 1}, checks=CHECKS), ready=True) as node:
         yield node
 
 

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import FAILING, RANKS, record, serve, snapshot, view
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.waiting import repeat_for
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -154,19 +155,18 @@ def test_events_keep_their_order_when_the_clock_is_set_back(tmp_path: Path, monk
 
 # a real daemon
 
-CHECKS = """
-checks:
-  rank.engine: {period: 200ms}
-  rank.progress: {period: 200ms, stall_timeout: 4s}
-  rank.canary: {period: 1s, timeout: 1s}
-  rank.cache: {period: 1s, timeout: 1s}
-"""
+CHECKS = {
+    "rank.engine": {"period": "200ms"},
+    "rank.progress": {"period": "200ms", "stall_timeout": "4s"},
+    "rank.canary": {"period": "1s", "timeout": "1s"},
+    "rank.cache": {"period": "1s", "timeout": "1s"},
+}
 STALL_S = 8.0
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(more=CHECKS), ready=True) as node:
+    with yrnode(node_file(cache=True, checks=CHECKS), ready=True) as node:
         yield node
 
 
@@ -233,10 +233,7 @@ def test_wrong_file_times_restart_nothing(node: RunningNode, when: str) -> None:
 
 
 def test_a_stall_during_a_start_extends_the_start_timeout() -> None:
-    text = cluster_text(extra_args=", fake-load-time: 3").replace(
-        "model: demo", "model: demo\n    start_timeout: 14s"
-    )
-    with yrnode(text) as node:
+    with yrnode(node_file(args={"fake-load-time": 3}).changed({"groups.serve.start_timeout": "14s"})) as node:
         node.wait("a starting rank", lambda: node.component(RANKS[1]).get("state") == "starting")
         stall_daemon(node, 15)
         node.wait_ready()

@@ -2,16 +2,15 @@
 
 import os
 import pkgutil
-import re
 import signal
 from dataclasses import replace
 from unittest import mock
 
 import pytest
 
-from tests.node.test_standby import remove_datasystem
 from tests.support import faulty_daemon
-from tests.support.node import cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import yrnode
 from tests.support.waiting import until
 from yrnode.model.cause import Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
@@ -265,10 +264,6 @@ async def test_a_shutdown_ends_an_instance_that_could_not_be_adopted(component):
     assert not component.list_processes()
 
 
-def create_text(group_keys=""):
-    return re.sub("kv_connector: .*", group_keys, remove_datasystem(cluster_text()))
-
-
 def wait_for_fault(node, function, when="before"):
     (node.dir / "fault").touch()
     node.start(prefix=faulty_daemon.build_prefix(function, when))
@@ -277,7 +272,7 @@ def wait_for_fault(node, function, when="before"):
 
 @pytest.mark.long
 def test_a_daemon_that_cannot_watch_etcd_reports_it_and_leaves_nothing():
-    with yrnode(create_text(), start=False) as node:
+    with yrnode(node_file(), start=False) as node:
         wait_for_fault(node, INSTANCE + "watch_launched")
         assert node.wait_for_event("etcd", "stopping")["reason"] == Reason.INTERNAL_ERROR.value
         assert node.stop() == 0
@@ -294,7 +289,7 @@ def test_a_daemon_that_cannot_watch_etcd_reports_it_and_leaves_nothing():
     ],
 )
 def test_a_node_becomes_ready_when_the_error_has_ended(function):
-    with yrnode(create_text("standby: true"), start=False) as node:
+    with yrnode(node_file().changed({"groups.serve.standby": True}), start=False) as node:
         wait_for_fault(node, function, "after")
         (node.dir / "fault").unlink()
         node.wait_ready()
@@ -311,7 +306,7 @@ def test_a_node_becomes_ready_when_the_error_has_ended(function):
     ],
 )
 def test_a_group_restarts_although_its_explanation_fails(function):
-    with yrnode(create_text(), start=False) as node:
+    with yrnode(node_file(), start=False) as node:
         node.start(prefix=faulty_daemon.build_prefix(function))
         node.wait_ready()
         (node.dir / "fault").touch()

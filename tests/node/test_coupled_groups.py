@@ -1,4 +1,4 @@
-"""Prefill and decode that restart together: two daemons, a group on each, real etcd and workers."""
+"""Prefill and decode that restart together: two daemons, a group on each, and a real etcd."""
 
 from __future__ import annotations
 
@@ -9,44 +9,34 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cluster import RunningCluster, cluster, cluster_of
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
 from tests.support.keys import reset_failures, stored
 
 pytestmark = pytest.mark.long
-GROUPS = """
-  prefill:
-    ranks: {n0: 1}
-    port: 6600
-    model: demo
-    args: {served-model-name: demo}
-    restart_with: [decode]
-  decode:
-    ranks: {n1: 1}
-    port: 6600
-    model: demo
-    args: {served-model-name: demo}
-  apart:
-    ranks: {n1: 1}
-    port: 6700
-    model: demo
-    devices: {n1: [7]}
-    args: {served-model-name: demo}"""
+GROUPS = ("prefill", "decode", "apart")
 
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[RunningCluster]:
-    with cluster(cluster_of(2, groups=GROUPS), 2) as found:
+    port = free_everywhere(2, 2)
+    groups = {
+        "prefill": fake_group({"n0": 1}, port, restart_with=["decode"]),
+        "decode": fake_group({"n1": 1}, port),
+        "apart": fake_group({"n1": 1}, port + 1, devices={"n1": [7]}),
+    }
+    with cluster(cluster_file(2, groups=groups), 2) as found:
         found.wait_ready(120)
         yield found
 
 
 def get_generations(c: RunningCluster) -> dict[str, int]:
     """The generation of each group, according to etcd."""
-    return {name: stored(c["n0"], name)["generation"] for name in ("prefill", "decode", "apart", "cache")}
+    return {name: stored(c["n0"], name)["generation"] for name in GROUPS}
 
 
 def all_serving(c: RunningCluster) -> bool:
-    states = {stored(c["n0"], name)["state"] for name in ("prefill", "decode", "apart", "cache")}
+    states = {stored(c["n0"], name)["state"] for name in GROUPS}
     return states == {"running"} and all(n.status()["ready"] for n in c.nodes.values())
 
 

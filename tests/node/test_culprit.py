@@ -8,14 +8,14 @@ import signal
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of
-from tests.support.node import RARE_TESTS
+from tests.support.cluster import cluster
+from tests.support.cluster_file import RARE_TESTS, cluster_file
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = pytest.mark.long
 
 
 def test_both_nodes_name_the_killed_rank() -> None:
-    with cluster(cluster_of(2, args=", fake-load-time: 8", more=RARE_TESTS), 2, ready=True) as nodes:
+    with cluster(cluster_file(2, args={"fake-load-time": 8}, checks=RARE_TESTS), 2, ready=True) as nodes:
         nodes.wait("idle engines", lambda: all(node.is_idle() for node in nodes.nodes.values()))
         os.kill(nodes["n1"].pids()["rank/serve/1"], signal.SIGKILL)
         nodes.wait("the restart", lambda: nodes["n0"].component("rank/serve/0")["generation"] == 2)

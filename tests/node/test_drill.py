@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 from yrnode.explain.status.restart_timing import COMPONENT_PHASES, GROUP_PHASES
 
 pytestmark = pytest.mark.long
@@ -20,7 +21,7 @@ RANKS = ["rank/serve/0", "rank/serve/1"]
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(), ready=True) as node:
+    with yrnode(node_file(cache=True), ready=True) as node:
         yield node
 
 
@@ -72,6 +73,10 @@ def test_a_fault_is_detected_and_healed_without_other_restarts(
     print(f"  {of}: {', '.join(f'{p} {s:.3f} s' for p, s in zip(phases, took, strict=True))}")
     assert took == sorted(took)
     assert took[-1] <= result["recovered_ms"] / 1000 + 2
+    if of == "cache":
+        assert "etcd" in node.get_restart_cause("cache")
+        assert node.component("worker")["checks"]["ring"]["status"] == "ok"
+        assert node.cli("verify").returncode == 0
 
 
 def recoveries(node: RunningNode) -> dict[tuple[str, str], tuple[float, float]]:

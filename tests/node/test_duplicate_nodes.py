@@ -9,14 +9,17 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.support.agent import GROUP, CoordinationAgent
-from tests.support.cluster import RunningCluster, cluster_of
+from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import cluster_file, fake_group
 from tests.support.etcd import ETCD_35, start_etcd
 from tests.support.netns import NetCluster, NetNode, Switch, address, get_mac
 from tests.support.node import BIN, RunningNode, manage
+from tests.support.revisions import read_file
 from tests.support.waiting import until
 from yrnode.model.action import PublishPhase, WriteRecords
 from yrnode.model.cause import Cause, Reason
@@ -31,10 +34,8 @@ Network = tuple[RunningCluster, Switch]
 pytestmark = pytest.mark.long
 
 
-def run_network(groups: str = "") -> Iterator[Network]:
-    text = cluster_of(2, groups=groups, at=address, first=21000)
-    text = text.replace(", node_timeout: 5s, node_dead_timeout: 10s", "")
-    with manage(NetCluster(text, ["n0", "n1"])) as cluster:
+def run_network(**keys: Any) -> Iterator[Network]:
+    with manage(NetCluster(cluster_file(2, at=address, first=21000, **keys), ["n0", "n1"])) as cluster:
         cluster.wait_ready(150)
         yield cluster, cluster.switch
 
@@ -47,8 +48,7 @@ def network() -> Iterator[Network]:
 @pytest.fixture
 def separate_groups() -> Iterator[Network]:
     """Each node has its own group, because the ranks of one group exit when their connection breaks."""
-    group = {"port": 21004, "model": "demo", "kv_connector": {"ascend_store": {}}}
-    yield from run_network(" " + json.dumps({f"serve{i}": {**group, "ranks": {f"n{i}": 1}} for i in range(2)}))
+    yield from run_network(groups={f"serve{i}": fake_group({f"n{i}": 1}, 21004) for i in range(2)})
 
 
 def list_blockers(node: RunningNode) -> str:
@@ -92,7 +92,8 @@ def test_a_node_keeps_its_name_when_it_gets_the_address_of_another_node(separate
     node.process.wait(30)
     # A real machine does not see the directories of other nodes.
     node.config = node.config.with_name("n1.yaml")
-    node.config.write_text(cluster["n0"].config.read_text().replace("./n0/", "./elsewhere/"))
+    elsewhere = {f"nodes.n0.{kind}_dir": f"./elsewhere/{kind}" for kind in ("state", "run", "log")}
+    node.config.write_text(str(read_file(cluster["n0"]).changed(elsewhere)))
     switch.nodes["n1"].run("ip", "address", "add", f"{address(0)}/32", "dev", "eth0")
     try:
         assert address(0) in list_blockers(node)

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from tests.support.certs import make_certs
+from tests.support.cluster_file import node_file
 from tests.support.etcd import PASSWORD, enable_auth, post
-from tests.support.node import RunningNode, add_worker_flags, cluster_text, read_existing, yrnode
+from tests.support.node import RunningNode, read_existing, yrnode
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -20,14 +21,16 @@ def test_certificates_and_a_user(tmp_path: Path) -> None:
     certs = make_certs(tmp_path)
     secret = tmp_path / "password"
     secret.write_text(f"{PASSWORD}\n")
-    given = f"tls: {{ca: {certs.ca}, cert: {certs.cert('server')}, key: {certs.key('server')}}}"
-    given += f", auth: {{user: node, password_file: {secret}}}"
-    worker = f"etcd_cert: {certs.cert('cn')}, etcd_key: {certs.key('cn')}"
-    text = cluster_text(ranks=1).replace("etcd: {nodes: [n0],", f"etcd: {{nodes: [n0], {given},")
-    text = add_worker_flags(text, worker)
-    with yrnode(text) as node:
+    access = {
+        "etcd.tls": {"ca": certs.ca, "cert": certs.cert("server"), "key": certs.key("server")},
+        "etcd.auth": {"user": "node", "password_file": secret},
+        "datasystem.args.etcd_cert": certs.cert("cn"),
+        "datasystem.args.etcd_key": certs.key("cn"),
+    }
+    file = node_file(ranks=1, cache=True).changed(access)
+    with yrnode(file) as node:
         before = node.wait_ready()
-        port = text.partition("client_port: ")[2].partition(",")[0]
+        port = file["etcd"]["client_port"]
 
         def call(path: str, body: Mapping[str, Any]) -> object:
             return post(f"https://127.0.0.1:{port}", path, body, 5, certs.context)

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.node import cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import yrnode
 from yrnode.process import process_table
 from yrnode.store.etcd3_client import SWITCHES
 
@@ -16,8 +17,7 @@ pytestmark = pytest.mark.long
 
 
 def test_a_node_on_the_etcd3_package() -> None:
-    text = cluster_text(ranks=1).replace("etcd: {nodes: [n0],", "etcd: {nodes: [n0], client: etcd3,")
-    with yrnode(text) as node:
+    with yrnode(node_file(ranks=1, cache=True).changed({"etcd.client": "etcd3"})) as node:
         before = node.wait_ready()["components"]
         os.kill(before["etcd"]["pid"], signal.SIGKILL)
 

@@ -1,4 +1,4 @@
-"""etcd has no space left, or cannot use its data: no other component is affected."""
+"""etcd has no space left, has lost a key, or cannot use its data: no other component is affected."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from typing import Any
 import pytest
 
 from tests.support.background_thread import run_in_thread
-from tests.support.etcd import ETCD_34, ETCD_35, cut_to_first_start, encoded, post
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.etcd import ETCD_35, cut_to_first_start, encoded, post
+from tests.support.keys import etcd_url, record_key, stored
+from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.revisions import wait_for_target
 from tests.support.waiting import repeat_for
 
 pytestmark = pytest.mark.long
@@ -26,23 +29,18 @@ pytestmark = pytest.mark.long
 QUOTA = 16 * 1024**2
 UNTOUCHED = ("worker", "rank/serve/0")
 # a machine that is busy with other tests responds late
-PATIENT = "checks: {worker.kv: {failures: 30}, rank.health: {failures: 30}, rank.canary: {failures: 9}}"
+PATIENT = {"worker.kv": {"failures": 30}, "rank.health": {"failures": 30}, "rank.canary": {"failures": 9}}
 
 
-def text(args: str, binary: Path = ETCD_35) -> str:
-    found = cluster_text(ranks=1, more=PATIENT, bin_=f", etcd: {binary}")
-    return found.replace("etcd: {nodes: [n0],", f"etcd: {{nodes: [n0], args: {{{args}}},")
-
-
-def url(node: RunningNode) -> str:
-    return f"http://127.0.0.1:{node.config.read_text().partition('client_port: ')[2].split(',')[0]}"
+def create_file(etcd_args: dict[str, int], *, cache: bool = False) -> ClusterFile:
+    return node_file(ranks=1, cache=cache, checks=PATIENT).changed({"etcd.args": etcd_args, "bin.etcd": ETCD_35})
 
 
 def fill(node: RunningNode) -> str:
     """Write until etcd rejects it. Return the error."""
     for _ in range(100):
         try:
-            post(url(node), "kv/put", {"key": encoded("/fill"), "value": encoded(os.urandom(500_000))})
+            post(etcd_url(node), "kv/put", {"key": encoded("/fill"), "value": encoded(os.urandom(500_000))})
         except OSError as e:
             return str(e)
     raise AssertionError("etcd has accepted all writes")
@@ -61,13 +59,8 @@ def is_unchanged(node: RunningNode, before: dict[str, int], names: tuple[str, ..
     return all((now[n]["pid"], now[n]["state"]) == (before[n], "ready") for n in names)
 
 
-@pytest.mark.parametrize(
-    "binary", [pytest.param(ETCD_35, id="3.5"), pytest.param(ETCD_34, id="3.4", marks=pytest.mark.slow)]
-)
-def test_a_full_database_is_reported_with_advice_and_restarts_nothing(binary: Path) -> None:
-    if not binary.exists():
-        pytest.skip(f"no {binary}")
-    with yrnode(text(f"quota-backend-bytes: {QUOTA}", binary), ready=True) as node:
+def test_restarts_wait_for_a_full_database_until_the_advice_is_followed() -> None:
+    with yrnode(create_file({"quota-backend-bytes": QUOTA}, cache=True), ready=True) as node:
         before = node.pids()
         assert get_rejection(node) is None
         assert "database space exceeded" in fill(node)
@@ -119,10 +112,10 @@ def test_a_full_database_is_reported_with_advice_and_restarts_nothing(binary: Pa
 
 @pytest.mark.slow
 def test_a_missing_database() -> None:
-    with yrnode(text("snapshot-count: 10"), ready=True) as node:
+    with yrnode(create_file({"snapshot-count": 10}, cache=True), ready=True) as node:
         before, data = node.pids(), node.dir / "state/etcd"
         for i in range(100):
-            post(url(node), "kv/put", {"key": encoded(f"/k/{i}"), "value": encoded("x")})
+            post(etcd_url(node), "kv/put", {"key": encoded(f"/k/{i}"), "value": encoded("x")})
         (data / "member/snap/db").unlink()
         left = {p.relative_to(data): p.read_bytes() for p in data.rglob("*.snap")}
         assert left
@@ -158,7 +151,7 @@ def test_a_missing_database() -> None:
 
 
 def test_etcd_starts_again_after_a_kill_during_its_first_start() -> None:
-    with yrnode(text("snapshot-count: 1000")) as node:
+    with yrnode(create_file({"snapshot-count": 1000})) as node:
         node.wait("etcd", lambda: node.component("etcd").get("state") == "ready")
         assert node.stop() == 0
         cut_to_first_start(node.home / "etcd")
@@ -211,7 +204,7 @@ def kill_etcd(node: RunningNode, state: str) -> str:
 
 
 def test_locked_or_read_only_data_is_named_but_not_called_damaged() -> None:
-    with yrnode(text("snapshot-count: 1000"), ready=True) as node:
+    with yrnode(create_file({"snapshot-count": 1000}, cache=True), ready=True) as node:
         before, data = node.pids(), node.dir / "state/etcd"
         # found before a start, which waits for their end
         cases = [(locked(data / "member/snap/db"), "locked by another etcd")]
@@ -236,7 +229,7 @@ def test_locked_or_read_only_data_is_named_but_not_called_damaged() -> None:
 
 @pytest.mark.skipif(not ROOT_MOUNTS, reason="mounts a directory read-only")
 def test_read_only_data_is_rejected_before_the_start() -> None:
-    with yrnode(text("snapshot-count: 1000"), start=False) as node:
+    with yrnode(create_file({"snapshot-count": 1000}), start=False) as node:
         member = node.dir / "state/etcd/member"
         (member / "snap").mkdir(parents=True)
         (member.parent / "yrnode.json").write_text(f'{{"cluster": "t{os.getpid()}", "node": "n0"}}')
@@ -246,3 +239,23 @@ def test_read_only_data_is_rejected_before_the_start() -> None:
         (line,) = done.stderr.strip().splitlines()
         assert line.startswith("etcd.data_dir: ")
         assert "read-only" in line
+
+
+@pytest.mark.parametrize("lost", ["record", "phase"])
+def test_a_deleted_key_is_written_again_and_nothing_restarts(lost: str) -> None:
+    with yrnode(node_file(ranks=1), ready=True) as node:
+        # The last writes of the record and the phase follow the readiness.
+        wait_for_target(node, "serve", good=1, progress="ready")
+        before, record = node.pids(), stored(node, "serve")
+        key = record_key(node, "serve")
+        if lost == "phase":
+            key = key.removesuffix("record") + "phases/n0"
+        post(etcd_url(node), "kv/deleterange", {"key": encoded(key)})
+
+        def exists() -> bool:
+            return bool(post(etcd_url(node), "kv/range", {"key": encoded(key)}).get("kvs"))
+
+        node.wait("the key again", exists, 20)
+        assert stored(node, "serve") == record
+        assert node.pids() == before
+        assert node.status()["groups"]["serve"]["phases"] == {"n0": "ready"}

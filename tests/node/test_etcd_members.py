@@ -26,10 +26,10 @@ from tests.support.etcd_nodes import (
     list_membership_events,
     quorum,
     run_only_etcd,
-    text,
+    three_members,
     url,
 )
-from tests.support.node import RunningNode, add_worker_flags
+from tests.support.node import RunningNode
 from tests.support.node_state import create_node_state
 from tests.support.waiting import repeat_for
 from yrnode.model.cause import Reason
@@ -44,7 +44,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[RunningCluster]:
-    with cluster(text(), 3, start=False) as found:
+    with cluster(three_members(), 3, start=False) as found:
         for node in found.nodes.values():
             run_only_etcd(node)
         found.start()
@@ -73,7 +73,7 @@ def waits(c: RunningCluster, node: RunningNode, *words: str, seconds: float = 30
 def test_members_that_start_in_any_order_become_one_cluster(binary: Path) -> None:
     if not binary.exists():
         pytest.skip(f"no {binary}")
-    with cluster(text(binary), 3, start=False) as c:
+    with cluster(three_members(binary), 3, start=False) as c:
         for node in c.nodes.values():
             run_only_etcd(node)
         c["n1"].start()
@@ -118,10 +118,9 @@ def test_members_that_start_in_any_order_become_one_cluster(binary: Path) -> Non
 def test_members_with_tls(tmp_path: Path) -> None:
     """Also the notice of a waiting node, the member list and its changes need certificates."""
     certs = make_certs(tmp_path)
-    tls = f"tls: {{ca: {certs.ca}, cert: {certs.cert('server')}, key: {certs.key('server')}}}"
-    given = text().replace("etcd: {nodes: [n0, n1, n2],", f"etcd: {{nodes: [n0, n1, n2], {tls},")
-    given = add_worker_flags(given, "etcd_target_name_override: 127.0.0.1")
-    with cluster(given, 3, start=False) as c:
+    tls = {"ca": certs.ca, "cert": certs.cert("server"), "key": certs.key("server")}
+    file = three_members().changed({"etcd.tls": tls, "datasystem.args.etcd_target_name_override": "127.0.0.1"})
+    with cluster(file, 3, start=False) as c:
         for node in c.nodes.values():
             run_only_etcd(node)
         c["n1"].start()

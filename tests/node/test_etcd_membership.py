@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
-from tests.support.node import cluster_text
+from tests.support.cluster_file import node_file
 from tests.support.node_state import create_node_state
 from yrnode.config.load import load_cluster
 from yrnode.model.cluster import ClusterState
@@ -26,7 +26,7 @@ from yrnode.telemetry.events import EventLog
 
 def create_member(tmp_path):
     file = tmp_path / "cluster.yaml"
-    file.write_text(cluster_text(ranks=1))
+    file.write_text(str(node_file(ranks=1)))
     spec = ComponentSpec("etcd", "etcd", Tier.ETCD, (), {}, Path(), Path())
     node_state = create_node_state([spec], 0.0)
     owner = InstanceOwner("c/n0", tmp_path / "state", tmp_path / "run")

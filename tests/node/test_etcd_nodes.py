@@ -40,8 +40,9 @@ def power_off(c: EtcdMachines, *names: str) -> None:
             output.write("--- boot\n")
 
 
+@pytest.mark.heavy
 def test_members_join_and_are_exchanged_while_requests_are_served() -> None:
-    with etcd_machines(4, {"serve": "n1"}, tls=True, datasystem=True) as c:
+    with etcd_machines(4, {"serve": "n1"}, tls=True, cache=True) as c:
         ranks = c.pids("rank")
         c.run_steps(grow_to_three, reject_unsafe_changes, exchange_dead_member)
         c.wait_for_status("n2", "outdated list of etcd's members", "etcd.nodes:", "yrnode rollout cache")
@@ -97,10 +98,11 @@ def exchange_running_member(c: EtcdMachines) -> None:
     assert list((c["n0"].home / "etcd").glob("member.aside-*"))
 
 
+@pytest.mark.heavy
 def test_a_node_that_was_off_while_spares_replaced_all_members_finds_them() -> None:
     members = {"n0": "n4", "n1": "n5", "n2": "n6"}
-    more = f"\nspares: {{nodes: [{', '.join(members.values())}], automatic: false}}\n"
-    with etcd_machines(7, {"serve": "n3"}, tls=True, datasystem=False, members=tuple(members), more=more) as c:
+    spares = {"nodes": list(members.values()), "automatic": False}
+    with etcd_machines(7, {"serve": "n3"}, tls=True, members=tuple(members), spares=spares) as c:
         power_off(c, "n3")
         for old, new in list(members.items()):
             c.wait_for_config()
@@ -113,8 +115,9 @@ def test_a_node_that_was_off_while_spares_replaced_all_members_finds_them() -> N
         assert get_config(c["n3"])["revision"] == 1
 
 
+@pytest.mark.heavy
 def test_the_only_member_is_replaced_after_the_death_of_its_machine() -> None:
-    with etcd_machines(3, {"serve": "n2", "old": "n0"}, tls=True, datasystem=True) as c:
+    with etcd_machines(3, {"serve": "n2", "old": "n0"}, tls=True, cache=True) as c:
         assert "etcd works" in run_command(c["n1"], *RECOVER, code=1)
         run_command(c["n0"], "stop", "etcd")
         c.wait("the outage", lambda: not c["n1"].status()["etcd"]["available"])
@@ -157,14 +160,15 @@ def return_old_member(c: EtcdMachines) -> None:
     c.wait_for_target("old")
 
 
+@pytest.mark.heavy
 def test_a_member_that_got_certificates_later_grows_to_five_and_survives_their_majority() -> None:
-    with etcd_machines(5, {"serve": "n1"}, tls=False, datasystem=False) as c:
+    with etcd_machines(5, {"serve": "n1"}, tls=False) as c:
         c.run_steps(add_certificates, grow_to_five, start_from_outdated_file, recover_on_last_members)
 
 
 def add_certificates(c: EtcdMachines) -> None:
     """The only member keeps its data, and with them a peer URL without TLS."""
-    c.edit("etcd: {", f"etcd: {{{TLS}")
+    c.change(TLS)
     c.distribute_file()
     for node in reversed(c.nodes.values()):
         assert node.stop() == 0
@@ -209,7 +213,7 @@ def recover_on_last_members(c: EtcdMachines) -> None:
 
 
 def test_a_recovery_on_the_first_member_has_another_identity_and_keeps_it() -> None:
-    with etcd_machines(3, {"serve": "n0"}, tls=True, datasystem=False) as c:
+    with etcd_machines(3, {"serve": "n0"}, tls=True) as c:
 
         def read_cluster_id() -> int:
             return c.run_etcdctl("n0", "member", "list")["header"]["cluster_id"]
@@ -238,7 +242,7 @@ def test_a_recovery_on_the_first_member_has_another_identity_and_keeps_it() -> N
 
 @pytest.mark.skipif(not ETCD_34.exists(), reason="needs Debian's etcd")
 def test_an_open_etcd_is_followed_only_on_command() -> None:
-    with etcd_machines(3, {"serve": "n2"}, tls=False, datasystem=False, etcd=ETCD_34) as c:
+    with etcd_machines(3, {"serve": "n2"}, tls=False, etcd=ETCD_34) as c:
         power_off(c, "n0")
         c.wait_for_status("n1", "yrnode recover-etcd --confirm-off")
         assert "first run there" in run_command(c["n2"], "recover-etcd", "--follow", "n1", code=1)

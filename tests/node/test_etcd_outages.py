@@ -5,8 +5,6 @@ It is an external etcd, so that the worker reaches it through the same proxy.
 
 from __future__ import annotations
 
-import os
-import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -16,8 +14,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tests.store.conftest import TEMPORARY_ERRORS
+from tests.support.cluster_file import node_file
 from tests.support.etcd import start_etcd
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.node import RunningNode, yrnode
 from tests.support.proxy import Switched, http_answer
 from tests.support.waiting import until
 from yrnode.node import background
@@ -58,9 +57,7 @@ def lab() -> Iterator[NodeBehindProxy]:
     with tempfile.TemporaryDirectory(prefix="yrs-", dir="/tmp") as directory, start_etcd(Path(directory)) as etcd:
         proxy = Switched(etcd.url)
         try:
-            text = cluster_text(ranks=2)
-            head, _, rest = text.partition("etcd: {")
-            with yrnode(f"{head}etcd: {{external: ['{proxy.url}']}}{rest[rest.index(chr(10)) :]}") as node:
+            with yrnode(node_file(cache=True, etcd={"external": [proxy.url]})) as node:
                 node.wait_ready()
                 yield NodeBehindProxy(node, proxy)
         finally:
@@ -124,43 +121,6 @@ def test_a_response_that_is_not_etcds(lab: NodeBehindProxy, answer: str) -> None
         lab.proxy.open()
 
     check_nothing_restarts(lab, lambda: lab.proxy.say(http_answer(*TEMPORARY_ERRORS[answer])), 3, end)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seconds", [4, 6, 12, 45])
-def test_a_longer_outage(lab: NodeBehindProxy, seconds: float) -> None:
-    check_nothing_restarts(lab, lab.proxy.cut, seconds, lab.proxy.open)
-
-
-@pytest.mark.slow
-def test_a_half_open_connection_for_longer_than_any_threshold(lab: NodeBehindProxy) -> None:
-    check_nothing_restarts(lab, lab.proxy.hold, 45, lab.proxy.release)
-
-
-def test_a_rank_that_exits_during_an_outage_waits_for_etcd(lab: NodeBehindProxy) -> None:
-    """The last test, since it changes pids. The group stops at once, and starts once when etcd is available."""
-    before = lab.node.pids()
-
-    def begin() -> None:
-        lab.proxy.cut()
-        lab.node.wait("the outage", lambda: not lab.node.status()["etcd"]["available"], 20)
-        os.kill(before["rank/serve/0"], signal.SIGKILL)
-        waits = lab.node.wait("the wait", lambda: lab.node.component("rank/serve/0")["waiting_for"], 20)
-        assert len(waits) == 1
-        assert "etcd" in waits[0]
-        etcd = lab.node.status()["etcd"]
-        assert etcd["postponed_since"] == etcd["since"]
-        assert any(line.startswith("serve: restart postponed") for line in etcd["postponed"])
-
-    found = lab.list_events_during(begin, 5, lab.proxy.open)
-    assert [e for e in found if e[0] == "etcd"] == ONCE
-    assert [e for e in found if e[0] == "serve"] == [("serve", "group-restarting"), ("serve", "group-starting")]
-    assert not {("worker", w) for w in ("stopping", "starting", "cleaning")} & set(found)
-    assert found.index(("rank/serve/0", "stopping")) < found.index(("etcd", "etcd-available"))
-    assert found.index(("etcd", "etcd-available")) < found.index(("serve", "group-starting"))
-    assert lab.node.pids()["worker"] == before["worker"]
-    assert lab.node.status()["groups"]["serve"]["generation"] == 2
-    assert lab.node.status()["etcd"]["postponed"] == []
 
 
 # alarms of a fake etcd

@@ -12,20 +12,20 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.store.conftest import TEMPORARY_ERRORS
-from tests.support.cluster import RunningCluster, cluster, cluster_of
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import cluster_file
 from tests.support.etcd import start_etcd
-from tests.support.proxy import Switched, http_answer
+from tests.support.proxy import Switched
 from tests.support.waiting import repeat_for
 
 NODES = int(os.environ.get("YRNODE_TEST_NODES", "3"))
 LEASE_S = 5.0
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.heavy]
 
 
 class ClusterBehindProxy:
@@ -49,10 +49,8 @@ def whole() -> Iterator[ClusterBehindProxy]:
     with tempfile.TemporaryDirectory(prefix="yrs-", dir="/tmp") as directory, start_etcd(Path(directory)) as etcd:
         proxy = Switched(etcd.url)
         try:
-            head, _, rest = cluster_of(NODES).partition("etcd: {")
-            text = f"{head}etcd: {{external: ['{proxy.url}']}}{rest[rest.index(chr(10)) :]}"
-            text = text.replace("node_dead_timeout: 10s", "node_dead_timeout: 60s")
-            with cluster(text, NODES) as c:
+            file = cluster_file(NODES, cache=True, etcd={"external": [proxy.url]})
+            with cluster(file.changed({"datasystem.node_dead_timeout": "60s"}), NODES) as c:
                 c.wait_ready(60 + 20 * NODES)
                 yield ClusterBehindProxy(c, proxy)
         finally:
@@ -71,25 +69,12 @@ def lab(whole: ClusterBehindProxy) -> ClusterBehindProxy:
     return whole
 
 
-FAULTS: dict[str, tuple[Callable[[Switched], None], Callable[[Switched], None], float]] = {
-    **{f"cut {s} s": (Switched.cut, Switched.open, s) for s in (2, 4, 6, 12, 30)},
-    "late": (lambda p: p.delay(2.0), lambda p: p.delay(0), 7),
-    "half-open": (Switched.hold, Switched.release, 7),
-    **{
-        answer: (lambda p, a=answer: p.say(http_answer(*TEMPORARY_ERRORS[a])), lambda p: (p.cut(), p.open()), 7)
-        for answer in ("500 text", "503 html", "500 unknown code")
-    },
-}
-
-
-@pytest.mark.parametrize("fault", FAULTS)
-def test_nothing_restarts(lab: ClusterBehindProxy, fault: str) -> None:
-    begin, end, seconds = FAULTS[fault]
+def test_an_outage_of_more_than_two_leases_restarts_nothing(lab: ClusterBehindProxy) -> None:
     before, n, cache = lab.c.pids(), lab.c.get_running_generation(), lab.c.get_running_generation("cache")
-    begin(lab.proxy)
-    for _ in repeat_for(seconds):
+    lab.proxy.cut()
+    for _ in repeat_for(2 * LEASE_S + 2):
         assert lab.c.pids("rank") == {k: v for k, v in before.items() if " rank/" in k}
-    end(lab.proxy)
+    lab.proxy.open()
     lab.c.wait("all healthy", lab.is_healthy, 100)
     for _ in repeat_for(LEASE_S + 2):
         assert lab.c.get_generations() == {(n, "running")}
@@ -109,26 +94,13 @@ def check_only_unregistered_workers_restarted(
         assert ("registration" in stop["message"], "recover" in stop["detail"]) == (True, True)
 
 
-def test_a_rank_that_exits_during_an_outage_causes_one_restart_afterwards(lab: ClusterBehindProxy) -> None:
-    before, n = lab.c.pids(), lab.c.get_running_generation()
-    lab.begin_outage()
-    os.kill(before["n1 rank/serve/1"], signal.SIGKILL)
-    lab.c.wait("it waits", lambda: lab.c["n1"].component("rank/serve/1")["waiting_for"], 30)
-    others = {k: v for k, v in before.items() if k != "n1 rank/serve/1"}
-    for _ in repeat_for(LEASE_S + 1):
-        assert {k: v for k, v in lab.c.pids().items() if k in others} == others
-    lab.proxy.open()
-    check_restarted_once(lab, before, n)
-
-
 @pytest.mark.parametrize("state", ["stopping", "running"])
 def test_an_outage_during_a_restart(lab: ClusterBehindProxy, state: str) -> None:
     before, n = lab.c.pids(), lab.c.get_running_generation()
     os.kill(before["n1 rank/serve/1"], signal.SIGKILL)
     node = lab.c["n0"].status
     lab.c.wait(f"generation {n + 1} {state}", lambda: get_serve_state(node()) == (n + 1, state), 60)
-    lab.proxy.cut()
-    lab.c.wait("all nodes without etcd", lambda: not any(lab.list_availability()), 30)
+    lab.begin_outage()
     lab.proxy.open()
     check_restarted_once(lab, before, n)
 

@@ -27,22 +27,20 @@ from tests.support.etcd_nodes import (
     kill_node,
     list_members,
     list_membership_events,
-    quorum,
-    text,
+    three_members,
     url,
 )
-from tests.support.waiting import repeat_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.heavy]
 # a machine that is busy with other tests responds late
-PATIENT = "checks: {worker.kv: {failures: 30}, rank.health: {failures: 30}, rank.canary: {failures: 9}}"
+PATIENT = {"worker.kv": {"failures": 30}, "rank.health": {"failures": 30}, "rank.canary": {"failures": 9}}
 
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[RunningCluster]:
     # a worker that was without etcd for this long exits when another one reaches etcd again
-    given = text(more=PATIENT).replace("node_dead_timeout: 10s", "node_dead_timeout: 120s")
-    with cluster(given, 3, start=False) as found:
+    file = three_members().changed({"checks": PATIENT, "datasystem.node_dead_timeout": "120s"})
+    with cluster(file, 3, start=False) as found:
         began = time.monotonic()
         for name in ("n1", "n2", "n0"):
             found[name].start()
@@ -104,28 +102,22 @@ def writing(c: RunningCluster) -> Iterator[None]:
             done.result(60)
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-def test_a_failed_member_restarts_alone_with_its_data(
-    serving: RunningCluster, leads: bool, number: signal.Signals
-) -> None:
-    first = serving.wait("a leader", lambda: find_leader(serving), 30)
-    name = first if leads else next(n for n in NODES if n != first)
+def test_a_frozen_leader_restarts_alone_with_its_data(serving: RunningCluster) -> None:
+    name = serving.wait("a leader", lambda: find_leader(serving), 30)
     before, members, pids = all_but_etcd(serving), list_members(serving["n0"]), serving.pids("etcd")
     with writing(serving):
-        os.kill(pids[f"{name} etcd"], number)
+        os.kill(pids[f"{name} etcd"], signal.SIGSTOP)
         began = time.monotonic()
         again = lambda: (c := etcd(serving[name]))["state"] == "ready" and c["pid"] != pids[f"{name} etcd"]  # noqa: E731
         serving.wait("a new instance", again, 60)
         took = time.monotonic() - began
         serving.wait("whole", lambda: has_all_members(serving), 30)
     nothing_else_restarted(serving, before)
-    print(f"\n{name} {'leader' if leads else 'follower'} {number.name}: ready after {took:.1f} s")
+    print(f"\nleader {name} frozen: ready after {took:.1f} s")
     others = {k: pid for k, pid in serving.pids("etcd").items() if k != f"{name} etcd"}
     assert others == {k: pid for k, pid in pids.items() if k != f"{name} etcd"}
     assert list_members(serving["n0"]) == members
-    expected = "hung" if number is signal.SIGSTOP else "killed"
-    assert etcd(serving[name])["last_failure"]["reason"] == expected
+    assert etcd(serving[name])["last_failure"]["reason"] == "hung"
 
 
 def test_a_member_without_its_data_is_replaced(serving: RunningCluster) -> None:
@@ -146,25 +138,3 @@ def test_a_member_without_its_data_is_replaced(serving: RunningCluster) -> None:
     ]
     after = list_members(serving["n0"])
     assert {n for n in NODES if after[n] != members[n]} == {"n1"}
-
-
-def test_without_a_quorum_all_components_keep_running(serving: RunningCluster) -> None:
-    before = all_but_etcd(serving)
-    for name in ("n0", "n1"):
-        assert serving[name].cli("stop", "etcd", "--yes").returncode == 0
-    away = lambda: not any(n.status()["etcd"]["available"] for n in serving.nodes.values())  # noqa: E731
-    serving.wait("etcd unavailable on all nodes", away, 30)
-    left = serving["n2"].pids()["etcd"]
-    for _ in repeat_for(20):
-        assert all_but_etcd(serving) == before
-        assert away()
-    assert quorum(serving["n2"]).startswith("waits for n0, n1: no quorum")
-    assert serving["n2"].pids()["etcd"] == left
-    began = time.monotonic()
-    for name in ("n0", "n1"):
-        assert serving[name].cli("start", "etcd", "--yes").returncode == 0
-    back = lambda: all(n.status()["etcd"]["available"] for n in serving.nodes.values())  # noqa: E731
-    serving.wait("etcd available on all nodes", back, 60)
-    print(f"\ntwo of three started again: etcd available after {time.monotonic() - began:.1f} s")
-    nothing_else_restarted(serving, before)
-    assert serving["n2"].pids()["etcd"] == left

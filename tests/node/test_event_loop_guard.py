@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import guarded_daemon
-from tests.support.revisions import apply_edit, run_command
+from tests.support.revisions import apply_changes, run_command
 from tests.support.routed_node import D, Node, split
 from yrnode.api import routes
 
@@ -55,7 +55,7 @@ def wait_until_replaced(node: Node, name: str, pid: int) -> None:
 @pytest.mark.core
 @pytest.mark.timeout(480)
 def test_the_event_loop_uses_no_file_in_the_life_of_a_node(request: pytest.FixtureRequest) -> None:
-    node = Node(split().replace("etcd: {", "etcd: {tls: ./certs, "))
+    node = Node(split(cache=True).changed({"etcd.tls": "./certs"}), "n0")
     request.addfinalizer(node.close)
     assert node.cli("certs").returncode == 0
     shutil.copytree(node.dir / "ca/n0/certs", node.dir / "certs", dirs_exist_ok=True)
@@ -73,7 +73,7 @@ def test_the_event_loop_uses_no_file_in_the_life_of_a_node(request: pytest.Fixtu
     assert node.process is not None
     node.process.send_signal(signal.SIGHUP)
     (node.dir / "env.sh").write_text("export GUARDED=1\n")
-    apply_edit(node, "\ngroups:", "\nenv_from: [./env.sh]\ngroups:")
+    apply_changes(node, {"env_from": ["./env.sh"]})
     run_command(node, "rollout")
     node.wait_ready()
     for command in ("config history", "config diff 1 2", "pause all --yes", "resume all --yes"):

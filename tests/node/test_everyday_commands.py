@@ -1,4 +1,4 @@
-"""Commands of operators on two real nodes: `serve` runs on both, `far` on n1 alone."""
+"""Commands of operators on two real nodes: `serve` runs on both, `far` on n1 alone, and a service on n0."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cluster import RunningCluster, cluster, cluster_of, free_everywhere
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
 from tests.support.rank_client import ask, url
 
 pytestmark = pytest.mark.long
@@ -18,8 +19,9 @@ pytestmark = pytest.mark.long
 @pytest.fixture(scope="module")
 def started() -> Iterator[RunningCluster]:
     first = free_everywhere(2, 6)
-    far = f"  far: {{ranks: {{n1: 1}}, port: {first + 5}, model: demo, devices: {{n1: [1]}}}}"
-    with cluster(cluster_of(2, more=far, first=first), 2) as found:
+    file = cluster_file(2, first=first, services={"idle": {"argv": ["sleep", "1001"], "nodes": ["n0"]}})
+    far = fake_group({"n1": 1}, first + 5, devices={"n1": [1]})
+    with cluster(file.changed({"groups.far": far}), 2) as found:
         yield found
 
 
@@ -46,10 +48,11 @@ def test_a_killed_rank_is_healed_after_a_resume_without_a_target(pair: RunningCl
 
 def test_during_a_pause_a_component_restarts_and_a_group_does_not(pair: RunningCluster) -> None:
     before = pair.pids()
-    assert request(pair, "pause") == 0
+    paused = pair["n0"].cli("pause", "-o", "json", "--yes")
+    assert (paused.returncode, json.loads(paused.stdout)["unconfirmed_nodes"]) == (0, [])
     assert request(pair, "restart", "serve") == request(pair, "resume", "serve") == 1
-    assert request(pair, "restart", "worker") == 0
-    wait_until_replaced(pair, {"worker": before["n0 worker"]})
+    assert request(pair, "restart", "service/idle") == 0
+    wait_until_replaced(pair, {"service": before["n0 service/idle"]})
     assert request(pair, "resume") == 0
     assert pair.pids("rank").items() <= before.items()
 
@@ -64,13 +67,14 @@ def test_a_group_is_restarted_once_from_a_node_without_its_ranks(pair: RunningCl
 
 
 def test_all_is_the_whole_cluster(pair: RunningCluster) -> None:
-    ranks, workers = pair.pids("rank"), pair.pids("worker")
-    assert request(pair, "stop", "all") == 0
+    ranks, etcd = pair.pids("rank"), pair.pids("etcd")
+    assert request(pair, "stop", "all", "--reason", "new weights") == 0
     pair.wait("stopped ranks", lambda: not any(pair.pids("rank").values()))
-    assert request(pair, "start", "all") == 0
+    assert "new weights" in json.dumps(pair["n1"].status()["components"])
+    assert pair["n1"].cli("start", "all", "--yes").returncode == 0
     wait_until_replaced(pair, ranks)
     pair.wait("all ranks", lambda: all(pair.pids("rank").values()))
-    assert pair.pids("worker") == workers
+    assert pair.pids("etcd") == etcd
 
 
 @pytest.mark.parametrize("command", ["logs", "restart", "drill kill"])
@@ -94,7 +98,7 @@ def test_commands_work_with_a_typo_in_the_file(pair: RunningCluster, good: str, 
     node.config.write_text(text.replace(good, typo))
     try:
         assert json.loads(node.cli("status", "-o", "json").stdout)["node"] == "n1"
-        for command in ("logs worker", "probe live", "resume --yes"):
+        for command in ("logs rank/far/0", "probe live", "resume --yes"):
             done = node.cli(*command.split())
             assert (done.returncode, "cluster.yaml:" in done.stderr) == (0, True), done
     finally:

@@ -1,13 +1,13 @@
 """Drops, repeated failures and changes of the host become problems."""
 
-import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from tests.support.node import cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import yrnode
 from yrnode import setbacks
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import NodeTime, Problem
@@ -83,12 +83,13 @@ def test_which_findings_of_the_host_need_an_operator(findings, problems):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
+@pytest.mark.windows({"yrnode.node.incidents.host_watch.PERIOD_S": 3, "yrnode.setbacks.LASTING_S": 3})
 def test_refused_tests_and_a_removed_program_are_problems(tmp_path):
     program = tmp_path / "vllm"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m yrnode.fake_vllm "$@" --api-key unknown-to-yrnode\n')
     program.chmod(0o755)
-    with yrnode(re.sub(r"vllm: \[.*?]", f"vllm: {program}", cluster_text(1)), ready=True) as node:
+    file = node_file(ranks=1, bin={"vllm": program}, checks={"rank.canary": {"period": "2s"}})
+    with yrnode(file, ready=True) as node:
 
         def find(kind):
             return next((problem for problem in node.status()["problems"] if problem["kind"] == kind), None)

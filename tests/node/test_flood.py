@@ -8,15 +8,16 @@ import time
 import psutil
 import pytest
 
+from tests.support.cluster_file import node_file
 from tests.support.flood import flooded
-from tests.support.node import cluster_text, yrnode
+from tests.support.node import yrnode
 from yrnode.api.rejected_requests import MAX_SINGLE_EVENTS, WINDOW_S
 
 pytestmark = pytest.mark.slow
 
 
 def test_a_flooded_node_recovers_and_closes_its_connections() -> None:
-    with yrnode(cluster_text(ranks=1), ready=True) as node:
+    with yrnode(node_file(ranks=1), ready=True) as node:
         for path in ("/status", "/metrics", "/", "/events?since=0") * 20:
             assert node.get(path)[0] == 200
         daemon = psutil.Process(node.process.pid)

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.cluster_file import node_file
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url, record_key, reset_failures, stored
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import apply_edit
 from yrnode.model.limits import END
 
@@ -22,7 +23,7 @@ RANK = "rank/serve/0"
 
 @pytest.fixture(scope="module")
 def shared_node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1), ready=True) as node:
+    with yrnode(node_file(ranks=1, cache=True), ready=True) as node:
         yield node
 
 

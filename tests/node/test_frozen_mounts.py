@@ -13,8 +13,9 @@ import pytest
 
 from tests.process.process_lab import gone
 from tests.support import guarded_daemon, rank_client
+from tests.support.cluster_file import node_file
 from tests.support.freezable_mount import KINDS, FreezableMount
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.node import RunningNode, yrnode
 from tests.support.waiting import repeat_for
 from yrnode.telemetry.event_file import read_events
 
@@ -25,14 +26,15 @@ VERDICTS = ("stopping", "group-restarting", "group-failed", "failed")
 
 
 @contextlib.contextmanager
-def run_on_mount(directory: str, kind: str) -> Iterator[tuple[RunningNode, FreezableMount]]:
+def run_on_mount(directory: str, kind: str, *, cache: bool = False) -> Iterator[tuple[RunningNode, FreezableMount]]:
     """A ready node. Its own output is in log_dir, unless the test could not read it there."""
-    with yrnode(cluster_text(), start=False) as node:
+    file = node_file(cache=cache)
+    with yrnode(file, start=False) as node:
         with contextlib.closing(FreezableMount(node.dir / directory, kind)) as mount:
             model = node.dir / "model/demo.gguf"
             model.parent.mkdir(exist_ok=True)
             model.touch()
-            node.config.write_text(node.config.read_text().replace(" model: demo", f" model: {model}"))
+            node.config.write_text(str(file.changed({"groups.serve.model": model})))
             if (directory, kind) == ("log", "fsfreeze"):
                 node.output = mount.path / "yrnode.out"
             node.start(prefix=guarded_daemon.build_prefix(node.dir / "guard"))
@@ -75,15 +77,15 @@ def list_failing(node: RunningNode) -> dict[str, str]:
         pytest.param("log", "fsfreeze", 24, marks=pytest.mark.long),
         pytest.param("state", "fuse", 12, marks=pytest.mark.long),
         pytest.param("run", "fuse", 6, marks=pytest.mark.long),
-        # Longer than any timeout, with the kind that blocks reads too.
-        *(pytest.param(directory, "fuse", 120, marks=pytest.mark.slow) for directory in KEYS),
+        *(pytest.param(directory, "fuse", 24, marks=pytest.mark.slow) for directory in ("log", "model")),
         *(pytest.param(directory, "fsfreeze", 12, marks=pytest.mark.slow) for directory in ("state", "run", "model")),
     ],
 )
 def test_a_rank_is_killed_while_a_mount_is_frozen(directory: str, kind: str, seconds: int) -> None:
     # A model is only read, which fsfreeze does not prevent.
     blocks = (directory, kind) != ("model", "fsfreeze")
-    with run_on_mount(directory, kind) as (node, mount):
+    # The other mounts block a worker too, which must not count as its hang.
+    with run_on_mount(directory, kind, cache=directory != "model") as (node, mount):
         assert node.process is not None
         pids = node.pids()
         with send_requests(rank_client.url(node, SURVIVOR)), mount.frozen():

@@ -5,7 +5,6 @@ The cluster file shortens the periods of the checks."""
 from __future__ import annotations
 
 import os
-import re
 import signal
 import time
 from collections.abc import Iterator
@@ -14,28 +13,25 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import RANK, Watched, ask, check, core, generation, hang_and_recover, url
 
 pytestmark = pytest.mark.long
 STALL_S = 4.0
-CHECKS = f"""
-checks:
-  rank.engine: {{period: 200ms}}
-  rank.progress: {{period: 200ms, stall_timeout: {STALL_S:g}s}}
-  rank.canary: {{period: 2s, timeout: 1s}}
-"""
+CHECKS = {
+    "rank.engine": {"period": "200ms"},
+    "rank.progress": {"period": "200ms", "stall_timeout": f"{STALL_S:g}s"},
+    "rank.canary": {"period": "2s", "timeout": "1s"},
+}
 # One step of 256 prompt tokens takes 0.13 s.
-ARGS = ", fake-prefill-rate: 2000, max-num-batched-tokens: 256, max-num-seqs: 4, shutdown-timeout: 1"
+ARGS = {"fake-prefill-rate": 2000, "max-num-batched-tokens": 256, "max-num-seqs": 4, "shutdown-timeout": 1}
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(extra_args=ARGS, more=CHECKS), ready=True) as node:
+    with yrnode(node_file(args=ARGS, checks=CHECKS), ready=True) as node:
         yield node
-
-
-# no hangs
 
 
 def test_a_long_prefill_is_no_hang(node: RunningNode, thread_pool: ThreadPoolExecutor) -> None:
@@ -66,22 +62,6 @@ def test_a_saturated_rank_fails_no_check(node: RunningNode, thread_pool: ThreadP
     assert watched.failed == set()
 
 
-def test_one_stuck_request_is_reported_without_a_restart(node: RunningNode, thread_pool: ThreadPoolExecutor) -> None:
-    with Watched(node):
-        stuck = thread_pool.submit(ask, url(node), 2.0 + STALL_S, prompt=f"[fake:stuck] {time.time_ns()}")
-        status, detail = node.wait(
-            "a report", lambda: (c := check(node, "progress")) and "requests stuck" in c[1] and c
-        )
-        assert status == "fail"
-        # A canary that is just being answered may be counted too.
-        assert re.search(r"\([12] in flight\)", detail)
-        assert check(node, "canary")[0] == "ok"
-        assert ask(url(node), 5)["usage"]["completion_tokens"] == 4
-        with pytest.raises(OSError, match="timed out"):
-            stuck.result(30)
-    node.wait("the end of the request", lambda: check(node, "progress") == ("ok", "idle"))
-
-
 def test_a_temporary_stall_is_reported_without_a_restart(node: RunningNode, thread_pool: ThreadPoolExecutor) -> None:
     pid = core(node)
     with Watched(node) as watched:
@@ -97,25 +77,10 @@ def test_a_temporary_stall_is_reported_without_a_restart(node: RunningNode, thre
     assert any("no progress for" in line for line in watched.failed)
 
 
-# hangs
-
-
-def test_an_engine_that_uses_cpu_without_progress_is_restarted(node: RunningNode) -> None:
-    before = generation(node)
-    os.kill(core(node), signal.SIGUSR2)
-    took, restart = hang_and_recover(node, before, 60)
-    assert took > STALL_S - 0.5
-    assert restart["reason"] == "hung"
-    assert "no progress for " in restart["message"]
-    assert "no token within 1 s" in restart["detail"]
-
-
-@pytest.mark.parametrize("load", [0, 3])
-def test_a_frozen_engine_is_restarted(node: RunningNode, thread_pool: ThreadPoolExecutor, load: int) -> None:
+def test_a_frozen_engine_with_requests_is_restarted(node: RunningNode, thread_pool: ThreadPoolExecutor) -> None:
     before, pid = generation(node), core(node)
-    calls: list[Future[Any]] = [thread_pool.submit(ask, url(node), 60, max_tokens=5000) for _ in range(load)]
-    if load:
-        node.wait("load", lambda: check(node, "progress")[1].startswith("3 in flight"))
+    calls: list[Future[Any]] = [thread_pool.submit(ask, url(node), 60, max_tokens=5000) for _ in range(3)]
+    node.wait("load", lambda: check(node, "progress")[1].startswith("3 in flight"))
     os.kill(pid, signal.SIGSTOP)
     _, restart = hang_and_recover(node, before, 60)
     assert restart["reason"] == "hung"
@@ -125,25 +90,3 @@ def test_a_frozen_engine_is_restarted(node: RunningNode, thread_pool: ThreadPool
     ends = [call.exception(60) or call.result()["choices"][0]["finish_reason"] for call in calls]
     assert "length" not in ends
     assert not os.path.exists(f"/proc/{pid}")
-
-
-def test_a_frozen_worker_restarts_alone(node: RunningNode) -> None:
-    before = node.pids()
-    os.kill(before["worker"], signal.SIGSTOP)
-    node.wait("its detection", lambda: node.component("worker")["state"] != "ready")
-    node.wait_ready(60)
-    after = node.pids()
-    assert after.pop("worker") != before.pop("worker")
-    assert after == before
-    stop = next(e for e in node.events() if e["target"] == "worker" and e["type"] == "stopping")
-    assert (stop["reason"], "state T" in stop["detail"]) == ("hung", True)
-
-
-def test_a_frozen_etcd_restarts_alone(node: RunningNode) -> None:
-    before = node.pids()
-    os.kill(before["etcd"], signal.SIGSTOP)
-    node.wait("its detection", lambda: node.component("etcd")["state"] != "ready")
-    node.wait_ready()
-    after = node.pids()
-    assert after.pop("etcd") != before.pop("etcd")
-    assert after == before

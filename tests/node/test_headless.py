@@ -1,6 +1,6 @@
 """A head serves for both nodes, and the headless server on the other node does not notice if its head is gone.
 
-Two daemons with real etcd and workers, and a fake vLLM that behaves like a headless one. One group has engines that
+Two daemons with a real etcd, and a fake vLLM that behaves like a headless one. One group has engines that
 step together, as those of a model with experts, the other one has independent engines.
 """
 
@@ -16,35 +16,29 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.support.cluster import RunningCluster, address, cluster, cluster_of, free_everywhere
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import NO_PROBES, ClusterFile, address, cluster_file, fake_group, free_everywhere
 from tests.support.keys import reset_failures
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
 HEAD, OTHER = "n0 rank/serve/0", "n1 rank/serve/1"
 BOTH = ("serve", "dense")
-GROUPS = """
-  serve:
-    mode: headless
-    ranks: {{n0: 1, n1: 1}}
-    port: {0}
-    model: demo
-    args: {{served-model-name: demo}}
-    kv_connector: {{ascend_store: {{}}}}
-  dense:
-    mode: headless
-    ranks: {{n0: 1, n1: 1}}
-    devices: {{n0: [1], n1: [1]}}
-    port: {1}
-    model: demo
-    args: {{served-model-name: demo, fake-dense: true}}"""
-CHECKS = """
-checks:
-  rank.canary: {period: 300s, timeout: 3s}
-  rank.cache: {period: 300s}
-  rank.answers: {mode: off}
-  rank.speed: {mode: off}
-  rank.progress: {stall_timeout: 15s}"""
+CHECKS = {
+    "rank.canary": {"period": "300s", "timeout": "3s"},
+    "rank.cache": {"period": "300s"},
+    "rank.progress": {"stall_timeout": "15s"},
+    **NO_PROBES,
+}
+
+
+def create_file(first: int, *, cache: bool = False) -> ClusterFile:
+    ranks, devices = {"n0": 1, "n1": 1}, {"n0": [1], "n1": [1]}
+    groups = {
+        "serve": fake_group(ranks, first + 4, mode="headless", cache=cache),
+        "dense": fake_group(ranks, first + 5, mode="headless", devices=devices, args={"fake-dense": True}),
+    }
+    return cluster_file(2, cache=cache, groups=groups, checks=CHECKS, first=first)
 
 
 @pytest.fixture(scope="module")
@@ -54,8 +48,7 @@ def first() -> int:
 
 @pytest.fixture(scope="module")
 def pair(first: int) -> Iterator[RunningCluster]:
-    text = cluster_of(2, groups=GROUPS.format(first + 4, first + 5), more=CHECKS, first=first)
-    with cluster(text, 2) as found:
+    with cluster(create_file(first), 2) as found:
         found.wait_ready(120)
         yield found
 
@@ -109,10 +102,14 @@ def test_the_head_serves_for_the_server_without_a_port(serving: RunningCluster) 
     assert checks()["canary"]["detail"].startswith("engine 1: completion: 1 token")
     heads = serving["n0"].component("rank/serve/0")["checks"]["canary"]["detail"]
     assert heads.startswith("2 engines: completion: 1 token")
-    for node in serving.nodes.values():
+    verify_nodes(serving)
+
+
+def verify_nodes(c: RunningCluster) -> None:
+    for node in c.nodes.values():
         done = node.cli("verify", timeout=60)
         assert done.returncode == 0, done.stdout + done.stderr
-    serving.wait("idle", lambda: is_idle(serving), 30)
+    c.wait("idle", lambda: is_idle(c), 30)
 
 
 @pytest.mark.parametrize("whose", [HEAD, OTHER])
@@ -162,11 +159,19 @@ def test_an_independent_engine_behind_the_head_spins(serving: RunningCluster, fi
         check_one_restart(serving, lambda: None, "engine 1", "dense")
 
 
+@pytest.fixture
+def with_cache() -> Iterator[RunningCluster]:
+    with cluster(create_file(free_everywhere(2, 6), cache=True), 2, ready=True) as found:
+        verify_nodes(found)
+        yield found
+
+
+@pytest.mark.heavy
 @pytest.mark.slow
-def test_the_head_waits_for_a_lost_node_without_a_port(serving: RunningCluster) -> None:
+def test_the_head_waits_for_a_lost_node_without_a_port(with_cache: RunningCluster) -> None:
     """The port of its worker shows whether its ranks may still run."""
-    before, ((n, _),) = serving.pids(), serving.get_generations()
-    node = serving["n1"]
+    before, ((n, _),) = with_cache.pids(), with_cache.get_generations()
+    node = with_cache["n1"]
     node.kill()
     for name, pid in before.items():
         if name.startswith("n1 "):
@@ -174,12 +179,14 @@ def test_the_head_waits_for_a_lost_node_without_a_port(serving: RunningCluster) 
     gone = time.monotonic()
 
     def waits() -> bool:
-        s = serving["n0"].status()["groups"]["serve"]
+        s = with_cache["n0"].status()["groups"]["serve"]
         return s["state"] == "stopping" and any("n1" in w for w in s["waiting_for"])
 
-    serving.wait("n0 waits for n1", waits, 60)
+    with_cache.wait("n0 waits for n1", waits, 60)
     print(f"\nthe head's node waits for the other after {time.monotonic() - gone:.1f} s")
     node.start()
-    serving.wait(
-        "one restart", lambda: serving.is_serving(*BOTH) and serving.get_generations() == {(n + 1, "running")}, 90
+    with_cache.wait(
+        "one restart",
+        lambda: with_cache.is_serving(*BOTH) and with_cache.get_generations() == {(n + 1, "running")},
+        90,
     )

@@ -24,7 +24,7 @@ from tests.support.node import BIN
 from tests.support.pages import ROOT
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.heavy]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
 ADDRESSES = {"n0": "10.0.0.1", "n1": "10.0.0.2", "n2": "10.0.0.3"}
 PEER_PORT = 8471

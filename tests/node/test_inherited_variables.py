@@ -9,10 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
+from tests.support.cluster_file import node_file
 from tests.support.commands import call_yrnode
 from tests.support.etcd import ETCD_34, ETCD_35
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.revisions import change_file
 from yrnode.process import process_table
 from yrnode.programs.base.spec.inherited_variables import REPORTED_PREFIXES
 
@@ -44,7 +47,7 @@ def check(node: RunningNode, env: dict[str, str]) -> subprocess.CompletedProcess
 
 @pytest.mark.long
 def test_components_inherit_no_variables_and_ranks_get_those_of_env_from() -> None:
-    with yrnode(cluster_text(more="env_from: [./set.sh]"), start=False) as node:
+    with yrnode(node_file(cache=True, env_from=["./set.sh"]), start=False) as node:
         (node.dir / "set.sh").write_text(SCRIPT)
         done = check(node, UNWANTED)
         assert done.returncode == 0
@@ -72,32 +75,19 @@ def test_components_inherit_no_variables_and_ranks_get_those_of_env_from() -> No
 
 @pytest.fixture
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1), start=False) as node:
+    with yrnode(node_file(ranks=1), start=False) as node:
         yield node
 
 
-MODEL = "    model: demo"
-REPLACEMENTS = {
-    "env": ("api: ", "env:\n  ENTRY\napi: "),
-    "nodes.n0.env": ("{address: 127.0.0.1}", "{address: 127.0.0.1, env: { ENTRY }}"),
-    "groups.serve.env": (MODEL, f"{MODEL}\n    env:\n      ENTRY"),
-    "groups.serve.nodes.n0.env": (MODEL, f"{MODEL}\n    nodes:\n      n0: {{env: {{ ENTRY }}}}"),
-}
-"""By key of the cluster file: a text, and its replacement with a variable there."""
-
-
-@pytest.mark.parametrize("key", REPLACEMENTS)
-@pytest.mark.parametrize("entry", ["ETCD_NAME: x", "ETCDCTL_API: 3", f'VLLM_PORT: "{LINK}"'])
+@pytest.mark.parametrize("key", ["env", "nodes.n0.env", "groups.serve.env", "groups.serve.nodes.n0.env"])
+@pytest.mark.parametrize(("name", "value"), [("ETCD_NAME", "x"), ("ETCDCTL_API", 3), ("VLLM_PORT", LINK)])
 def test_an_invalid_variable_in_the_cluster_file_is_rejected_with_its_line(
-    node: RunningNode, key: str, entry: str
+    node: RunningNode, key: str, name: str, value: object
 ) -> None:
-    old, new = REPLACEMENTS[key]
-    text = node.config.read_text()
-    assert old in text
-    text = text.replace(old, new.replace("ENTRY", entry))
+    # In block style, the variable is not on the line of its mapping.
+    text = yaml.safe_dump(dict(node_file(ranks=1).changed({key: {name: value}})))
     node.config.write_text(text)
-    number = next(n for n, line in enumerate(text.splitlines(), 1) if entry in line)
-    name = entry.partition(":")[0]
+    number = next(n for n, line in enumerate(text.splitlines(), 1) if name in line)
     for verb in ("check", "run"):
         done = call_yrnode(verb, "--config", node.config)
         assert done.returncode == 2, done
@@ -110,7 +100,7 @@ def test_an_invalid_variable_in_the_cluster_file_is_rejected_with_its_line(
 def test_an_invalid_variable_of_a_script_is_rejected_with_its_line(node: RunningNode) -> None:
     script = node.dir / "set.sh"
     script.write_text(f"# of the platform\nexport VLLM_PORT={LINK}\n")
-    node.config.write_text(node.config.read_text() + "\nenv_from: [./set.sh]\n")
+    change_file(node, {"env_from": ["./set.sh"]})
     for verb in ("check", "run"):
         done = node.cli(verb)
         assert done.returncode == 2, done
@@ -124,7 +114,7 @@ def test_an_invalid_variable_of_a_script_is_rejected_with_its_line(node: Running
 def test_etcd_with_a_conflicting_variable_fails_without_retries(binary: Path) -> None:
     if not binary.exists():
         pytest.skip(f"no {binary}")
-    with yrnode(cluster_text(ranks=1, bin_=f", etcd: [env, ETCD_NAME=x, {binary}]")) as node:
+    with yrnode(node_file(ranks=1, cache=True).changed({"bin.etcd": ["env", "ETCD_NAME=x", binary]})) as node:
         node.wait("the failure of etcd", lambda: node.component("etcd").get("state") == "failed", 30)
         etcd = node.component("etcd")
         assert etcd["last_failure"]["reason"] == "configuration"

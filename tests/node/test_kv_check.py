@@ -15,7 +15,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import RunningCluster, cluster, cluster_of
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import cluster_file
 from tests.support.node import BIN
 from tests.support.rank_client import ask, url
 from yrnode.config.layout import get_worker_address
@@ -24,7 +25,7 @@ from yrnode.programs.datasystem import kv_benchmark
 from yrnode.programs.datasystem.kv_benchmark import PREFIX, KvBenchmark
 from yrnode.programs.datasystem.worker_kv import HELPER
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.heavy]
 EXIST = """
 import sys
 from yr.datasystem import KVClient
@@ -39,7 +40,7 @@ os._exit(0)
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[RunningCluster]:
-    with cluster(cluster_of(2), 2, ready=True) as found:
+    with cluster(cluster_file(2, cache=True), 2, ready=True) as found:
         yield found
 
 

@@ -8,12 +8,13 @@ import signal
 import pytest
 
 from tests.support import future
-from tests.support.cluster import cluster, cluster_of
+from tests.support.cluster import cluster
+from tests.support.cluster_file import cluster_file
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url, record_key, stored
 from tests.support.revisions import apply_edit, run_command
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.heavy]
 
 BY_NAME = ("start-times.json", "rank-starts.json")
 """The keys of these files are names."""
@@ -64,7 +65,7 @@ def extend_everything(nodes):
 
 @pytest.fixture(scope="module")
 def nodes():
-    with cluster(cluster_of(2), 2, ready=True) as running:
+    with cluster(cluster_file(2, cache=True), 2, ready=True) as running:
         yield running
 
 

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.attacker import AS_ATTACKER, needs_root
+from tests.support.cluster_file import node_file
 from tests.support.keys import reset_failures
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.node import RunningNode, yrnode
 from yrnode.process import process_table
 
 pytestmark = [pytest.mark.long, pytest.mark.core, needs_root]
@@ -20,7 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.core, needs_root]
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1), start=False) as found:
+    with yrnode(node_file(ranks=1, cache=True), start=False) as found:
         # as /var/lib/yrnode and /run/yrnode: each user can reach them
         found.dir.chmod(0o755)
         found.start()

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 from pathlib import Path
 
 import pytest
 
 from tests.policy.snapshots import DEATH, RANKS, record, serve, view
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import generation
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
@@ -72,9 +72,9 @@ def count_graceful_stops(node: RunningNode) -> int:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("flag", "graceful"), [("enable-expert-parallel", 0), ("fake-dense", 1)])
 def test_the_peer_of_a_killed_rank(flag: str, graceful: int) -> None:
-    text = re.sub("datasystem: .*", "datasystem: false", cluster_text(extra_args=f", {flag}: true"))
     # Later versions reject separate ranks of a dense model.
-    with yrnode(re.sub("kv_connector: .*", "env: {FAKE_VLLM_VERSION: 0.18.0}", text), ready=True) as node:
+    file = node_file(args={flag: True}).changed({"groups.serve.env.FAKE_VLLM_VERSION": "0.18.0"})
+    with yrnode(file, ready=True) as node:
         pids = node.pids()
         segments = {segment for rank in RANKS for segment in list_mapped_memory(pids[rank])}
         os.kill(pids[RANKS[1]], signal.SIGKILL)

@@ -13,26 +13,40 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of, free_everywhere
-from tests.support.node import cluster_text, yrnode
+from tests.support.cluster import cluster
+from tests.support.cluster_file import STORE, ClusterFile, cluster_file, fake_group, free_everywhere, node_file
+from tests.support.node import yrnode
 from tests.support.rank_client import RANK, ask, check, generation, hang_and_recover, url
 from tests.support.vllm_package import install_fake_vllm
 
 pytestmark = pytest.mark.timeout(900)
 LONG, SLOW = pytest.mark.long, pytest.mark.slow
 PREFILL_RATE = 500
-ONE_STEP = f", fake-prefill-rate: {PREFILL_RATE}, max-num-batched-tokens: 200k, max-model-len: 200k"
-ONE_STEP += ", shutdown-timeout: 1"
-CHECKS = """
-checks:
-  rank.progress: {{period: 200ms, stall_timeout: {}s}}
-  rank.canary: {{period: 2s, timeout: 1s}}
-  rank.generate: {{period: 1s, timeout: 1s}}"""
-PAIR = """
-  prefill: {{ranks: {{n0: 1}}, port: {}, model: demo, role: producer, peer: decode,
-            kv_connector: {{mooncake: {{}}}}}}
-  decode: {{ranks: {{n0: 1}}, port: {}, model: demo, role: consumer, devices: {{n0: [1]}},
-           peer: prefill, kv_connector: {{mooncake: {{kv_port: 30100}}, ascend_store: {{}}}}}}"""
+ONE_STEP = {
+    "fake-prefill-rate": PREFILL_RATE,
+    "max-num-batched-tokens": "200k",
+    "max-model-len": "200k",
+    "shutdown-timeout": 1,
+}
+
+
+def shorten_checks(stall_s: int) -> dict:
+    return {
+        "rank.progress": {"period": "200ms", "stall_timeout": f"{stall_s}s"},
+        "rank.canary": {"period": "2s", "timeout": "1s"},
+        "rank.generate": {"period": "1s", "timeout": "1s"},
+    }
+
+
+def create_pair(checks: dict) -> ClusterFile:
+    """Decode also uses the cache, which must not be blamed for a lost transfer."""
+    port = free_everywhere(1, 2)
+    connectors = {"mooncake": {"kv_port": 30100}, **STORE}
+    prefill = fake_group({"n0": 1}, port, role="producer", peer="decode", kv_connector={"mooncake": {}})
+    decode = fake_group(
+        {"n0": 1}, port + 1, role="consumer", peer="prefill", kv_connector=connectors, devices={"n0": [1]}
+    )
+    return cluster_file(1, cache=True, groups={"prefill": prefill, "decode": decode}, checks=checks)
 
 
 def create_prompt(step_s: int) -> str:
@@ -49,12 +63,12 @@ def keep_in_flight(base: str, prompt: str) -> Iterator[None]:
 @pytest.mark.parametrize(
     ("checks", "limit_s", "step_s"),
     [
-        pytest.param(CHECKS.format(16), 16, 24, marks=LONG, id="short"),
-        pytest.param("", 180, 220, marks=SLOW, id="full"),
+        pytest.param(shorten_checks(16), 16, 24, marks=LONG, id="short"),
+        pytest.param({}, 180, 220, marks=SLOW, id="full"),
     ],
 )
-def test_a_prompt_beyond_the_limit_is_answered_after_one_restart(checks: str, limit_s: int, step_s: int) -> None:
-    with cluster(cluster_of(2, args=ONE_STEP, more=checks), 2, ready=True) as nodes:
+def test_a_prompt_beyond_the_limit_is_answered_after_one_restart(checks: dict, limit_s: int, step_s: int) -> None:
+    with cluster(cluster_file(2, args=ONE_STEP, checks=checks), 2, ready=True) as nodes:
         first = generation(nodes["n0"])
         with keep_in_flight(url(nodes["n0"], "rank/serve/0"), create_prompt(step_s)):
             nodes.wait("the restart", lambda: nodes.get_generations() == {(first + 1, "running")}, step_s + 90)
@@ -74,11 +88,11 @@ def test_a_prompt_beyond_the_limit_is_answered_after_one_restart(checks: str, li
 
 @pytest.mark.parametrize(
     ("checks", "age_s", "limit_s"),
-    [pytest.param(CHECKS.format(8), 6, 8, marks=LONG, id="short"), pytest.param("", 60, 180, marks=SLOW, id="full")],
+    [pytest.param(shorten_checks(8), 6, 8, marks=LONG, id="short"), pytest.param({}, 60, 180, marks=SLOW, id="full")],
 )
-def test_one_lost_transfer_is_reported_and_several_restart_decode(checks: str, age_s: int, limit_s: int) -> None:
-    port, rank = free_everywhere(1, 6), "rank/decode/0"
-    with cluster(cluster_of(1, groups=PAIR.format(port + 4, port + 5), more=checks, first=port), 1) as nodes:
+def test_one_lost_transfer_is_reported_and_several_restart_decode(checks: dict, age_s: int, limit_s: int) -> None:
+    rank = "rank/decode/0"
+    with cluster(create_pair(checks), 1) as nodes:
         node = nodes["n0"]
         nodes.wait_ready()
         pids, base = node.pids(), url(node, rank)
@@ -111,9 +125,8 @@ def test_one_lost_transfer_is_reported_and_several_restart_decode(checks: str, a
 
 @LONG
 def test_a_hang_has_stacks_if_the_version_writes_them(tmp_path: Path) -> None:
-    text = cluster_text(extra_args=ONE_STEP, more=CHECKS.format(10))
     program = install_fake_vllm(tmp_path, "0.35.0")
-    with yrnode(text.replace("[python, -m, yrnode.fake_vllm]", str(program)), ready=True) as node:
+    with yrnode(node_file(args=ONE_STEP, checks=shorten_checks(10), bin={"vllm": program}), ready=True) as node:
         first, rank = generation(node), "rank/serve/0"
         node.wait("vLLM's own test", lambda: "200" in check(node, "generate", rank)[1])
         # The next start must not get the flag.
@@ -133,7 +146,7 @@ def test_a_hang_has_stacks_if_the_version_writes_them(tmp_path: Path) -> None:
 @LONG
 def test_the_exception_of_an_engine_is_the_cause_of_the_restart() -> None:
     # The server outlives its engine, as vLLM's does for seconds.
-    with yrnode(cluster_text(ranks=1, extra_args=", fake-death-linger: 30"), ready=True) as node:
+    with yrnode(node_file(ranks=1, args={"fake-death-linger": 30}), ready=True) as node:
         first, rank = generation(node), "rank/serve/0"
         node.wait("the engine's processes", lambda: check(node, "processes", rank)[0] == "ok")
         with keep_in_flight(url(node, rank), "[fake:crash]"):

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from tests.support.agent import CoordinationAgent
-from tests.support.cluster import cluster, cluster_of
+from tests.support.cluster import cluster
+from tests.support.cluster_file import cluster_file
 from tests.support.etcd import ETCD_35, start_etcd
 from tests.support.waiting import until
 from yrnode.model.cluster import NodeRegistration
@@ -85,10 +86,10 @@ async def test_nodes_read_each_others_facts_and_clocks(tmp_path: Path, monkeypat
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.heavy
 def test_a_node_with_different_facts_is_named_by_the_others() -> None:
     """Two daemons with the same cluster file, which gives the ranks of one node another seed."""
-    text = cluster_of(2).replace("n1: {address:", 'n1: {env: {PYTHONHASHSEED: "7"}, address:')
-    with cluster(text, 2) as found:
+    with cluster(cluster_file(2, cache=True).changed({"nodes.n1.env.PYTHONHASHSEED": "7"}), 2) as found:
 
         def get_peer() -> dict[str, Any]:
             peer: dict[str, Any] = found["n0"].status().get("peers", {}).get("n1", {})

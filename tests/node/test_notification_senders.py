@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.policy.incident_snapshots import NO_ETCD, cluster, fault, starting
-from tests.support.cluster import address, free_everywhere
+from tests.support.cluster_file import address, free_everywhere
 from tests.support.waiting import until
 from tests.support.webhook_receiver import WebhookReceiver
 from yrnode.config.cluster import Cluster

@@ -13,7 +13,8 @@ import pytest
 
 from tests.incidents.machines import NODES, Machines, Settings
 from tests.support import guarded_daemon, netns
-from tests.support.node import cluster_text, read_existing, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import read_existing, yrnode
 from tests.support.webhook_receiver import KINDS, SECRET, TOKEN, Arrival, WebhookReceiver
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -38,7 +39,7 @@ def print_timeline(machines: Machines, chat: WebhookReceiver) -> None:
 @contextlib.contextmanager
 def start_machines(directory: Path) -> Iterator[tuple[Machines, WebhookReceiver]]:
     receivers = {"json": {"kind": "json", **{f"{k}_file": str(directory / f"json.{k}") for k in ("url", "secret")}}}
-    with contextlib.closing(Machines(Settings(json.dumps({"notify": {"receivers": receivers}})))) as machines:
+    with contextlib.closing(Machines(Settings(changes={"notify.receivers": receivers}))) as machines:
         with machines.switch.add_host("chat", CHAT).entered():
             chat = WebhookReceiver(CHAT)
         with chat:
@@ -144,18 +145,18 @@ def test_each_change_is_reported_once(tmp_path: Path) -> None:
 
 
 def test_one_node_follows_apply_shows_failures_and_hides_secrets(tmp_path: Path) -> None:
-    text = cluster_text(ranks=1)
+    file = node_file(ranks=1)
     guard = tmp_path / "guard"
-    with WebhookReceiver() as chat, yrnode(text, start=False) as node:
+    with WebhookReceiver() as chat, yrnode(file, start=False) as node:
         node.start(prefix=guarded_daemon.build_prefix(guard))
         node.wait_ready(DEADLINE_S)
         node.wait_for_etcd()
         assert "has no key notify" in node.cli("notify", "--test").stderr
 
-        node.config.write_text(f"{text}notify: {json.dumps(chat.build_settings())}")
+        node.config.write_text(str(file.changed({"notify": chat.build_settings()})))
         rejected = node.cli("apply", "--yes")
         assert (rejected.returncode, "url_file" in rejected.stderr) == (2, True)
-        node.config.write_text(f"{text}notify: {json.dumps(chat.build_settings(tmp_path) | {'language': 'zh'})}")
+        node.config.write_text(str(file.changed({"notify": chat.build_settings(tmp_path) | {"language": "zh"}})))
         assert "takes effect now" in node.cli("apply", "--yes").stdout
 
         chat.inject_error("feishu", (200, {"code": 19024, "msg": f"no keyword for {TOKEN}"}), 99)
@@ -184,7 +185,7 @@ def test_one_node_follows_apply_shows_failures_and_hides_secrets(tmp_path: Path)
             assert ("服务已停止" in stopped.headline, "已恢复" in over.text) == (True, True)
         assert chat.list_violations() == []
 
-        node.config.write_text(f"{text}notify: {json.dumps(chat.build_settings())}")
+        node.config.write_text(str(file.changed({"notify": chat.build_settings()})))
         commands = ("status", "events", "render", "check --quick", "config show", "config diff", "notify")
         texts = {command: node.cli(*command.split(), timeout=DEADLINE_S) for command in commands}
         shown = {command: done.stdout + done.stderr for command, done in texts.items()}

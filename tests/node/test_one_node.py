@@ -12,15 +12,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
-from tests.support.ports import TEST_PORTS
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.prometheus import expressions, unknown
+from tests.support.revisions import read_file
 from yrnode.process import process_table
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(), ready=True) as node:
+    with yrnode(node_file(cache=True), ready=True) as node:
         yield node
 
 
@@ -67,9 +68,9 @@ def test_alerts_and_dashboard_use_only_existing_metrics(node: RunningNode) -> No
 
 
 def test_etcd_rejects_requests_for_another_host(node: RunningNode) -> None:
-    port = node.config.read_text().partition("client_port: ")[2].partition(",")[0]
+    port = read_file(node)["etcd"]["client_port"]
     for host, code in (("attacker.example", 421), ("localhost", 200), (f"127.0.0.1:{port}", 200)):
-        call = http.client.HTTPConnection("127.0.0.1", int(port), timeout=5)
+        call = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
         with contextlib.closing(call):
             headers = {"Host": host, "Origin": "http://attacker.example", "Content-Type": "text/plain"}
             call.request("POST", "/v3/kv/range", '{"key":"YQ=="}', headers)
@@ -181,15 +182,11 @@ def test_a_stop_leaves_no_processes_sockets_or_ports(node: RunningNode) -> None:
     assert node.left() == []
     assert not any(os.path.exists(f"/proc/{pid}") for pid in pids.values())
     assert [p for p in node.dir.rglob("*") if p.is_socket()] == []
-    text = node.config.read_text()
-    for port in (
-        int(word) for word in text.replace(",", " ").replace('"', " ").replace(":", " ").split() if word.isdigit()
-    ):
-        if port in TEST_PORTS:
-            with socket.socket() as s:
-                s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                s.bind(("127.0.0.1", port))
-    assert status["cluster"] in text
+    file = read_file(node)
+    # The first port is that of etcd's clients, and the last that of the second rank.
+    for port in range(file["etcd"]["client_port"], file["groups"]["serve"]["port"] + 2):
+        socket.create_server(("127.0.0.1", port)).close()
+    assert status["cluster"] == file["cluster"]
     lines = node.output.read_text().splitlines()
     stopped = [line.split()[2] for line in lines if " stopped (generation " in line]
     assert stopped[-2:] == ["worker", "etcd"]

@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.programs.preflight.test_ascend_versions import tool
+from tests.support.cluster_file import node_file
 from tests.support.guarded_daemon import build_prefix
-from tests.support.node import cluster_text, yrnode
+from tests.support.node import yrnode
 
 pytestmark = pytest.mark.long
 
@@ -55,7 +56,7 @@ def group() -> Iterator[Path]:
 def test_an_oom_kill_is_the_cause_of_the_incident(group: Path, tmp_path: Path, process: str) -> None:
     in_group = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")]
     tool(tmp_path, "journalctl", "echo 'kernel: Out of memory: Killed process 7'")
-    with yrnode(cluster_text(ranks=1), start=False) as node:
+    with yrnode(node_file(ranks=1), start=False) as node:
         node.start({"PATH": f"{tmp_path}:{os.environ['PATH']}"}, [*in_group, *build_prefix(tmp_path / "guard")])
         node.wait_ready()
         engine = node.wait(

@@ -14,36 +14,35 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support import netns
-from tests.support.cluster import cluster_of
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import cluster_file, node_file
+from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.revisions import read_file
 from tests.support.waiting import repeat_for
 
 pytestmark = pytest.mark.long
 
-PURPOSES = {
-    "etcd": ("etcd.client_port", "client_port: "),
-    "worker": ("datasystem.port", "datasystem: {port: "),
-    "rank/serve/0": ("groups.serve.port", "    port: "),
-}
+PURPOSES = {"etcd": "etcd.client_port", "worker": "datasystem.port", "rank/serve/0": "groups.serve.port"}
 
 
 def hold(node: RunningNode, key: str) -> socket.socket:
     """Listen on the port that the cluster file has for this key."""
-    digits = node.config.read_text().partition(key)[2]
-    return socket.create_server(("127.0.0.1", int(digits.split(",")[0].split()[0])))
+    value = read_file(node)
+    for part in key.split("."):
+        value = value[part]
+    return socket.create_server(("127.0.0.1", value))
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1), start=False) as found:
+    with yrnode(node_file(ranks=1, cache=True), start=False) as found:
         yield found
 
 
 def test_each_component_waits_for_its_port(node: RunningNode) -> None:
     with contextlib.ExitStack() as stack:
-        holders = {name: stack.enter_context(hold(node, key)) for name, (_, key) in PURPOSES.items()}
+        holders = {name: stack.enter_context(hold(node, key)) for name, key in PURPOSES.items()}
         node.start()
-        for name, (purpose, _) in PURPOSES.items():
+        for name, purpose in PURPOSES.items():
             cause = node.wait(f"{name} waits", lambda n=name: waits(node, n))
             assert purpose in cause
             assert f"pid {os.getpid()} (" in cause
@@ -64,7 +63,7 @@ def test_a_port_that_is_occupied_during_a_restart_does_not_fail_the_group(node: 
         node.start()
     node.wait_ready()
     os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
-    with retry_hold(node, PURPOSES["rank/serve/0"][1]):
+    with retry_hold(node, PURPOSES["rank/serve/0"]):
         node.wait("the rank waits", lambda: waits(node, "rank/serve/0"))
         assert node.status()["groups"]["serve"]["state"] != "failed"
     node.wait_ready()
@@ -105,7 +104,7 @@ def test_an_ephemeral_range_that_covers_every_port(hold_s: int) -> None:
         client = stack.enter_context(subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
         assert client.stdout
         assert client.stdout.readline()
-        node = netns.NetNode(cluster_of(1, ranks=2, at=netns.address, first=first), "n0")
+        node = netns.NetNode(cluster_file(1, ranks=2, at=netns.address, first=first), "n0")
         node.namespace = namespace
         stack.callback(node.close)
 

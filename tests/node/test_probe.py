@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cluster import cluster_of, free_everywhere
+from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode, manage
 from tests.support.rank_client import check, core
 from tests.support.routed_node import FAKE_PROXY, Node
@@ -22,20 +22,21 @@ LAST = "rank/d/1"
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
-def text() -> str:
-    first = free_everywhere(1, 10)
+def create_file() -> ClusterFile:
+    port = free_everywhere(1, 4)
     # Without experts, ranks do not wait for each other, so that one frozen rank does not affect the others.
-    args = "{served-model-name: demo, reasoning-parser: glm45, fake-dense: true}"
-    rank = f"kv_connector: {{ascend_store: {{}}}}, model: demo, args: {args}, env: {{FAKE_VLLM_VERSION: 0.18.0}}"
-    groups = f"\n  p: {{{rank}, ranks: {{n0: 1}}, port: {first + 5}}}"
-    groups += f"\n  d: {{{rank}, ranks: {{n0: 2}}, port: {first + 6}, devices: {{n0: [1, 2]}}}}"
-    router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 8}, prefill: p, decode: d}}"
-    return cluster_of(1, groups=groups, more=router, first=first)
+    keys = {"args": {"reasoning-parser": "glm45", "fake-dense": True}, "env": {"FAKE_VLLM_VERSION": "0.18.0"}}
+    groups = {
+        "p": fake_group({"n0": 1}, port, cache=True, **keys),
+        "d": fake_group({"n0": 2}, port + 1, cache=True, devices={"n0": [1, 2]}, **keys),
+    }
+    router = {"node": "n0", "script": FAKE_PROXY, "port": port + 3, "prefill": "p", "decode": "d"}
+    return cluster_file(1, cache=True, groups=groups, router=router)
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with manage(Node(text(), "n0"), ready=True) as found:
+    with manage(Node(create_file(), "n0"), ready=True) as found:
         found.wait("three backends", lambda: list(found.members().values()) == ["in"] * 3, 30)
         yield found
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 import subprocess
@@ -12,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster_file import node_file
 from tests.support.etcd import free_port
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.rank_client import check
+from tests.support.revisions import read_file
 
 pytestmark = pytest.mark.long
 
@@ -91,15 +92,15 @@ def set_proxies(node: RunningNode, urls: list[str]) -> dict[str, str]:
     router.write_text(ROUTER)
     script.write_text("\n".join(f"export {name}={urls[(i + 1) % len(urls)]}" for i, name in enumerate(NAMES)) + "\n")
     third = {name: urls[(i + 2) % len(urls)] for i, name in enumerate(NAMES) if name.islower()}
-    rank, port = node.config.read_text().partition("    port: ")[2].split()[0], free_port()
-    argv = json.dumps(["python", str(router), str(port), f"http://127.0.0.1:{rank}"])
-    own_env = f"health: /health, env: {json.dumps(third)}"
-    node.config.write_text(
-        node.config.read_text()
-        + f"env_from: [{script}]\nenv: {json.dumps(third)}\n"
-        + f"router: {{node: n0, kind: command, argv: {argv}, port: {port}, {own_env}}}\n"
-        + "checks: {rank.cache: {period: 1s}, rank.canary: {period: 1s}, router.completion: {period: 1s}}\n"
-    )
+    file, port = read_file(node), free_port()
+    argv = ["python", router, str(port), f"http://127.0.0.1:{file['groups']['serve']['port']}"]
+    changes = {
+        "env_from": [script],
+        "env": third,
+        "router": {"node": "n0", "kind": "command", "argv": argv, "port": port, "health": "/health", "env": third},
+        "checks": {name: {"period": "1s"} for name in ("rank.cache", "rank.canary", "router.completion")},
+    }
+    node.config.write_text(str(file.changed(changes)))
     return own
 
 
@@ -141,7 +142,7 @@ def environ(pid: int) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_no_request_uses_a_proxy_and_ranks_keep_their_variables(proxies: dict[str, FakeProxy]) -> None:
-    with yrnode(cluster_text(), start=False) as node:
+    with yrnode(node_file(cache=True), start=False) as node:
         assert_working(node, set_proxies(node, [p.url for p in proxies.values()]))
         for name, pid in node.pids().items():
             env = environ(pid)
@@ -152,7 +153,7 @@ def test_no_request_uses_a_proxy_and_ranks_keep_their_variables(proxies: dict[st
 
 
 def test_a_missing_proxy_has_no_effect() -> None:
-    with yrnode(cluster_text(), start=False) as node:
+    with yrnode(node_file(cache=True), start=False) as node:
         assert_working(node, set_proxies(node, [f"http://127.0.0.1:{free_port()}"]))
 
 

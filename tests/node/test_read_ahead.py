@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import re
 import signal
@@ -15,8 +14,9 @@ import pytest
 
 from tests.programs.preflight.contexts import create_context
 from tests.support.accounts import system_users
+from tests.support.cluster_file import ClusterFile, node_file
 from tests.support.freezable_mount import FreezableMount
-from tests.support.node import cluster_text, yrnode
+from tests.support.node import yrnode
 from tests.support.node_state import create_node_state
 from tests.support.page_cache import evict_file, read_share
 from tests.support.python_builds import create_memory_file
@@ -47,14 +47,14 @@ def create_model(directory: Path, count: int = 2) -> list[Path]:
     return files
 
 
-def create_state(directory: Path, *models: Path, more: str = "") -> NodeState:
+def create_state(directory: Path, *models: Path, **keys: object) -> NodeState:
     """A node before its first start, with a group for each model."""
     groups = {
         f"g{at}": {"ranks": {"n0": 1}, "model": str(model), "port": 7000 + at, "devices": {"n0": [at]}}
         for at, model in enumerate(models)
     }
-    text = f"cluster: c\nnodes: {{n0: {{address: 127.0.0.1}}}}\ngroups: {json.dumps(groups)}\n{more}"
-    specs = tuple(create_context(directory, text).specs)
+    file = ClusterFile(cluster="c", nodes={"n0": {"address": "127.0.0.1"}}, groups=groups, **keys)
+    specs = tuple(create_context(directory, str(file)).specs)
     state, rendered = create_node_state(specs, 0.0), {"1": RenderedRevision(specs, (), {}, {})}
     state.revisions = RevisionView("1", rendered=rendered, assigned=dict.fromkeys(groups, "1"))
     return state
@@ -117,7 +117,7 @@ def test_only_written_shared_memory_counts_as_touched() -> None:
 
 
 def test_it_can_be_turned_off(tmp_path: Path) -> None:
-    state = create_state(tmp_path, tmp_path, more="restarts: {read_ahead: false}")
+    state = create_state(tmp_path, tmp_path, restarts={"read_ahead": False})
     assert state.components["rank/g0/0"].spec.weights is None
 
 
@@ -154,9 +154,7 @@ def test_a_node_reads_ahead_for_each_start_and_keeps_compiled_files(tmp_path: Pa
     program = install_fake_vllm(tmp_path, "0.32.0")
     waiting = f"env > {tmp_path}/env; until [ -e {gate} ]; do sleep 0.1; done\nFAKE"
     program.write_text(program.read_text().replace("FAKE", waiting, 1))
-    text = re.sub("datasystem: .*", "datasystem: false", re.sub("kv_connector: .*", "", cluster_text(1)))
-    text = text.replace("[python, -m, yrnode.fake_vllm]", str(program))
-    with yrnode(text.replace("model: demo", f"model: {tmp_path}/model")) as node:
+    with yrnode(node_file(ranks=1).changed({"bin.vllm": program, "groups.serve.model": tmp_path / "model"})) as node:
         done = vars(WeightStatus(2 * MB, 2 * MB, 2 * MB))
         node.wait("resident weights", lambda: node.status()["groups"].get("serve", {}).get("weights") == done)
         gate.touch()

@@ -7,7 +7,8 @@ import tarfile
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import REMOVED, node_file
+from tests.support.node import RunningNode, yrnode
 
 pytestmark = pytest.mark.long
 
@@ -20,7 +21,8 @@ def get_start_times(node: RunningNode) -> dict[str, float]:
 
 
 def test_read_only_commands_before_and_after_a_restart_of_yrnode() -> None:
-    with yrnode(cluster_text(ranks=1, extra_args=", api-key: hush-hush-1"), ready=True) as node:
+    file = node_file(ranks=1, args={"api-key": "hush-hush-1"})
+    with yrnode(file, ready=True) as node:
         first = node.wait("start times", lambda: get_start_times(node), 30)
         assert 0 < first["rank/serve/0"] <= first["group"] + 1 < 90
         pids = node.pids()
@@ -35,15 +37,14 @@ def test_read_only_commands_before_and_after_a_restart_of_yrnode() -> None:
         node.wait_ready()
         assert node.wait("start times", lambda: get_start_times(node), 30) == first, "an adoption is no start"
 
-        good = node.config.read_text()
         node.wait_for_etcd()
         assert "no change" in node.cli("apply", "--dry-run").stdout
-        node.config.write_text(good.replace(", api-key: hush-hush-1", ""))
+        node.config.write_text(str(file.changed({"groups.serve.args.api-key": REMOVED})))
         done = node.cli("apply", "--dry-run")
         assert (done.returncode, "args.api-key" in done.stdout, "hush" in done.stdout) == (0, True, False), done
-        node.config.write_text(good + "surprise: 1\n")
+        node.config.write_text(str(file.changed({"surprise": 1})))
         assert node.cli("apply", "--dry-run").returncode == 2
-        node.config.write_text(good.replace("hush-hush-1", "hush-hush-2"))
+        node.config.write_text(str(file.changed({"groups.serve.args.api-key": "hush-hush-2"})))
         assert node.status()["config"]["revision"] == 1
 
         done = node.cli("collect", str(node.dir / "a.tar.gz"), "-o", "json", timeout=110)

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.etcd import free_ports
-from tests.support.node import SMALL_WORKER, RunningNode, yrnode
+from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.etcd import free_port
+from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import check
 
 pytestmark = pytest.mark.long
@@ -29,45 +30,31 @@ REJECTED = {"hidden": "HTTP 401", "unnamed": "HTTP 404"}
 """By group: the status of the answer to a canary."""
 
 
-def text(directory: Path) -> str:
+def create_file(directory: Path) -> ClusterFile:
     vllm = directory / "vllm"
     vllm.write_text(WRAPPER)
     vllm.chmod(0o755)
     words = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=x", "-days", "1"]
     pair = ["-keyout", f"{directory}/key.pem", "-out", f"{directory}/cert.pem"]
     subprocess.run(["openssl", "req", "-x509", *words, *pair], check=True, capture_output=True)
-    tls = f"{{ssl-certfile: {directory}/cert.pem, ssl-keyfile: {directory}/key.pem, root-path: /v}}"
-    etcd, peer, worker, api, *ports = free_ports(9)
-    assert len({etcd, peer, worker, api, *ports}) == 9
-    groups = {
-        "argkey": f"args: {{api-key: {KEY}}}",
-        "envkey": f"env: {{VLLM_API_KEY: {KEY}}}",
-        "tls": f"args: {tls}",
-        "hidden": "env: {CASE: hidden-key}",
-        "unnamed": "env: {CASE: hidden-name}",
+    tls = {"ssl-certfile": directory / "cert.pem", "ssl-keyfile": directory / "key.pem", "root-path": "/v"}
+    own_keys = {
+        "argkey": {"args": {"api-key": KEY}},
+        "envkey": {"env": {"VLLM_API_KEY": KEY}},
+        "tls": {"args": tls},
+        "hidden": {"env": {"CASE": "hidden-key"}},
+        "unnamed": {"env": {"CASE": "hidden-name"}},
     }
-    lines = [
-        f"  {name}: {{ranks: {{n0: 1}}, model: demo, port: {port}, devices: {{n0: [{port}]}}, {own}}}"
-        for (name, own), port in zip(groups.items(), ports, strict=True)
-    ]
-    return f"""
-cluster: refused
-nodes: {{n0: {{address: 127.0.0.1}}}}
-bin: {{vllm: {vllm}}}
-etcd: {{nodes: [n0], client_port: {etcd}, peer_port: {peer}}}
-datasystem: {{port: {worker}, {SMALL_WORKER}}}
-checks: {{rank.canary: {{period: 500ms, timeout: 1s}}}}
-api: {{listen: "127.0.0.1:{api}"}}
-state_dir: ./state
-run_dir: ./run
-log_dir: ./log
-groups:
-""" + "\n".join(lines)
+    groups = {
+        name: {"ranks": {"n0": 1}, "model": "demo", "port": free_port(), "devices": {"n0": [device]}, **keys}
+        for device, (name, keys) in enumerate(own_keys.items())
+    }
+    return node_file(bin={"vllm": vllm}, groups=groups, checks={"rank.canary": {"period": "500ms", "timeout": "1s"}})
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    with yrnode(text(tmp_path_factory.mktemp("refused")), ready=True) as node:
+    with yrnode(create_file(tmp_path_factory.mktemp("refused")), ready=True) as node:
         yield node
 
 
@@ -77,7 +64,7 @@ def test_all_ranks_become_ready_and_are_not_restarted(node: RunningNode) -> None
     node.wait("several canaries", lambda: time.monotonic() > until)
     assert node.pids() == before
     assert node.get("/readyz")[0] == 200
-    assert {g["generation"] for name, g in node.status()["groups"].items() if name != "cache"} == {1}
+    assert {g["generation"] for g in node.status()["groups"].values()} == {1}
 
 
 @pytest.mark.parametrize("group", REJECTED)

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.certs import make_certs
+from tests.support.cluster_file import node_file
 from tests.support.etcd import PASSWORD, enable_auth, start_etcd
-from tests.support.node import BIN, add_worker_flags, cluster_text, yrnode
+from tests.support.node import BIN, yrnode
 from yrnode.node import rejected_writes
 from yrnode.store.errors import LeaseExpired, StoreRejected, StoreUnavailable
 
@@ -55,12 +56,14 @@ def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write):
     (tmp_path / "password").write_text(PASSWORD)
     with start_etcd(tmp_path, extra=["--client-cert-auth"], certs=certs) as etcd:
         enable_auth(etcd.call, *granted)
-        access = f"tls: {{ca: {certs.ca}, cert: {certs.cert('client')}, key: {certs.key('client')}}}"
-        access += f", auth: {{user: node, password_file: {tmp_path}/password}}"
-        worker = f"etcd_cert: {certs.cert('cn')}, etcd_key: {certs.key('cn')}"
-        text = re.sub("etcd: .*", f'etcd: {{external: ["{etcd.url}"], {access}}}', cluster_text(ranks=1))
-        text = add_worker_flags(re.sub("cluster: .*", "cluster: roles", text), worker)
-        with yrnode(text) as node:
+        access = {
+            "etcd.tls": {"ca": certs.ca, "cert": certs.cert("client"), "key": certs.key("client")},
+            "etcd.auth": {"user": "node", "password_file": tmp_path / "password"},
+            "datasystem.args.etcd_cert": certs.cert("cn"),
+            "datasystem.args.etcd_key": certs.key("cn"),
+        }
+        file = node_file(ranks=1, cache=True, cluster="roles", etcd={"external": [etcd.url]})
+        with yrnode(file.changed(access)) as node:
             event = node.wait_for_event("etcd", "etcd-writes-rejected")
             rejection = node.status()["etcd"]["write_rejection"]
             assert re.fullmatch(f"{write}: .*permission denied", rejection["detail"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import time
@@ -11,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of
-from tests.support.node import RunningNode, cluster_text, yrnode
-from yrnode.process import process_table
+from tests.support.cluster import cluster
+from tests.support.cluster_file import cluster_file, node_file
+from tests.support.node import RunningNode, yrnode
 from yrnode.programs.vllm.lifecycle.devices import READ_PERIOD_S
 
 pytestmark = pytest.mark.long
@@ -37,8 +36,13 @@ def tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def node(tools: Path) -> Iterator[RunningNode]:
-    more = f'restarts: {{max_delay: 2s, group_max_delay: 2s}}\nenv: {{PATH: "{tools}:${{PATH}}"}}'
-    with yrnode(cluster_text(1, f", fake-busy-file: {tools}/vllm.busy", more), ready=True) as found:
+    file = node_file(
+        ranks=1,
+        args={"fake-busy-file": tools / "vllm.busy"},
+        restarts={"max_delay": "2s", "group_max_delay": "2s"},
+        env={"PATH": f"{tools}:${{PATH}}"},
+    )
+    with yrnode(file, ready=True) as found:
         yield found
 
 
@@ -93,13 +97,7 @@ def test_the_only_etcd_returns_after_each_of_seven_deaths(node: RunningNode) -> 
 def test_the_death_of_all_processes_is_one_fault_that_is_not_counted(node: RunningNode) -> None:
     failures = count_failures(node)
     for count in (1, 2, 3):
-        node.kill()
-        for process in process_table.list_processes():
-            if process_table.read_marks(process.pid)[1] == str(node.home):
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(process.pid, signal.SIGKILL)
-        node.process = None
-        node.wait("their end", lambda: not node.left())
+        node.kill_everything()
         node.start()
         node.wait_ready(150)
         assert len(node.find_events("node-killed")) == count
@@ -110,8 +108,9 @@ def test_the_death_of_all_processes_is_one_fault_that_is_not_counted(node: Runni
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.heavy
 def test_workers_are_not_blamed_for_stalls_of_etcd() -> None:
-    with cluster(cluster_of(2), 2, ready=True) as nodes:
+    with cluster(cluster_file(2, cache=True), 2, ready=True) as nodes:
         ranks, etcd = nodes.pids("rank"), nodes["n0"].pids()["etcd"]
         assert nodes["n0"].cli("pause", "etcd", "--yes").returncode == 0
         for stall_s in (8, 20, 40):

@@ -18,7 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.node import RARE_TESTS, RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import RARE_TESTS, node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import ask, url
 from yrnode.process import process_table
 
@@ -28,9 +29,9 @@ RANKS = ("rank/serve/0", "rank/serve/1")
 MIB = 1024**2
 NEED = 256
 # A block of 16 tokens uses 1 MiB of the cache.
-ARGS = ", fake-block-bytes: 1048576"
+ARGS = {"fake-block-bytes": MIB}
 # Ranks that keep using cached blocks do not release the memory of a dead worker.
-KEEP = ARGS + ", fake-keep-read: true"
+KEEP = ARGS | {"fake-keep-read": True}
 BLOCKS = 30
 OVERLAY = 'mount --bind "$0" /proc/meminfo && exec "$@"'
 
@@ -80,11 +81,11 @@ class FakeMeminfo:
 
 
 @contextlib.contextmanager
-def limited(extra_args: str) -> Iterator[tuple[RunningNode, FakeMeminfo]]:
+def limited(args: dict) -> Iterator[tuple[RunningNode, FakeMeminfo]]:
     """A ready node, and its memory information."""
     if os.geteuid() != 0:
         pytest.skip("another /proc/meminfo needs root")
-    with yrnode(cluster_text(extra_args=extra_args, more=RARE_TESTS), start=False) as node:
+    with yrnode(node_file(cache=True, args=args, checks=RARE_TESTS), start=False) as node:
         account = FakeMeminfo(node)
         prefix = ["unshare", "-m", "--propagation", "private", "sh", "-c", OVERLAY, str(account.path)]
         try:
@@ -247,8 +248,7 @@ def test_ranks_that_release_the_memory_in_time_are_not_restarted() -> None:
 
 @pytest.mark.slow
 def test_with_on_worker_restart_group_the_ranks_restart_with_their_worker(tmp_path: Path) -> None:
-    text = cluster_text().replace("shared_memory: 256MB", "shared_memory: 256MB, on_worker_restart: group")
-    with yrnode(text, ready=True) as node:
+    with yrnode(node_file(cache=True).changed({"datasystem.on_worker_restart": "group"}), ready=True) as node:
         before = kill_worker(node)
         node.wait("the restart of the group", lambda: serving(node)["generation"] == 2, 60)
         after = worker_again(node, before)

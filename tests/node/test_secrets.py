@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import http.client
-import json
 import subprocess
 import time
 
 import pytest
 
+from tests.support.cluster_file import node_file
 from tests.support.etcd import free_port
-from tests.support.node import BIN, RunningNode, cluster_text, read_existing, yrnode
+from tests.support.keys import etcd_url
+from tests.support.node import BIN, RunningNode, read_existing, yrnode
 
 pytestmark = [pytest.mark.long, pytest.mark.core]
 
@@ -19,9 +20,8 @@ LINK = "planted-link-70d2"
 
 
 def test_secrets_are_redacted_everywhere() -> None:
-    env = f"{{HF_TOKEN: {TOKEN}, DB_PASSWORD: {PASSWORD}, MIRROR: 'http://me:{LINK}@127.0.0.1:9/x'}}"
-    text = cluster_text(ranks=1, extra_args=f", api-key: {KEY}", more=f"env: {env}")
-    with yrnode(text, ready=True) as node:
+    env = {"HF_TOKEN": TOKEN, "DB_PASSWORD": PASSWORD, "MIRROR": f"http://me:{LINK}@127.0.0.1:9/x"}
+    with yrnode(node_file(ranks=1, cache=True, args={"api-key": KEY}, env=env), ready=True) as node:
         assert node.cli("verify").returncode == 0
         assert node.cli("drill", "kill", "rank/serve/0", "--yes", timeout=110).returncode == 0
         for verb in ("pause", "resume"):
@@ -37,7 +37,7 @@ def test_secrets_are_redacted_everywhere() -> None:
 
 
 def test_secrets_are_redacted_in_the_last_message_of_a_rank() -> None:
-    with yrnode(cluster_text(ranks=1, extra_args=f", apikey: {KEY}")) as node:
+    with yrnode(node_file(ranks=1, args={"apikey": KEY})) as node:
         node.wait("the failure", lambda: node.status()["groups"].get("serve", {}).get("state") == "failed")
         own = (node.dir / "log/rank-serve-0.log").read_text()
         texts = read_everything(node, but="log/") | {
@@ -53,9 +53,9 @@ def test_secrets_are_redacted_in_the_last_message_of_a_rank() -> None:
 def test_secrets_are_redacted_in_the_last_message_of_a_router() -> None:
     words = f"giving up on http://me:{LINK}@127.0.0.1:9/x with "
     argv = ["python", "-c", f"import os, sys; sys.exit({words!r} + os.environ['DB_PASSWORD'])"]
-    own_env = f"env: {{DB_PASSWORD: {PASSWORD}}}"
-    router = f"{{node: n0, kind: command, port: {free_port()}, health: /, argv: {json.dumps(argv)}, {own_env}}}"
-    with yrnode(cluster_text(ranks=1, more=f"router: {router}")) as node:
+    env = {"DB_PASSWORD": PASSWORD}
+    router = {"node": "n0", "kind": "command", "port": free_port(), "health": "/", "argv": argv, "env": env}
+    with yrnode(node_file(ranks=1, router=router)) as node:
         node.wait("its exit", lambda: node.component("router").get("last_failure"))
         own = (node.dir / "log/router.log").read_text()
         texts = read_everything(node, but="log/") | {"logs": node.cli("logs", "router").stdout}
@@ -67,8 +67,7 @@ def test_secrets_are_redacted_in_the_last_message_of_a_router() -> None:
 
 def read_etcd(node: RunningNode) -> str:
     """Everything that yrnode has written to etcd."""
-    port = node.config.read_text().partition("client_port: ")[2].partition(",")[0]
-    ask = [str(BIN / "etcdctl"), f"--endpoints=127.0.0.1:{port}", "get", "--prefix", "/yrnode/"]
+    ask = [str(BIN / "etcdctl"), f"--endpoints={etcd_url(node)}", "get", "--prefix", "/yrnode/"]
     return subprocess.run(ask, capture_output=True, text=True, timeout=20, check=True).stdout
 
 

@@ -8,23 +8,23 @@ import sys
 
 import pytest
 
+from tests.support.cluster_file import node_file
 from tests.support.etcd import free_port
-from tests.support.node import add_worker_flags, cluster_text, yrnode
-from tests.support.revisions import remove_datasystem
+from tests.support.node import yrnode
 
 pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("component", ["etcd", "worker", "rank/serve/0"])
 def test_a_stop_during_a_start_leaves_no_processes(component: str) -> None:
-    with yrnode(cluster_text()) as node:
+    with yrnode(node_file(cache=component == "worker")) as node:
         node.wait_for_event(component, "starting")
         assert node.stop() == 0
         assert node.left() == []
 
 
 def test_a_new_daemon_adopts_components_and_restarts_those_that_have_exited() -> None:
-    with yrnode(cluster_text(), ready=True) as node:
+    with yrnode(node_file(cache=True), ready=True) as node:
         before = node.pids()
         node.kill()
         node.start()
@@ -48,10 +48,11 @@ def test_a_new_daemon_adopts_components_and_restarts_those_that_have_exited() ->
 
 
 def test_sighup_logs_how_to_apply_a_file_and_stops_nothing() -> None:
-    with yrnode(cluster_text(ranks=1)) as node:
+    file = node_file(ranks=1)
+    with yrnode(file) as node:
         node.wait("etcd", lambda: node.component("etcd").get("state") == "ready")
         before = node.component("etcd")["pid"]
-        node.config.write_text(node.config.read_text().replace("model: demo", "model: other"))
+        node.config.write_text(str(file.changed({"groups.serve.model": "other"})))
         node.process.send_signal(signal.SIGHUP)
         node.wait("the advice", lambda: "run: yrnode apply" in node.output.read_text(), 30)
         assert node.component("etcd")["pid"] == before
@@ -60,14 +61,13 @@ def test_sighup_logs_how_to_apply_a_file_and_stops_nothing() -> None:
 
 
 def test_a_group_that_an_operator_has_stopped_stays_stopped_with_a_new_daemon() -> None:
-    with yrnode(cluster_text(ranks=1)) as node:
+    with yrnode(node_file(ranks=1)) as node:
         node.wait("etcd", lambda: node.component("etcd").get("state") == "ready")
         assert node.cli("stop", "serve", "--yes").returncode == 0
         node.wait("the stop", lambda: node.component("rank/serve/0")["state"] == "stopped")
-        node.wait("worker", lambda: node.component("worker").get("state") == "ready")
         node.kill()
         node.start()
-        node.wait("worker adopted", lambda: node.component("worker").get("state") == "ready")
+        node.wait_for_etcd()
         assert node.component("rank/serve/0")["state"] == "stopped"
         assert not node.component("rank/serve/0")["should_run"]
         assert node.cli("start", "serve", "--yes").returncode == 0
@@ -75,7 +75,7 @@ def test_a_group_that_an_operator_has_stopped_stays_stopped_with_a_new_daemon() 
 
 
 def test_an_unknown_vllm_flag_fails_the_group_at_once_and_is_named() -> None:
-    with yrnode(cluster_text(extra_args=", no-such-flag: true")) as node:
+    with yrnode(node_file(cache=True, args={"no-such-flag": True})) as node:
         node.wait("failed", lambda: node.component("rank/serve/0").get("state") == "failed")
         status = node.status()
         assert status["groups"]["serve"]["state"] == "failed"
@@ -88,11 +88,10 @@ def test_an_unknown_vllm_flag_fails_the_group_at_once_and_is_named() -> None:
 
 
 def test_a_rank_that_never_starts_reaches_the_restart_limit_which_a_restart_resets() -> None:
-    with yrnode(remove_datasystem(cluster_text(ranks=1, more="restarts: {limit: 2}")), start=False) as node:
+    with yrnode(node_file(ranks=1, restarts={"limit": 2}, bin={"vllm": "./engine.sh"}), start=False) as node:
         broken = node.dir / "engine.sh"
         broken.write_text("#!/bin/sh\necho 'ERROR (Worker pid=1) no device' >&2\nexit 1\n")
         broken.chmod(0o755)
-        node.config.write_text(node.config.read_text().replace("[python, -m, yrnode.fake_vllm]", "./engine.sh"))
         node.start()
         node.wait("failed", lambda: node.component("rank/serve/0").get("state") == "failed")
         status = node.status()
@@ -104,8 +103,7 @@ def test_a_rank_that_never_starts_reaches_the_restart_limit_which_a_restart_rese
 
 
 def test_an_unknown_worker_flag_fails_it_without_a_retry() -> None:
-    text = add_worker_flags(cluster_text(), "foo_bar: 1")
-    with yrnode(text) as node:
+    with yrnode(node_file(cache=True).changed({"datasystem.args.foo_bar": 1})) as node:
         node.wait("failed", lambda: node.component("worker").get("state") == "failed")
         worker = node.component("worker")
         assert "foo_bar" in worker["reason"] + worker["last_failure"]["detail"]
@@ -116,9 +114,9 @@ def test_an_unknown_worker_flag_fails_it_without_a_retry() -> None:
 
 def test_a_router_starts_last_and_restarts_alone() -> None:
     port = free_port()
-    argv = f"[python, -m, http.server, '{port}', --bind, 127.0.0.1]"
-    router = f"router: {{node: n0, port: {port}, kind: command, health: /, argv: {argv}}}"
-    with yrnode(remove_datasystem(cluster_text(ranks=1, more=router)), ready=True) as node:
+    argv = ["python", "-m", "http.server", str(port), "--bind", "127.0.0.1"]
+    router = {"node": "n0", "port": port, "kind": "command", "health": "/", "argv": argv}
+    with yrnode(node_file(ranks=1, router=router), ready=True) as node:
         events = [(e["target"], e["type"]) for e in node.events()]
         assert events.index(("rank/serve/0", "ready")) < events.index(("router", "starting"))
         before = node.pids()

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
-from tests.support.revisions import remove_datasystem
+from tests.support.cluster_file import node_file
+from tests.support.node import BIN, RunningNode, yrnode
 from yrnode.node.ranks.start_tracker import RANK_STARTS_FILE, StartsByRank
 from yrnode.process.instance_output import OutputReader, format_header
 from yrnode.saved_file import SavedFile
@@ -41,8 +41,7 @@ def test_starts_are_shown_live_and_survive_the_daemon(tmp_path: Path) -> None:
         f'while [ -e {hold} ]; do sleep 0.1; done\nexec {BIN}/python -m yrnode.fake_vllm "$@"\n'
     )
     program.chmod(0o755)
-    text = remove_datasystem(cluster_text(ranks=1)).replace("[python, -m, yrnode.fake_vllm]", str(program))
-    with yrnode(text) as node:
+    with yrnode(node_file(ranks=1, bin={"vllm": program})) as node:
         wait_for_saved(node, 1)
         (first,) = list_starts(node)
         assert list(first["phases"]) == ["imports", "weights", "warm-up", "first-answer"]

@@ -11,9 +11,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.heavy]
 BUSY_PROCESSES = 50
 """Processes per core. With 100 of them the worker loses its lease and exits."""
 DURATION_S = 40.0
@@ -21,7 +22,7 @@ DURATION_S = 40.0
 
 @pytest.fixture
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(), ready=True) as node:
+    with yrnode(node_file(cache=True), ready=True) as node:
         yield node
 
 

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support import failing_daemon
-from tests.support.node import RunningNode, cluster_text
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode
 from tests.support.waiting import until
 from yrnode.model.redaction import Redactor
 from yrnode.node import background
@@ -146,7 +147,7 @@ class Node(RunningNode):
 
 @pytest.fixture
 def node() -> Iterator[Node]:
-    found = Node(cluster_text(ranks=1))
+    found = Node(node_file(ranks=1))
     yield found
     found.close()
 

@@ -6,7 +6,8 @@ import signal
 
 import pytest
 
-from tests.support.node import cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import yrnode
 from tests.support.ports import allocate_ports
 from tests.support.rank_client import Watched, check
 from yrnode.process import process_table
@@ -14,28 +15,31 @@ from yrnode.process import process_table
 pytestmark = pytest.mark.long
 
 BLOCK = 2048
-ARGS = f", fake-block-size: {BLOCK}, speculative-config: {{method: mtp}}, shutdown-timeout: 1"
+ARGS = {"fake-block-size": BLOCK, "speculative-config": {"method": "mtp"}, "shutdown-timeout": 1}
 PAIR, REPLICA, OTHER = ("rank/serve/0", "rank/serve/1"), "rank/replica/0", "rank/other/0"
 PREFILL, DECODE = "rank/p/0", "rank/d/0"
 UNKNOWN = "not tested, because the connector MooncakeConnectorV9 is unknown"
-CHECKS = "checks: {rank.cache: {period: 300ms, timeout: 3s}, rank.answers: {period: 200ms}}"
+CHECKS = {"rank.cache": {"period": "300ms", "timeout": "3s"}, "rank.answers": {"period": "200ms"}}
+
+
+def build_role(role, peer):
+    connector = {"mooncake": {"connector": "MooncakeConnectorV9", "kv_port": allocate_ports(32)}}
+    return {"model": "pd", "role": role, "peer": peer, "args": {"fake-decode-only": True}, "kv_connector": connector}
 
 
 def build_cluster():
     """`other` has the store too, but cannot share blocks."""
-    args = f"args: {{served-model-name: demo{ARGS}}}, kv_connector: {{ascend_store: {{}}}}"
-    connector = "args: {fake-decode-only: true}, kv_connector: {mooncake: {connector: MooncakeConnectorV9, kv_port: "
+    file = node_file(cache=True, args=ARGS, checks=CHECKS)
+    serve = file["groups"]["serve"]
     groups = {
-        "replica": f"model: demo, {args}",
-        "other": f"model: another, {args}",
-        "p": f"model: pd, role: producer, peer: d, {connector}{allocate_ports(32)}}}}}",
-        "d": f"model: pd, role: consumer, peer: p, {connector}{allocate_ports(32)}}}}}",
+        "replica": serve,
+        "other": serve | {"model": "another"},
+        "p": build_role("producer", "d"),
+        "d": build_role("consumer", "p"),
     }
-    lines = [
-        f"  {name}: {{ranks: {{n0: 1}}, devices: {{n0: [{device}]}}, port: {allocate_ports(1)}, {keys}}}\n"
-        for device, (name, keys) in enumerate(groups.items(), len(PAIR))
-    ]
-    return cluster_text(extra_args=ARGS, more=CHECKS).replace("\napi:", f"\n{''.join(lines)}api:")
+    for device, (name, keys) in enumerate(groups.items(), len(PAIR)):
+        file["groups"][name] = keys | {"ranks": {"n0": 1}, "devices": {"n0": [device]}, "port": allocate_ports(1)}
+    return file
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ import pytest
 
 from tests.policy.incident_snapshots import fault, incident
 from tests.policy.snapshots import TIERS, spec
-from tests.support.cluster import cluster_of
+from tests.support.cluster_file import cluster_file
 from tests.support.node_state import create_node_state, record_action
 from yrnode.api.status import build_status
 from yrnode.cli import status as shown
@@ -57,7 +57,7 @@ SEED = 14
 IN_ETCD, IN_FILES, IN_ANSWERS = 80_000, 2_000, 18_000
 KEYS = ClusterKeys("c")
 FAULT = fault("n1", 1.7e9)
-OLD, NEW = (Revision(n, cluster_of(2, ranks=n, first=20000), "root", 1.7e9) for n in (1, 2))
+OLD, NEW = (Revision(n, str(cluster_file(2, ranks=n, cache=True, first=20000)), "root", 1.7e9) for n in (1, 2))
 ROLLOUT = RolloutState(NEW.id, 1, OLD.id)
 REPORT = RevisionReport(
     NEW.id, RevisionCheck(NEW.id), True, {"etcd": ComponentRollout(ROLLOUT, ComponentState.READY)}, {"serve": 9}

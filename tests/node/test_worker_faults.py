@@ -1,28 +1,38 @@
-"""A real worker that loses its sockets, has the topology of a later version, or has a frozen peer."""
+"""Faults of a real worker: in its sockets, its liveness file, its registration, its topology and its peers."""
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import os
 import shutil
 import signal
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 
-from tests.support.cluster import cluster, cluster_of
+from tests.support.cluster import cluster
+from tests.support.cluster_file import cluster_file, node_file
 from tests.support.etcd import encoded, post
-from tests.support.keys import etcd_url
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.keys import etcd_url, hold_worker_state
+from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.rank_client import Watched
 from tests.support.ring import ACTIVE, FAILED, encode_topology
 from yrnode.config.load import load_cluster
 from yrnode.store.datasystem import DatasystemKeys
 
 pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def node() -> Iterator[RunningNode]:
+    with yrnode(node_file(ranks=1, cache=True), ready=True) as node:
+        yield node
 
 
 def get_check(node: RunningNode, name: str) -> dict[str, Any]:
@@ -41,18 +51,51 @@ def shares_memory(node: RunningNode) -> bool:
     return bool(list_shared_memory(pids["worker"]) & list_shared_memory(pids["rank/serve/0"]))
 
 
-def test_removed_sockets_are_repaired_and_ranks_share_memory_again() -> None:
-    with yrnode(cluster_text(ranks=1), ready=True) as node:
-        before, began = node.pids(), time.monotonic()
-        shutil.rmtree(node.dir / "run/worker")
-        node.wait("the fault", lambda: node.component("worker")["state"] != "ready", 60)
-        print(f"\nsockets removed: found after {time.monotonic() - began:.1f} s")
-        node.wait("a new worker", lambda: node.component("worker")["generation"] == 2, 90)
-        node.wait_ready()
-        node.wait("shared memory", lambda: shares_memory(node))
-        print(f"the rank maps the new worker's memory after {time.monotonic() - began:.1f} s")
-        assert f"{node.dir}/run/worker/" in node.component("worker")["last_failure"]["detail"]
-        assert node.pids()["rank/serve/0"] == before["rank/serve/0"]
+def test_removed_sockets_are_repaired_and_ranks_share_memory_again(node: RunningNode) -> None:
+    before, began = node.pids(), time.monotonic()
+    shutil.rmtree(node.dir / "run/worker")
+    node.wait("the fault", lambda: node.component("worker")["state"] != "ready", 60)
+    print(f"\nsockets removed: found after {time.monotonic() - began:.1f} s")
+    node.wait("a new worker", lambda: node.component("worker")["generation"] == 2, 90)
+    node.wait_ready()
+    node.wait("shared memory", lambda: shares_memory(node))
+    print(f"the rank maps the new worker's memory after {time.monotonic() - began:.1f} s")
+    assert f"{node.dir}/run/worker/" in node.component("worker")["last_failure"]["detail"]
+    assert node.pids()["rank/serve/0"] == before["rank/serve/0"]
+
+
+def test_a_worker_that_stays_in_recovery_restarts_alone() -> None:
+    checks = {"worker.registration": {"period": "200ms", "failures": 8}}
+    with yrnode(node_file(ranks=1, cache=True, checks=checks), ready=True) as node:
+        before = node.pids()
+        with hold_worker_state(node, "recover"):
+            node.wait("the worker restarted", lambda: node.component("worker")["generation"] == 2, 40)
+        node.wait("ready", lambda: (s := node.status())["ready"] and s["components"]["worker"]["generation"] == 2, 60)
+        after = node.pids()
+        assert (after["etcd"], after["rank/serve/0"]) == (before["etcd"], before["rank/serve/0"])
+        assert node.status()["groups"]["cache"]["generation"] == 1
+        assert "recover" in node.component("worker")["last_failure"]["detail"]
+
+
+@pytest.mark.slow
+def test_a_liveness_file_that_stops_changing_causes_no_restart(node: RunningNode) -> None:
+    """A directory replaces the file, so that the worker cannot write it. The file alone proves nothing."""
+    path = node.dir / "state/worker/liveness"
+    try:
+        with Watched(node) as watched:
+            while not path.is_dir():
+                # The worker creates it again within 0.1 s.
+                path.unlink(missing_ok=True)
+                with contextlib.suppress(FileExistsError):
+                    path.mkdir()
+            node.wait("a report", lambda: get_check(node, "liveness")["status"] == "fail", 30)
+            time.sleep(60)  # no restart, even after a long time
+            assert get_check(node, "kv")["status"] == "ok"
+            assert node.status()["ready"]
+    finally:
+        path.rmdir()
+    assert [line for line in watched.failed if not line.startswith("worker liveness")] == []
+    node.wait("a new liveness file", lambda: get_check(node, "liveness")["status"] == "ok", 30)
 
 
 def test_a_worker_is_ready_only_as_an_active_member_of_the_topology(tmp_path: Path) -> None:
@@ -60,7 +103,7 @@ def test_a_worker_is_ready_only_as_an_active_member_of_the_topology(tmp_path: Pa
     dscli, real = tmp_path / "dscli", str(BIN / "dscli")
     dscli.write_text(f"#!{sys.executable}\nimport os, sys\nos.execv({real!r}, [*sys.argv, '--cluster_name', 'x'])")
     dscli.chmod(0o755)
-    with yrnode(cluster_text(ranks=1, bin_=f", dscli: {dscli}")) as node:
+    with yrnode(node_file(ranks=1, cache=True).changed({"bin.dscli": dscli})) as node:
 
         def put(key: str, value: bytes) -> None:
             post(etcd_url(node), "kv/put", {"key": encoded(key), "value": base64.b64encode(value).decode()})
@@ -81,9 +124,10 @@ def test_a_worker_is_ready_only_as_an_active_member_of_the_topology(tmp_path: Pa
 
 
 @pytest.mark.parametrize("until_removed", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.heavy
 def test_a_frozen_worker_is_named_by_the_other_nodes_which_keep_theirs(until_removed: bool) -> None:
-    text = cluster_of(3).replace("5s, node_dead_timeout: 10s", "30s, node_dead_timeout: 60s")
-    with cluster(text, 3) as c:
+    timeouts = {"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"}
+    with cluster(cluster_file(3, cache=True).changed(timeouts), 3) as c:
         c.wait_ready(180)
         others, frozen = [c["n0"], c["n2"]], c["n1"].pids()["worker"]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import shutil
 import subprocess
 import time
@@ -14,14 +13,14 @@ from typing import Any
 
 from tests.support import netns
 from tests.support.changing_cluster import ChangingCluster, NodeWithOwnFile, supervise
-from tests.support.cluster import cluster_of, name_nodes
+from tests.support.cluster_file import NO_PROBES, REMOVED, cluster_file, fake_group, name_nodes
 from tests.support.etcd import ETCD_35
-from tests.support.node import BIN, NO_PROBES
-from tests.support.revisions import remove_datasystem, run_command
+from tests.support.node import BIN
+from tests.support.revisions import run_command
 
 CLIENT_PORT, RANK_PORT = 21000, 21010
 CERTS = "ca/all/certs"
-TLS = f"tls: ./{CERTS}, "
+TLS = {"etcd.tls": f"./{CERTS}"}
 TIMEOUT_S = 120.0
 
 
@@ -32,20 +31,22 @@ class EtcdMachine(netns.NetNode, NodeWithOwnFile):
 class EtcdMachines(ChangingCluster, netns.NetCluster):
     """etcd begins on n0. `groups`: by name, the node of its only rank."""
 
-    def __init__(self, nodes: int, groups: dict[str, str], *, tls: bool, datasystem: bool, etcd: Path) -> None:
-        lines = "".join(
-            f"\n  {name}:\n    ranks: {{{node}: 1}}\n    port: {RANK_PORT}\n    model: demo\n"
-            "    kv_connector: {ascend_store: {}}"
-            for name, node in groups.items()
+    def __init__(
+        self, nodes: int, groups: dict[str, str], *, tls: bool, cache: bool = False, etcd: Path = ETCD_35
+    ) -> None:
+        placed = {name: fake_group({node: 1}, RANK_PORT, cache=cache) for name, node in groups.items()}
+        self.file = cluster_file(
+            nodes, cache=cache, groups=placed, checks=NO_PROBES, at=netns.address, first=CLIENT_PORT
         )
-        text = cluster_of(nodes, groups=lines, more=NO_PROBES, at=netns.address, first=CLIENT_PORT)
-        text = text.replace("bin: {", f"bin: {{etcd: {etcd}, ").replace("etcd: {", f"etcd: {{{TLS if tls else ''}")
-        text = text.replace(", node_timeout: 5s, node_dead_timeout: 10s", "")
-        self.text = text if datasystem else remove_datasystem(text)
-        netns.NetCluster.__init__(self, self.text, name_nodes(nodes), EtcdMachine)
+        self.change({"bin.etcd": etcd})
+        if tls:
+            self.change(TLS)
+        if cache:
+            self.change({"datasystem.node_timeout": REMOVED, "datasystem.node_dead_timeout": REMOVED})
+        netns.NetCluster.__init__(self, self.file, name_nodes(nodes), EtcdMachine)
 
     def set_members(self, *nodes: str) -> None:
-        self.text = re.sub(r"nodes: \[[^]]*\]", f"nodes: [{', '.join(nodes)}]", self.text, count=1)
+        self.change({"etcd.nodes": nodes})
 
     def power_off(self, name: str) -> None:
         self.switch.cut(name)
@@ -58,7 +59,7 @@ class EtcdMachines(ChangingCluster, netns.NetCluster):
 
     def run_etcdctl(self, on: str, *words: str) -> dict[str, Any]:
         """Return the answer of this node's member, or an empty one."""
-        files = {"cacert": "ca.crt", "cert": "node.crt", "key": "node.key"} if TLS in self.text else {}
+        files = {"cacert": "ca.crt", "cert": "node.crt", "key": "node.key"} if "tls" in self.file["etcd"] else {}
         url = f"{'https' if files else 'http'}://{netns.address(int(on[1:]))}:{CLIENT_PORT}"
         options = [f"--endpoints={url}", *(f"--{flag}={self.dir / CERTS / file}" for flag, file in files.items())]
         argv = [*self.switch.nodes[on].prefix, str(BIN / "etcdctl"), *options, "-w", "json", *words]
@@ -100,20 +101,20 @@ def etcd_machines(
     groups: dict[str, str],
     *,
     tls: bool,
-    datasystem: bool,
+    cache: bool = False,
     etcd: Path = ETCD_35,
     members: tuple[str, ...] = ("n0",),
-    more: str = "",
+    **keys: Any,
 ) -> Iterator[EtcdMachines]:
-    """All groups and workers are ready. `more`: further lines of the cluster file."""
-    with supervise(EtcdMachines(nodes, groups, tls=tls, datasystem=datasystem, etcd=etcd)) as cluster:
+    """All groups and workers are ready. `keys` are set at the top of the cluster file."""
+    with supervise(EtcdMachines(nodes, groups, tls=tls, cache=cache, etcd=etcd)) as cluster:
         cluster.set_members(*members)
-        cluster.text += more
+        cluster.change(keys)
         cluster.distribute_file()
         run_command(cluster["n0"], "certs", "--shared")
         cluster.start()
         for name in groups:
             cluster.wait_for_target(name)
-        if datasystem:
+        if cache:
             cluster.wait_ready(TIMEOUT_S)
         yield cluster

@@ -9,9 +9,11 @@ import signal
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster import RunningCluster, address, cluster_of
+from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import ClusterFile, address, cluster_file
 from tests.support.etcd import ETCD_35, post
 from tests.support.node import RunningNode
+from tests.support.revisions import read_file
 
 NODES = ("n0", "n1", "n2")
 MEMBERSHIP_EVENTS = (
@@ -23,10 +25,9 @@ MEMBERSHIP_EVENTS = (
 )
 
 
-def text(binary: Path = ETCD_35, more: str = "") -> str:
-    """A cluster file with a member of etcd on all three nodes."""
-    found = cluster_of(3, more=more).replace("etcd: {nodes: [n0],", "etcd: {nodes: [n0, n1, n2],")
-    return found.replace("bin: {", f"bin: {{etcd: {binary}, ")
+def three_members(binary: Path = ETCD_35) -> ClusterFile:
+    """A cluster file with a member of etcd, a worker and a rank on all three nodes."""
+    return cluster_file(3, cache=True).changed({"etcd.nodes": NODES, "bin.etcd": binary})
 
 
 def run_only_etcd(node: RunningNode) -> None:
@@ -38,7 +39,7 @@ def run_only_etcd(node: RunningNode) -> None:
 
 
 def url(node: RunningNode) -> str:
-    port = node.config.read_text().partition("client_port: ")[2].split(",")[0]
+    port = read_file(node)["etcd"]["client_port"]
     return f"http://{address(int(node.name[1:]))}:{port}"
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import subprocess
 from pathlib import Path
 
 from tests.support.keys import etcd_url
 from tests.support.node import BIN, RunningNode
+from tests.support.revisions import read_file
 
 
 def etcdctl(*words: str) -> None:
@@ -26,11 +26,8 @@ def put_back(node: RunningNode, copy: Path) -> None:
     assert node.cli("stop", "etcd", "--yes").returncode == 0
     node.wait("etcd stopped", lambda: node.component("etcd")["state"] == "stopped")
     shutil.rmtree(data)
-    text = node.config.read_text()
-    address, port = (re.search(rf"{key}: ([0-9.]+)", text) for key in ("address", "peer_port"))
-    assert address
-    assert port
-    first = f"http://{address[1]}:{port[1]}"
+    file = read_file(node)
+    first = f"http://{file['nodes']['n0']['address']}:{file['etcd']['peer_port']}"
     etcdctl(
         *("snapshot", "restore", str(copy), "--data-dir", str(data), "--name", "n0"),
         *("--initial-cluster", f"n0={first}", "--initial-advertise-peer-urls", first),

@@ -55,12 +55,10 @@ def reset_failures(node: RunningNode, group: str = "serve") -> None:
 @contextlib.contextmanager
 def hold_worker_state(node: RunningNode, state: str) -> Iterator[None]:
     """Set the state in the worker's own key again and again, since the worker writes `ready` within a second."""
-    text = node.config.read_text()
-    port = int(text.partition("client_port: ")[2].split(",")[0])
     address = node.component("worker")["checks"]["registration"]["detail"].rpartition(": ")[0]
 
     def hold(over: threading.Event) -> None:
-        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
+        connection = http.client.HTTPConnection(etcd_url(node).removeprefix("http://"), timeout=5)
         while not over.wait(0.002):
             value = f"{time.time_ns()};{state}"
             body = {

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import ClusterFile
 from tests.support.node import RunningNode
 from yrnode.cli.client import UnixConnection
 from yrnode.config.paths import CONTROL_SOCKET
@@ -134,11 +135,11 @@ def require_namespaces() -> None:
 
 
 class NetCluster(RunningCluster):
-    """`text` has this module's `address` for each node. Skips the test where namespaces cannot be made."""
+    """`file` has this module's `address` for each node. Skips the test where namespaces cannot be made."""
 
-    def __init__(self, text: str, names: Sequence[str], kind: type[NetNode] = NetNode) -> None:
+    def __init__(self, file: ClusterFile | str, names: Sequence[str], kind: type[NetNode] = NetNode) -> None:
         require_namespaces()
-        super().__init__(text, names, kind)
+        super().__init__(file, names, kind)
         self.switch = Switch(names)
         for name in names:
             self[name].namespace = self.switch.nodes[name]
