@@ -7,6 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.prometheus import PROMETHEUS, Prometheus, needs_prometheus, prometheus
+
 pytest.register_assert_rewrite("tests.incidents.lab")
 
 from tests.incidents.lab import ObservedMachines  # noqa: E402
@@ -30,3 +32,14 @@ def lab(request: pytest.FixtureRequest, running: list[ObservedMachines]) -> Obse
     running[0].timeout_s = 400.0 if request.node.get_closest_marker("slow") else 120.0
     running[0].begin_test()
     return running[0]
+
+
+@pytest.fixture
+def alerts(lab: ObservedMachines) -> Iterator[Prometheus]:
+    """A real Prometheus on n0 that has scraped all nodes. It is new for each test, since some alerts last an hour."""
+    if not PROMETHEUS:
+        lab.is_reusable = True
+        pytest.skip(needs_prometheus.kwargs["reason"])
+    with lab["n0"].namespace.entered(), prometheus(nodes=lab.nodes) as server:
+        server.wait_quiet()
+        yield server

@@ -22,11 +22,12 @@ DECODE = ("n1 rank/decode/0", "n2 rank/decode/1")
 WORKERS = tuple(f"{name} worker" for name in NODES)
 
 
-def row(failure: str, *, has_timeout: bool = False, **settings: Any) -> Callable[[Any], Any]:
+def row(failure: str, *, also_with_defaults: bool = False, **settings: Any) -> Callable[[Any], Any]:
     """Mark the test of a row of docs/reference/failures.md. `settings` replace those of its file."""
-    variants = [pytest.param(settings, id="short", marks=pytest.mark.long)]
-    if has_timeout:
-        variants.append(pytest.param(settings | {"short_times": ""}, id="default", marks=pytest.mark.slow))
+    marks = [pytest.mark.heavy] if settings.get("cache") else []
+    variants = [pytest.param(settings, id="short", marks=[pytest.mark.long, *marks])]
+    if also_with_defaults:
+        variants.append(pytest.param(settings | {"short_times": {}}, id="default", marks=[pytest.mark.slow, *marks]))
 
     def mark(test: Any) -> Any:
         test.failure = failure

@@ -1,14 +1,17 @@
-"""What every node shows when etcd has three members."""
+"""What every node shows when etcd has three members. The workers use etcd too, and must keep running."""
 
 from __future__ import annotations
 
 import contextlib
 
+import pytest
+
 from tests.incidents.lab import Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import ETCD_URL, Settings
 from tests.support.etcd import post
 
-SETTINGS = Settings(changes=(("[n0],", "[n0, n1, n2],"),))
+pytestmark = pytest.mark.heavy
+SETTINGS = Settings(changes={"etcd.nodes": ["n0", "n1", "n2"]}, cache=True)
 MEMBER = "etcd on n2"
 
 

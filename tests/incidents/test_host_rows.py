@@ -16,44 +16,29 @@ from tests.incidents.machines import ETCD_URL, RANK_PORT, Settings
 from tests.support import failing_daemon
 from tests.support.etcd import encoded, post
 from tests.support.netns import NetNode, address, get_mac
+from tests.support.prometheus import Prometheus
+from tests.support.revisions import read_file
+from tests.support.waiting import repeat_for
+from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 
-SETTINGS = Settings(log_mount=True)
+SETTINGS = Settings()
+WITH_WORKERS = {"cache": True, "log_mount": True}
+"""For the faults that also reach a worker. Their tests are next to each other, and so share a cluster."""
 OTHERS = ("n0", "n1")
 CULPRIT = "rank/decode/0 on n1"
 
 
 @row("yrnode on a node exits")
-def test_an_absent_daemon(lab: ObservedMachines) -> None:
+def test_an_absent_daemon(lab: ObservedMachines, alerts: Prometheus) -> None:
     lab["n2"].kill()
     lab.expect("unknown", Problem("daemon-absent", "n2", action_needed=True), on=OTHERS)
+    alerts.wait("YrnodeDown", node="n2")
+    assert lab["n0"].status()["peers"]["n2"]["up"] is False
+    for _ in repeat_for(2 * LEASE_TTL_S):
+        assert lab["n1"].status()["groups"]["decode"]["state"] == "running"
     lab["n2"].start()
     lab.expect_recovery()
-
-
-@row("a second machine has the address or name of a node")
-def test_a_duplicate_address(lab: ObservedMachines) -> None:
-    with contextlib.closing(
-        NetNode(lab["n2"].config.read_text().replace("./gates", f"{lab.dir}/gates"), "n2")
-    ) as twin:
-        twin.namespace = lab.switch.add_host("twin", address(2))
-        twin.start()
-        lab.expect("serving", Problem("node-conflict", "n2", action_needed=True, text=get_mac("twin")))
-        assert not twin.left()
-    lab.switch.cut("twin")
-    lab.expect_recovery()
-
-
-@row("the machine was suspended, or its clock was changed")
-def test_a_suspended_machine(lab: ObservedMachines) -> None:
-    node = lab["n2"]
-    assert node.process is not None
-    node.process.send_signal(signal.SIGSTOP)
-    node.signal_components(signal.SIGSTOP)
-    time.sleep(8)  # the length of the fault
-    node.signal_components(signal.SIGCONT)
-    node.process.send_signal(signal.SIGCONT)
-    lab.wait("the report", lambda: node.find_events("clock-changed"))
-    lab.expect_recovery()
+    alerts.wait_quiet()
 
 
 @row("a needed port is in use, also by a client's connection")
@@ -67,26 +52,6 @@ def test_a_port_in_use(lab: ObservedMachines) -> None:
         pid = f"pid {os.getpid()}"
         lab.expect("not-serving", Incident("killed", CULPRIT, "decode", "port-in-use on n2", True, text=pid))
     lab.expect_recovery(*DECODE)
-
-
-@row("a disk is full")
-def test_a_full_disk(lab: ObservedMachines) -> None:
-    ballast = lab["n2"].root / "log/ballast"
-    with open(ballast, "wb") as file, pytest.raises(OSError, match="No space"):
-        os.posix_fallocate(file.fileno(), 0, 1 << 30)
-    lab.expect("serving", Problem("disk-full", "n2", action_needed=True, text=str(ballast.parent)))
-    lab["n1"].send_signal("rank/decode/0")
-    lab.expect("not-serving", Incident("killed", CULPRIT, "decode", "disk-full on n2", action_needed=True))
-    ballast.unlink()
-    lab.expect_recovery(*DECODE)
-
-
-@row("a mount does not answer")
-def test_a_frozen_mount(lab: ObservedMachines) -> None:
-    assert lab.log_mount is not None
-    with lab.log_mount.frozen():
-        lab.expect("serving", Problem("mount-unresponsive", "n2", action_needed=True, text=str(lab.log_mount.path)))
-    lab.expect_recovery()
 
 
 @row("a value in etcd is invalid")
@@ -114,16 +79,6 @@ def test_an_incident_outlasts_the_daemon(lab: ObservedMachines) -> None:
     lab.expect_recovery(*DECODE)
 
 
-@row("the environment has a proxy")
-def test_a_proxy_that_does_not_exist(lab: ObservedMachines) -> None:
-    lab["n0"].kill()
-    lab["n0"].start(dict.fromkeys(("http_proxy", "https_proxy", "grpc_proxy"), "http://127.0.0.1:9"))
-    lab.expect("serving")
-    for component in ("worker", "router"):
-        lab.run("n0", "restart", component)
-    lab.expect_recovery("n0 worker", "n0 router")
-
-
 @row("an internal task fails")
 def test_a_failed_task(lab: ObservedMachines) -> None:
     lab["n2"].kill()
@@ -136,3 +91,59 @@ def test_a_failed_task(lab: ObservedMachines) -> None:
     lab["n2"].kill()
     lab["n2"].start()
     lab.expect_recovery()
+
+
+@row("a second machine has the address or name of a node", **WITH_WORKERS)
+def test_a_duplicate_address(lab: ObservedMachines) -> None:
+    file = read_file(lab["n2"])
+    file = file.changed({"bin": {name: lab.dir / path for name, path in file["bin"].items()}})
+    with contextlib.closing(NetNode(file, "n2")) as twin:
+        twin.namespace = lab.switch.add_host("twin", address(2))
+        twin.start()
+        lab.expect("serving", Problem("node-conflict", "n2", action_needed=True, text=get_mac("twin")))
+        assert not twin.left()
+    lab.switch.cut("twin")
+    lab.expect_recovery()
+
+
+@row("the machine was suspended, or its clock was changed", **WITH_WORKERS)
+def test_a_suspended_machine(lab: ObservedMachines) -> None:
+    node = lab["n2"]
+    assert node.process is not None
+    node.process.send_signal(signal.SIGSTOP)
+    node.signal_components(signal.SIGSTOP)
+    time.sleep(8)  # the length of the fault
+    node.signal_components(signal.SIGCONT)
+    node.process.send_signal(signal.SIGCONT)
+    lab.wait("the report", lambda: node.find_events("clock-changed"))
+    lab.expect_recovery()
+
+
+@row("a disk is full", **WITH_WORKERS)
+def test_a_full_disk(lab: ObservedMachines) -> None:
+    ballast = lab["n2"].root / "log/ballast"
+    with open(ballast, "wb") as file, pytest.raises(OSError, match="No space"):
+        os.posix_fallocate(file.fileno(), 0, 1 << 30)
+    lab.expect("serving", Problem("disk-full", "n2", action_needed=True, text=str(ballast.parent)))
+    lab["n1"].send_signal("rank/decode/0")
+    lab.expect("not-serving", Incident("killed", CULPRIT, "decode", "disk-full on n2", action_needed=True))
+    ballast.unlink()
+    lab.expect_recovery(*DECODE)
+
+
+@row("a mount does not answer", **WITH_WORKERS)
+def test_a_frozen_mount(lab: ObservedMachines) -> None:
+    assert lab.log_mount is not None
+    with lab.log_mount.frozen():
+        lab.expect("serving", Problem("mount-unresponsive", "n2", action_needed=True, text=str(lab.log_mount.path)))
+    lab.expect_recovery()
+
+
+@row("the environment has a proxy", **WITH_WORKERS)
+def test_a_proxy_that_does_not_exist(lab: ObservedMachines) -> None:
+    lab["n0"].kill()
+    lab["n0"].start(dict.fromkeys(("http_proxy", "https_proxy", "grpc_proxy"), "http://127.0.0.1:9"))
+    lab.expect("serving")
+    for component in ("worker", "router"):
+        lab.run("n0", "restart", component)
+    lab.expect_recovery("n0 worker", "n0 router")

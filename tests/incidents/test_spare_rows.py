@@ -9,42 +9,33 @@ n3: spare
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterator
 
 import pytest
 
 from tests.support import netns
 from tests.support.changing_cluster import get_config, supervise
-from tests.support.etcd import ETCD_35
 from tests.support.etcd_machines import TIMEOUT_S, EtcdMachines
 from tests.support.revisions import run_command
-from tests.support.routed_node import FAKE_PROXY
-from tests.support.several_routers import ADDRESS, PORT, find_programs
+from tests.support.routed_node import VLLM_ROUTER
+from tests.support.several_routers import ADDRESS, PORT, add_two_routers
 from tests.support.steady_client import SteadyClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(900)]
 
 ROLES = {"etcd", "worker", "service/idle", "service/keepalived", "rank/green/0", "router"}
-VLLM_ROUTER = os.environ.get("YRNODE_VLLM_ROUTER")
-KIND = "kind: vllm-router" if VLLM_ROUTER else f"script: {FAKE_PROXY}"
-MORE = f"""
-router: {{nodes: [n0, n1], address: {ADDRESS}, port: {PORT}, {KIND}, groups: [blue, green]}}
-services: {{idle: {{argv: [sleep, 1001], nodes: [n1]}}}}
-spares: {{nodes: [n3], after: 10s}}
-network: {{timeout: 10s}}
-"""
+MORE = {
+    "services.idle": {"argv": ["sleep", 1001], "nodes": ["n1"]},
+    "spares": {"nodes": ["n3"], "after": "10s"},
+    "network.timeout": "10s",
+}
 
 
 @pytest.fixture
 def c() -> Iterator[EtcdMachines]:
-    router = {"vllm_router": VLLM_ROUTER} if VLLM_ROUTER else {"python": "python"}
-    programs = "".join(f"{key}: {path}, " for key, path in (find_programs() | router).items())
-    with supervise(
-        EtcdMachines(4, {"blue": "n0", "green": "n1"}, tls=True, datasystem=True, etcd=ETCD_35)
-    ) as cluster:
+    with supervise(EtcdMachines(4, {"blue": "n0", "green": "n1"}, tls=True, cache=True)) as cluster:
         cluster.set_members("n0", "n1", "n2")
-        cluster.text = cluster.text.replace("bin: {", f"bin: {{{programs}") + MORE
+        cluster.file = add_two_routers(cluster.file, VLLM_ROUTER).changed(MORE)
         cluster.distribute_file()
         run_command(cluster["n0"], "certs", "--shared")
         cluster.start()

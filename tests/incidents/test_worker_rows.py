@@ -15,9 +15,14 @@ from tests.support.etcd import encoded, post
 from tests.support.netns import address
 from tests.support.ring import ACTIVE, encode_topology
 
-SETTINGS = Settings("checks: {worker.ring: {failures: 5}}")
+pytestmark = pytest.mark.heavy
+SETTINGS = Settings({("checks", "worker.ring"): {"failures": 5}}, cache=True)
 WORKER = "worker on n2"
-KEEP_BLOCKS = (("max-num-seqs: 16", "fake-keep-read: true"), ("shutdown-", "fake-block-bytes: 262144, shutdown-"))
+KEEP_BLOCKS = {
+    "groups.prefill.args.fake-block-bytes": 262144,
+    "groups.decode.args.fake-block-bytes": 262144,
+    "groups.decode.nodes.n2.args": {"fake-keep-read": True},
+}
 
 
 @row("the worker exits or hangs")
@@ -27,6 +32,9 @@ def test_a_failed_worker(lab: ObservedMachines, number: int, kind: str) -> None:
         lab["n2"].send_signal("worker", number)
         lab.expect("serving", Incident(kind, WORKER, WORKER))
     lab.expect_recovery("n2 worker")
+    if kind == "hung":
+        stops = [event for event in lab["n2"].find_events("stopping") if event["target"] == "worker"]
+        assert "state T" in stops[-1]["detail"]
 
 
 @row("a socket file of the worker was removed, so new clients get no shared memory")
@@ -49,7 +57,7 @@ def test_a_frozen_worker_without_its_daemon(lab: ObservedMachines) -> None:
     lab.expect_recovery("n1 worker")
 
 
-@row("a worker is missing in the ring", has_timeout=True)
+@row("a worker is missing in the ring")
 def test_a_lost_ring(lab: ObservedMachines) -> None:
     with lab.hold_starts("dscli"), lab["n0"].namespace.entered():
         # The installed worker ignores the topology of later versions, so it does not repair it.

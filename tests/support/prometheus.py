@@ -18,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from ruamel.yaml import YAML
 
 from tests.support.etcd import PARTS, free_port
-from tests.support.node import open_url
+from tests.support.node import RunningNode, open_url
 from tests.support.waiting import wait_until
 
 PACKAGING = Path(__file__).parents[2] / "packaging"
@@ -147,10 +147,14 @@ class Prometheus:
 
 
 @contextlib.contextmanager
-def prometheus(scrape: str = QUICK, discovery: str = "") -> Iterator[Prometheus]:
+def prometheus(
+    scrape: str = QUICK, discovery: str = "", nodes: Mapping[str, RunningNode] | None = None
+) -> Iterator[Prometheus]:
+    """`nodes`: its first targets, by name. The block begins when it has scraped them."""
     with tempfile.TemporaryDirectory(prefix="yrp-", dir="/tmp") as directory:
         where = Path(directory)
         server = Prometheus(where, scrape, discovery)
+        server.targets({name: node.api for name, node in (nodes or {}).items()})
         words = [
             f"--config.file={where / 'prometheus.yaml'}",
             f"--storage.tsdb.path={where / 'data'}",
@@ -160,7 +164,9 @@ def prometheus(scrape: str = QUICK, discovery: str = "") -> Iterator[Prometheus]
         with open(where / "log", "wb") as out:
             child = subprocess.Popen([PROMETHEUS, *words], stdin=subprocess.DEVNULL, stdout=out, stderr=out)
         try:
-            if not discovery:
+            if nodes:
+                wait_until(lambda: len(server.query("up == 1")) == len(nodes), report=lambda: server.query("up"))
+            elif not discovery:
                 server.wait("YrnodeNotScraped")
             yield server
         except AssertionError as e:
