@@ -8,22 +8,19 @@ from functools import partial
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of, free_everywhere
+from tests.support.cluster import cluster
+from tests.support.cluster_file import cluster_file
 from tests.support.crowd import crowd
 from tests.support.rank_client import ask, generation, url
 
 pytestmark = pytest.mark.long
 FIRST, SECOND = "rank/serve/0", "rank/serve/1"
-GROUP = """
-  serve:
-    ranks: {{n0: 2}}
-    port: {port}
-    model: demo
-    args: {{max-num-seqs: 2, fake-token-time: 0.05, fake-faults: {faults}}}
-    env: {{VLLM_ASCEND_BALANCE_SCHEDULING: 1, VLLM_SERVER_DEV_MODE: 1}}"""
-CHECKS = (
-    "checks: {rank.progress: {period: 1s, stall_timeout: 20s}, rank.canary: {timeout: 5s}, rank.answers: {mode: off}}"
-)
+ENV = {"VLLM_ASCEND_BALANCE_SCHEDULING": 1, "VLLM_SERVER_DEV_MODE": 1}
+CHECKS = {
+    "rank.progress": {"period": "1s", "stall_timeout": "20s"},
+    "rank.canary": {"timeout": "5s"},
+    "rank.answers": {"mode": "off"},
+}
 
 
 @pytest.fixture(scope="module")
@@ -33,9 +30,9 @@ def faults(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def node(faults):
-    first = free_everywhere(1, 6)
-    text = cluster_of(1, groups=GROUP.format(port=first + 4, faults=faults), more=CHECKS, first=first)
-    with cluster(text, 1, ready=True) as nodes:
+    args = {"max-num-seqs": 2, "fake-token-time": 0.05, "fake-faults": faults}
+    file = cluster_file(1, ranks=2, args=args, checks=CHECKS).changed({"groups.serve.env": ENV})
+    with cluster(file, 1, ready=True) as nodes:
         yield nodes["n0"]
 
 

@@ -9,7 +9,7 @@ from bench.outages.evaluation import evaluate
 from bench.outages.faults import FAULTS
 from bench.outages.trial import Run, run_trial
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(1200)]
 RUNS = (
     ("balance-scheduling", "lockstep", "retrying"),
     ("scheduler-leaks-blocks", "replicas", "retrying"),

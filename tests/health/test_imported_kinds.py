@@ -12,9 +12,8 @@ import sys
 import urllib.request
 
 import pytest
-from ruamel.yaml import YAML
 
-from tests.support.cluster import address, free_everywhere
+from tests.support.cluster_file import ClusterFile, address, free_everywhere
 from tests.support.crowd import crowd
 from tests.support.deployments import copy_deployment, run_command
 from tests.support.node import yrnode
@@ -65,7 +64,7 @@ def node(directory, first_port):
             "mooncake_master --port 51234": f"{directory}/mooncake_master --port {master}",
         }
         scripts += copy_deployment(kind, directory, replacements)
-    file = YAML(typ="safe").load(run_command("import", *scripts)["file"])
+    file = ClusterFile.parse(run_command("import", *scripts)["file"])
     names = {name: KINDS[group["port"] - first_port] for name, group in file["groups"].items()}
     file["groups"] = {names[name]: group for name, group in file["groups"].items()}
     (service,) = file["services"].values()
@@ -73,8 +72,7 @@ def node(directory, first_port):
     file["etcd"] |= {"client_port": etcd, "peer_port": peer}
     file |= {"env_from": [], "bin": {"vllm": ["python", "-m", "yrnode.fake_vllm"]}, "checks": CHECKS}
     file |= {f"{kind}_dir": f"./{kind}" for kind in ("state", "run", "log")}
-    text = "".join(f"{key}: {json.dumps(value)}\n" for key, value in file.items())
-    with yrnode(f'api: {{listen: "127.0.0.1:{api}"}}\n{text}') as node:
+    with yrnode(file.changed({"api.listen": f"127.0.0.1:{api}"})) as node:
         node.wait_ready(240)
         yield node
 

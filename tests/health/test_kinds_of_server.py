@@ -9,42 +9,31 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.cluster_file import fake_group, node_file
 from tests.support.etcd import free_ports
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import check, core
 
 pytestmark = pytest.mark.long
 GROUPS = {
-    "embedding": "{runner: pooling, uds: api.sock}",
-    "score": "{fake-task: score}",
-    "transcription": "{fake-task: transcription}",
-    "encoder": "{ec-transfer-config: {ec_role: ec_producer}}",
-    "completion": "{uds: api.sock}",
+    "embedding": {"runner": "pooling", "uds": "api.sock"},
+    "score": {"fake-task": "score"},
+    "transcription": {"fake-task": "transcription"},
+    "encoder": {"ec-transfer-config": {"ec_role": "ec_producer"}},
+    "completion": {"uds": "api.sock"},
 }
 """Each has the name of its kind."""
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    etcd, peer, worker, api, *ports = free_ports(4 + len(GROUPS))
-    groups = [
-        f"  {name}: {{ranks: {{n0: 1}}, model: demo, port: {port}, devices: {{n0: [{at}]}}, args: {args},\n"
-        "    kv_connector: {ascend_store: {}}}"
-        for at, ((name, args), port) in enumerate(zip(GROUPS.items(), ports, strict=True))
-    ]
-    text = f"""
-cluster: kinds
-nodes: {{n0: {{address: 127.0.0.1}}}}
-bin: {{vllm: [python, -m, yrnode.fake_vllm]}}
-etcd: {{nodes: [n0], client_port: {etcd}, peer_port: {peer}}}
-datasystem: {{port: {worker}, shared_memory: 256MB}}
-api: {{listen: "127.0.0.1:{api}"}}
-state_dir: ./state
-run_dir: ./run
-log_dir: ./log
-groups:
-""" + "\n".join(groups)
-    with yrnode(text) as node:
+    """It has a cache, because the check of the cache must recognize each kind."""
+    ports = free_ports(len(GROUPS))
+    groups = {
+        name: fake_group({"n0": 1}, ports[at], cache=True, args=args, devices={"n0": [at]})
+        for at, (name, args) in enumerate(GROUPS.items())
+    }
+    with yrnode(node_file(cache=True, groups=groups)) as node:
         node.wait_ready(180)
         yield node
 

@@ -2,31 +2,32 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import RunningCluster, cluster, cluster_of, free_everywhere
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode
 from tests.support.rank_client import check
 from tests.support.routed_node import FAKE_PROXY
 
 pytestmark = pytest.mark.long
-GROUPS = """
-  pre: {{ranks: {{n0: 1}}, port: {0}, model: demo, role: producer, peer: dec, kv_connector: {{mooncake: {{}}}}}}
-  dec: {{ranks: {{n1: 1}}, port: {0}, model: demo, role: consumer, peer: pre, kv_connector: {{mooncake: {{}}}},
-        args: {{fake-decode-only: true, fake-faults: {1}}}}}"""
 
 
-def create_text(faults: Path, canary: str) -> str:
+def create_file(faults: Path, canary: str) -> ClusterFile:
     """The router and prefill on n0, and decode on n1."""
-    port = free_everywhere(2, 6)
-    router = f"node: n0, script: {FAKE_PROXY}, port: {port + 5}, prefill: pre, decode: dec"
-    more = f"router: {{{router}, args: {{fake-hang-file: {faults}/router}}}}\n"
-    more += f"checks: {{router.completion: {{period: 2s}}, rank.canary: {{mode: {canary}}}}}"
-    text = cluster_of(2, groups=GROUPS.format(port + 4, faults), more=more, first=port)
-    return re.sub("datasystem: .*", "datasystem: false", text).replace("bin: {", "bin: {python: python, ")
+    first = free_everywhere(2, 6)
+    common = {"port": first + 4, "kv_connector": {"mooncake": {}}}
+    args = {"fake-decode-only": True, "fake-faults": faults}
+    groups = {
+        "pre": fake_group({"n0": 1}, role="producer", peer="dec", **common),
+        "dec": fake_group({"n1": 1}, role="consumer", peer="pre", args=args, **common),
+    }
+    router = {"node": "n0", "script": FAKE_PROXY, "port": first + 5, "prefill": "pre", "decode": "dec"}
+    checks = {"router.completion": {"period": "2s"}, "rank.canary": {"mode": canary}}
+    file = cluster_file(2, first=first, groups=groups, router=router, checks=checks)
+    return file.changed({"bin.python": "python", "router.args.fake-hang-file": faults / "router"})
 
 
 def wait_until_tested(nodes: RunningCluster) -> None:
@@ -44,7 +45,7 @@ def get_service(node: RunningNode) -> dict[str, str]:
 
 
 def test_a_router_that_passes_nothing_on_is_the_only_one_to_restart(tmp_path: Path) -> None:
-    with cluster(create_text(tmp_path, "act"), 2) as nodes:
+    with cluster(create_file(tmp_path, "act"), 2) as nodes:
         wait_until_tested(nodes)
         first, ranks = nodes["n0"], nodes.pids("rank")
         (tmp_path / "router").touch()
@@ -65,7 +66,7 @@ def test_a_router_that_passes_nothing_on_is_the_only_one_to_restart(tmp_path: Pa
 
 
 def test_decode_on_another_node_restarts_if_it_fails_all_transfers_of_a_new_prefill(tmp_path: Path) -> None:
-    with cluster(create_text(tmp_path, '"off"'), 2) as nodes:
+    with cluster(create_file(tmp_path, "off"), 2) as nodes:
         wait_until_tested(nodes)
         first = nodes["n0"]
         (tmp_path / "0.transfer").write_text("stale")

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import RunningCluster, cluster, cluster_of
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import cluster_file
 
 pytestmark = pytest.mark.long
 
@@ -19,7 +20,7 @@ def list_closed_incidents(nodes: RunningCluster) -> list[Any]:
 
 
 def test_the_rank_with_its_own_exception_is_the_culprit(tmp_path: Path) -> None:
-    with cluster(cluster_of(1, ranks=2, args=f", fake-faults: {tmp_path}"), 1, ready=True) as nodes:
+    with cluster(cluster_file(1, ranks=2, args={"fake-faults": tmp_path}), 1, ready=True) as nodes:
         (tmp_path / "1.engine").write_text("raise a planted fault")
         (first,) = nodes.wait("the first incident", lambda: list_closed_incidents(nodes), 180)
         (culprit,) = first["culprits"]
@@ -38,7 +39,7 @@ def test_the_rank_with_its_own_exception_is_the_culprit(tmp_path: Path) -> None:
 
 def test_a_start_that_cannot_work_asks_for_the_operator_and_is_retried(tmp_path: Path) -> None:
     (tmp_path / "0.worker-start").write_text("lasting raise NPU out of memory")
-    with cluster(cluster_of(1, args=f", fake-faults: {tmp_path}"), 1) as nodes:
+    with cluster(cluster_file(1, args={"fake-faults": tmp_path}), 1) as nodes:
 
         def list_advice() -> list[str]:
             incidents = nodes["n0"].status().get("incidents", [])
@@ -54,9 +55,8 @@ def test_a_failed_start_and_a_check_of_the_host_find_the_cause_behind_two_victim
     for name in ("npu-smi", "hccn_tool"):
         (tmp_path / name).write_text(f"#!/bin/sh\ncat {link}\n")
         (tmp_path / name).chmod(0o755)
-    text = cluster_of(2, args=f", fake-faults: {tmp_path}")
-    text = text.replace("n1: {address", f"n1: {{env: {{PATH: '{tmp_path}:{os.environ['PATH']}'}}, address")
-    with cluster(text, 2, ready=True) as nodes:
+    file = cluster_file(2, args={"fake-faults": tmp_path})
+    with cluster(file.changed({"nodes.n1.env.PATH": f"{tmp_path}:{os.environ['PATH']}"}), 2, ready=True) as nodes:
 
         def list_culprits() -> list[tuple[str, str]]:
             return [(c["node"], c["error"]) for i in nodes["n0"].status().get("incidents", ()) for c in i["culprits"]]

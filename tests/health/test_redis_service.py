@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.changing_cluster import changing_cluster
-from tests.support.cluster import address
+from tests.support.cluster_file import address
 from tests.support.etcd import PARTS
 from tests.support.revisions import run_command
 
@@ -29,15 +29,14 @@ def add_redis(cluster, node):
     """Redis overwrites its environment with a title, and `--dir` makes it leave its working directory."""
     port = cluster.port + 1
     libraries = ":".join(map(str, Path(REDIS).parents[1].glob("lib/*-linux-gnu")))
-    cluster.text += f"""
-services:
-  redis:
-    argv: [{REDIS}, --bind, <address>, --port, {port}, --dir, {cluster.dir}, --save, "", --databases, 4]
-    nodes: [{node}]
-    env: {{LD_LIBRARY_PATH: "{libraries}"}}
-    check: tcp://<address>:{port}
-    needed_by: [serve]
-"""
+    redis = {
+        "argv": [REDIS, "--bind", "<address>", "--port", port, "--dir", cluster.dir, "--save", ""],
+        "nodes": [node],
+        "env": {"LD_LIBRARY_PATH": libraries},
+        "check": f"tcp://<address>:{port}",
+        "needed_by": ["serve"],
+    }
+    cluster.change({"services.redis": redis})
     cluster.distribute_file()
 
 
@@ -62,7 +61,7 @@ def list_order(node, *events):
 
 
 def test_redis_is_started_first_restarted_adopted_and_rolled_out():
-    with changing_cluster(1, "n0: 1") as cluster:
+    with changing_cluster(1, {"n0": 1}) as cluster:
         node = cluster["n0"]
         add_redis(cluster, "n0")
         cluster.start()
@@ -85,7 +84,7 @@ def test_redis_is_started_first_restarted_adopted_and_rolled_out():
         assert node.pids() == pids
         assert ask_redis(cluster, 0, "GET kept")[1] == "1"
 
-        cluster.edit("--databases, 4", "--databases, 5")
+        cluster.change({"services.redis.argv": [*cluster.file["services"]["redis"]["argv"], "--databases", 5]})
         cluster.apply()
         assert node.pids() == pids
         run_command(node, "rollout", NAME)
@@ -101,7 +100,7 @@ def test_redis_is_started_first_restarted_adopted_and_rolled_out():
 
 
 def test_a_group_waits_for_redis_on_a_node_without_ranks():
-    with changing_cluster(2, "n0: 1") as cluster:
+    with changing_cluster(2, {"n0": 1}) as cluster:
         first = cluster["n0"]
         second = cluster["n1"]
         add_redis(cluster, "n1")

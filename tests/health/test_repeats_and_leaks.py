@@ -13,21 +13,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
+from tests.support.revisions import read_file
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.incidents.resource_monitor.MAX_PERIOD_S": 5.0})]
 RANK = "rank/serve/1"
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(2)) as found:
+    with yrnode(node_file(2)) as found:
         found.wait_ready(180)
         yield found
 
 
 def get_rank_port(node: RunningNode) -> int:
-    return int(re.findall(r"^    port: (\d+)", node.config.read_text(), re.MULTILINE)[0]) + 1
+    return read_file(node)["groups"]["serve"]["port"] + 1
 
 
 def list_warnings(node: RunningNode) -> list[dict]:
@@ -41,10 +43,11 @@ def test_a_rank_that_leaks_descriptors_is_named_while_it_still_works(node: Runni
     pid = node.pids()[RANK]
     before = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (600, before[1]))
+    server = "127.0.0.1", get_rank_port(node)
     with ExitStack() as connections:
         # The API server keeps a descriptor for each connection on which no request arrives.
         for _ in range(510 - len(list(Path(f"/proc/{pid}/fd").iterdir()))):
-            connections.enter_context(socket.create_connection(("127.0.0.1", get_rank_port(node)), 60))
+            connections.enter_context(socket.create_connection(server, 60))
         (warning,) = node.wait("the warning", lambda: list_warnings(node), 180)
         assert warning["component"] == RANK
         assert re.match(rf"pid {pid} .* uses \d+ of 600 open files; most are sockets; raise", warning["detail"])

@@ -7,16 +7,26 @@ import sys
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of, free_everywhere
+from tests.support.cluster import cluster
+from tests.support.cluster_file import cluster_file, free_everywhere
+from tests.support.revisions import change_file
 
-pytestmark = pytest.mark.timeout(1200)
+STUCK_AFTER_S = 30
+WINDOWS = {
+    "yrnode.policy.ranks.stuck_starts.SHOWN_AFTER_S": 7.5,
+    "yrnode.policy.ranks.stuck_starts.STUCK_AFTER_S": STUCK_AFTER_S,
+    "yrnode.explain.incidents.group_incident.OVERDUE_MARGIN_S": 15,
+}
+"""A quarter of the defaults."""
+LOAD_S = 3 * STUCK_AFTER_S
+pytestmark = [pytest.mark.timeout(1200), pytest.mark.windows(WINDOWS)]
 
 
 def start_cluster(groups):
     first = free_everywhere(2, 5)
     groups = {name: {"model": "demo", "port": first + 4, **group} for name, group in groups.items()}
-    text = cluster_of(2, groups=f" {json.dumps(groups)}", first=first)
-    return cluster(re.sub(r"datasystem: .*", "datasystem: false", text), 2, ready=True)
+    checks = {"rank.canary": {"timeout": "5s"}}
+    return cluster(cluster_file(2, first=first, groups=groups, checks=checks), 2, ready=True)
 
 
 def roll_out(nodes, group, faults, watch):
@@ -26,7 +36,7 @@ def roll_out(nodes, group, faults, watch):
         "a measured start",
         lambda: all(n.status()["groups"].get(group, {}).get("typical_start_s", 1) for n in nodes.nodes.values()),
     )
-    node.config.write_text(node.config.read_text().replace("/no-faults", str(faults)))
+    change_file(node, {f"groups.{group}.args.fake-faults": faults})
     words = ["apply", "--rollout", "--yes", "--config", node.config, "--node", "n0"]
     argv = [sys.executable, "-m", "yrnode", *words]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as command:
@@ -53,13 +63,7 @@ def test_a_stuck_transfer_returns_with_the_error_of_the_peer_on_another_node(tmp
     connector = {"kv_connector": {"mooncake": {}}}
     groups = {
         "pre": {"ranks": {"n0": 1}, "role": "producer", "peer": "dec", **connector},
-        "dec": {
-            "ranks": {"n1": 1},
-            "role": "consumer",
-            "peer": "pre",
-            "args": {"fake-faults": "/no-faults"},
-            **connector,
-        },
+        "dec": {"ranks": {"n1": 1}, "role": "consumer", "peer": "pre", **connector},
     }
     seen = set()
 
@@ -83,9 +87,11 @@ def test_a_stuck_transfer_returns_with_the_error_of_the_peer_on_another_node(tmp
     [
         pytest.param({"1.worker": "lasting spin"}, id="one rank compiles", marks=pytest.mark.long),
         pytest.param(
-            {"0.worker-start": "hang 600", "1.worker-start": "spin 600"}, id="loading", marks=pytest.mark.slow
+            {"0.worker-start": f"hang {LOAD_S}", "1.worker-start": f"spin {LOAD_S}"},
+            id="loading",
+            marks=pytest.mark.slow,
         ),
-        pytest.param({"1.engine-start": "hang 300"}, id="one rank is late", marks=pytest.mark.slow),
+        pytest.param({"1.engine-start": f"hang {LOAD_S}"}, id="one rank is late", marks=pytest.mark.slow),
     ],
 )
 def test_a_slow_start_causes_no_return_and_no_call_for_action(tmp_path, faults):
@@ -96,10 +102,10 @@ def test_a_slow_start_causes_no_return_and_no_call_for_action(tmp_path, faults):
     def watch(status):
         assert not [item for item in status["problems"] + status["incidents"] if item["advice"]["action_needed"]]
         lengths.extend(incident["duration_s"] for incident in status["incidents"])
-        if max(lengths, default=0) > 200:
+        if max(lengths, default=0) > 2 * STUCK_AFTER_S:
             (tmp_path / "1.worker").unlink(missing_ok=True)
 
-    args = {"fake-faults": "/no-faults", "fake-handshake-timeout": 900}
+    args = {"fake-handshake-timeout": 900}
     with start_cluster({"serve": {"ranks": {"n0": 1, "n1": 1}, "args": args}}) as nodes:
         code, output = roll_out(nodes, "serve", tmp_path, watch)
         print(output)

@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import wait_for_first_rounds
-from tests.support.revisions import apply_edit, remove_datasystem, run_command, wait_for_target
+from tests.support.revisions import apply_changes, run_command, wait_for_target
 
 pytestmark = pytest.mark.long
 RANK = "rank/serve/0"
 
 
-def build_cluster(faults: Path, settings: str = "") -> str:
-    checks = f"checks: {{rank.answers: {{period: 1s{settings}}}}}"
-    return remove_datasystem(cluster_text(1, f", fake-faults: {faults}", checks))
+def build_cluster(faults: Path, **settings: str) -> ClusterFile:
+    return node_file(1, args={"fake-faults": faults}, checks={"rank.answers": {"period": "1s", **settings}})
 
 
 def wait_for_problem(node: RunningNode, kind: str, generation: int) -> None:
@@ -47,15 +47,14 @@ def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
         wait_for_service(node)
 
         wait_for_target(node, "serve", good=1)
-        node.config.write_text(node.config.read_text().replace("    model: demo", "    model: copy"))
-        apply_edit(node, f"fake-faults: {tmp_path}", f"fake-faults: {bad}")
+        apply_changes(node, {"groups.serve.model": "copy", "groups.serve.args.fake-faults": bad})
         output = run_command(node, "rollout", "--drain", "0s", code=1)
         assert "revision 2 has failed: rank/serve/0 on n0 gives wrong answers" in output
         wait_for_target(node, "serve", revision=1, progress="ready")
 
 
 def test_mode_act_restarts_once(tmp_path: Path) -> None:
-    with yrnode(build_cluster(tmp_path, ", mode: act")) as node:
+    with yrnode(build_cluster(tmp_path, mode="act")) as node:
         wait_for_first_rounds(node, RANK)
         (tmp_path / "0.engine").write_text("lasting garbage")
         wait_for_problem(node, "model-collapsed", 2)

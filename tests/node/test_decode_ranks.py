@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-import re
 import signal
 
 import psutil
 import pytest
 
-from tests.support.cluster import cluster, cluster_of, free_everywhere
+from tests.support.cluster import cluster
+from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.rank_client import check
 
 pytestmark = pytest.mark.long
-PAIR = """
-  prefill: {{ranks: {{n0: 1}}, port: {0}, model: demo, role: producer, peer: decode,
-            kv_connector: {{mooncake: {{}}}}}}
-  decode: {{ranks: {{n1: 2}}, port: {0}, model: demo, role: consumer, peer: prefill,
-           kv_connector: {{mooncake: {{}}}}, mode: {1}, args: {{fake-decode-only: true, shutdown-timeout: 1}}}}"""
 RANK = "rank/decode/0"
 
 
-def create_text(mode: str, canary: str) -> str:
-    port = free_everywhere(2, 6)
-    more = f"checks: {{rank.canary: {{{canary}}}}}"
-    text = cluster_of(2, groups=PAIR.format(port + 4, mode), more=more, first=port)
-    return re.sub("datasystem: .*", "datasystem: false", text)
+def create_file(mode: str, canary: dict[str, str]) -> ClusterFile:
+    first = free_everywhere(2, 6)
+    common = {"port": first + 4, "kv_connector": {"mooncake": {}}}
+    args = {"fake-decode-only": True, "shutdown-timeout": 1}
+    groups = {
+        "prefill": fake_group({"n0": 1}, role="producer", peer="decode", **common),
+        "decode": fake_group({"n1": 2}, role="consumer", peer="prefill", mode=mode, args=args, **common),
+    }
+    return cluster_file(2, first=first, groups=groups, checks={"rank.canary": canary})
 
 
 def freeze_engine(pid: int) -> None:
@@ -34,7 +33,7 @@ def freeze_engine(pid: int) -> None:
 
 @pytest.mark.parametrize("mode", ["external", "headless"])
 def test_decode_is_tested_through_prefill_and_starts_without_it(mode: str) -> None:
-    with cluster(create_text(mode, "period: 1s"), 2) as nodes:
+    with cluster(create_file(mode, {"period": "1s"}), 2) as nodes:
         decode = nodes["n1"]
         nodes.wait("a test", lambda: nodes.is_serving("decode") and check(decode, "canary", RANK)[0] == "ok", 120)
         verified = decode.cli("verify")
@@ -58,7 +57,7 @@ def test_decode_is_tested_through_prefill_and_starts_without_it(mode: str) -> No
 
 
 def test_with_the_canary_off_no_rank_gets_a_request() -> None:
-    with cluster(create_text("external", "period: 100ms, mode: off"), 2, ready=True) as nodes:
+    with cluster(create_file("external", {"period": "100ms", "mode": "off"}), 2, ready=True) as nodes:
         assert check(nodes["n1"], "canary", RANK) == ("ok", "not tested: rank.canary is switched off")
         logs = [log.read_text() for log in nodes.dir.glob("*/log/rank-*.log")]
         assert ["/health" in log for log in logs] == [True] * 3

@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import NO_PROBES, cluster_text, yrnode
+from tests.support.cluster_file import NO_PROBES, node_file
+from tests.support.node import yrnode
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, running, split
 
@@ -45,7 +46,9 @@ class PendingRequest:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with running(split(", fake-token-time: 0.05, shutdown-timeout: 1") + NO_PROBES) as found:
+    """It has a cache, because a drain must leave the worker running."""
+    file = split({"fake-token-time": 0.05, "shutdown-timeout": 1}, cache=True)
+    with running(file.changed({"checks": NO_PROBES})) as found:
         yield found
 
 
@@ -183,7 +186,7 @@ def test_a_drain_continues_after_a_restart_of_yrnode_until_an_operator_starts_th
 
 
 def test_without_a_router_the_ranks_are_only_stopped() -> None:
-    with yrnode(cluster_text(ranks=1), ready=True) as alone:
+    with yrnode(node_file(ranks=1), ready=True) as alone:
         found = alone.cli("drain", "--yes", timeout=200)
         assert found.returncode == 0, found.stdout + found.stderr
         assert "router" in found.stdout, "the operator has to remove them from another router"

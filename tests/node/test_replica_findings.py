@@ -11,25 +11,30 @@ from datetime import datetime
 
 import pytest
 
-from tests.support.cluster import address, cluster, cluster_of, free_everywhere
+from tests.support.cluster import cluster
+from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
 from tests.support.counting_client import open_url, read_traffic
 from tests.support.routed_node import FAKE_PROXY
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+short_windows = pytest.mark.windows({"yrnode.model.traffic.WINDOW_S": 20.0, "yrnode.model.traffic.STEP_S": 10.0})
+"""A third of the defaults. In a shorter window, the slow replica would generate too few tokens to be compared."""
 
 
 @pytest.fixture
 def nodes(tmp_path):
     first = free_everywhere(2, 7)
     args = {"fake-token-time": 0.03, "fake-prefill-rate": 4000, "max-num-seqs": 4}
-    rank = {"model": "demo", "port": first + 4, "args": args}
-    green = {**rank, "ranks": {"n1": 1}, "args": args | {"fake-faults": str(tmp_path)}}
-    groups = json.dumps({"blue": {**rank, "ranks": {"n0": 1}}, "green": green})
-    more = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 5}, groups: [blue, green]}}"
-    text = cluster_of(2, groups=f" {groups}", more=more, first=first).replace("bin: {", "bin: {python: python, ")
-    text = text.replace("etcd: {", "etcd: {tls: ./ca/all, ").replace("api: {", f"api: {{peer_port: {first + 6}, ")
-    with cluster(re.sub(r"datasystem: .*", "datasystem: false", text), 2, start=False) as found:
+    groups = {
+        "blue": fake_group({"n0": 1}, first + 4, args=args),
+        "green": fake_group({"n1": 1}, first + 4, args=args | {"fake-faults": tmp_path}),
+    }
+    router = {"node": "n0", "script": FAKE_PROXY, "port": first + 5, "groups": list(groups)}
+    file = cluster_file(2, first=first, groups=groups, router=router)
+    peer_ports = {f"nodes.{name}.api.peer_port": first + 6 for name in file["nodes"]}
+    file = file.changed({"bin.python": "python", "etcd.tls": "./ca/all", **peer_ports})
+    with cluster(file, 2, start=False) as found:
         issue_certificates(found.dir / "ca", {"all": [address(0), address(1)]})
         found.start()
         found.wait("both replicas", lambda: is_serving(found), 180)
@@ -74,6 +79,7 @@ def list_problems(node):
     return [(p["kind"], p["component"], p["advice"]["action_needed"]) for p in node.status()["problems"]]
 
 
+@short_windows
 def test_a_slow_replica_is_named(nodes, tmp_path):
     (tmp_path / "0.engine").write_text("delay 0.3")
     with clients(nodes.urls[0], 3), clients(nodes.urls[1], 3):
@@ -82,6 +88,7 @@ def test_a_slow_replica_is_named(nodes, tmp_path):
     assert nodes.list_restarts("green") == []
 
 
+@short_windows
 def test_a_replica_without_requests_is_named_while_the_other_has_a_queue(nodes):
     with clients(nodes.urls[1], 10):
         nodes.wait("the problem", lambda: list_problems(nodes["n0"]) == [("idle-replica", "blue", False)], 240)
@@ -89,6 +96,7 @@ def test_a_replica_without_requests_is_named_while_the_other_has_a_queue(nodes):
     nodes.wait("its end", lambda: not list_problems(nodes["n0"]))
 
 
+@short_windows
 def test_longer_prompts_are_no_problem(nodes):
     with clients(nodes.urls[0], 4, tokens=8), clients(nodes.urls[1], 4, words=1500, tokens=8):
         nodes.wait(

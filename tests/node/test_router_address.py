@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.revisions import apply_edit, edit_file, run_command
+from tests.support.revisions import apply_changes, run_command
 from tests.support.several_routers import ADDRESS, SeveralRouters, get_other
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
@@ -47,7 +47,7 @@ def test_a_rollout_of_the_routers_costs_no_request(nodes: SeveralRouters) -> Non
     nodes.wait_serving()
     before = nodes.pids("router")
     with nodes.send_requests() as client:
-        apply_edit(nodes["n2"], "request-timeout-secs: 600", "request-timeout-secs: 700")
+        apply_changes(nodes["n2"], {"router.args.request-timeout-secs": 700})
         assert "OUTAGE" not in run_command(nodes["n2"], "rollout")
     client.assert_nothing_lost()
     assert not set(before.values()) & set(nodes.pids("router").values())
@@ -83,10 +83,9 @@ def test_routers_join_and_leave_while_the_others_keep_running(nodes: SeveralRout
     other = get_other(holder)
     before = nodes[other].pids()
     with nodes.send_requests() as client:
-        assert "starts now on n2" in apply_edit(nodes["n2"], "nodes: [n0, n1]", "nodes: [n0, n1, n2]")
+        assert "starts now on n2" in apply_changes(nodes["n2"], {"router.nodes": ["n0", "n1", "n2"]})
         assert nodes.wait_serving("n0", "n1", "n2") == holder
-        edit_file(nodes["n2"], "nodes: [n0, n1, n2]", f"nodes: [{other}, n2]")
-        run_command(nodes["n2"], "apply")
+        apply_changes(nodes["n2"], {"router.nodes": [other, "n2"]})
         run_command(nodes["n2"], "rollout", "router", "service/keepalived")
         assert nodes.wait_serving(other, "n2") != holder
     client.assert_nothing_lost()

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import RunningCluster, cluster, cluster_of, free_everywhere
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.rank_client import ask
 from tests.support.routed_node import PROXY, PYTHON, D, P
 from yrnode.process import process_table
@@ -17,18 +18,19 @@ from yrnode.process import process_table
 pytestmark = pytest.mark.slow
 
 
-def text() -> str:
+def create_file() -> ClusterFile:
     first = free_everywhere(2, 8)
-    rank = "kv_connector: {ascend_store: {}}, model: demo, args: {served-model-name: demo"
-    groups = f"\n  p: {{ranks: {{n0: 1}}, {rank}}}, port: {first + 5}}}"
-    groups += f"\n  d: {{ranks: {{n1: 1}}, {rank}, fake-token-time: 0.05}}, port: {first + 6}}}"
-    router = f"router: {{node: n0, script: {PROXY}, port: {first + 7}, prefill: p, decode: d}}"
-    return cluster_of(2, groups=groups, more=router, first=first).replace("bin: {", f"bin: {{python: {PYTHON}, ")
+    groups = {
+        "p": fake_group({"n0": 1}, first + 5),
+        "d": fake_group({"n1": 1}, first + 6, args={"fake-token-time": 0.05}),
+    }
+    router = {"node": "n0", "script": PROXY, "port": first + 7, "prefill": "p", "decode": "d"}
+    return cluster_file(2, first=first, groups=groups, router=router).changed({"bin.python": PYTHON})
 
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[RunningCluster]:
-    with cluster(text(), 2) as found:
+    with cluster(create_file(), 2) as found:
         found.wait_ready(200)
         yield found
 

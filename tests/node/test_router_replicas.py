@@ -55,13 +55,12 @@ def check_replicas(node: Node) -> None:
 
 @pytest.mark.long
 def test_the_sample_proxy_loses_no_request_while_the_groups_restart_in_turn() -> None:
-    with running(two_replicas(f"script: {PROXY}", "fake-v018: true" if str(FAKE_PROXY) == PROXY else "")) as node:
+    with running(two_replicas(args={"fake-v018": True} if str(FAKE_PROXY) == PROXY else {})) as node:
         check_replicas(node)
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
 def test_vllm_router_loses_no_request_while_the_groups_restart_in_turn() -> None:
-    text = two_replicas("kind: vllm-router", "prometheus-port: {metrics}")
-    with running(text.replace("bin: {", f"bin: {{vllm_router: {ROUTER}, ")) as node:
+    with running(two_replicas(kind="vllm-router")) as node:
         check_replicas(node)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 
 import pytest
 
-from tests.support.cluster import cluster_of, free_everywhere
+from tests.support.cluster_file import ClusterFile, free_everywhere
 from tests.support.rank_client import ask, check
-from tests.support.revisions import apply_edit, remove_datasystem, run_command
-from tests.support.routed_node import FAKE_PROXY, Node, running
+from tests.support.revisions import apply_changes, run_command
+from tests.support.routed_node import FAKE_PROXY, Node, routed_file, running
 from tests.support.steady_client import SteadyClient
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
@@ -19,25 +18,15 @@ pytestmark = pytest.mark.timeout(900)
 ROLES = {"p": "producer", "q": "producer", "d": "consumer", "e": "consumer"}
 
 
-def create_text(first: int, groups: dict[str, dict], router: dict) -> str:
-    """One node. `first`: the first of 16 free ports."""
-    placed = {
-        name: {"ranks": {"n0": 1}, "port": first + 6 + at, "devices": {"n0": [at]}, "model": "demo"} | group
-        for at, (name, group) in enumerate(groups.items())
-    }
-    more = f"router: {json.dumps({'node': 'n0', 'port': first + 5} | router)}"
-    return remove_datasystem(cluster_of(1, groups=f" {json.dumps(placed)}", more=more, first=first))
-
-
-def create_two_pairs(**router_args: bool) -> str:
-    first = free_everywhere(1, 16)
+def create_two_pairs(**router_args: bool) -> ClusterFile:
+    first = free_everywhere(1, len(ROLES))
     args = {"max-num-seqs": 64, "fake-token-time": 0.05, "fake-decode-only": True}
     groups = {
-        name: {"role": role, "args": args, "kv_connector": {"mooncake": {"kv_port": first + 12 + at}}}
+        name: {"role": role, "args": args, "kv_connector": {"mooncake": {"kv_port": first + at}}}
         for at, (name, role) in enumerate(ROLES.items())
     }
     router = {"script": str(FAKE_PROXY), "prefill": ["p", "q"], "decode": ["d", "e"], "args": router_args}
-    return create_text(first, groups, router)
+    return routed_file(groups, router)
 
 
 def get_state(node: Node) -> str:
@@ -70,7 +59,8 @@ def test_each_group_fails_and_rolls_out_alone() -> None:
             run_command(node, "resume", group)
         wait_serving(node, [2, 1, 2, 1])
 
-        assert "without service" not in apply_edit(node, '"max-num-seqs": 64', '"max-num-seqs": 65')
+        changes = {f"groups.{group}.args.max-num-seqs": 65 for group in ROLES}
+        assert "without service" not in apply_changes(node, changes)
         with SteadyClient(node.router) as client:
             assert "OUTAGE" not in run_command(node, "rollout", timeout=600)
             wait_serving(node, [3, 2, 3, 2])
@@ -98,10 +88,8 @@ def test_a_group_that_a_busy_proxy_cannot_take_back_does_not_count_as_serving() 
 @pytest.mark.slow
 @pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
 def test_vllm_router_serves_one_model_while_the_other_is_stopped() -> None:
-    first = free_everywhere(1, 16)
-    router = {"kind": "vllm-router", "groups": ["a", "b"], "args": {"prometheus-port": first + 12}}
-    text = create_text(first, {"a": {}, "b": {"model": "other"}}, router)
-    with running(text.replace("bin: {", f"bin: {{vllm_router: {ROUTER}, ")) as node:
+    groups = {"a": {}, "b": {"model": "other", "args": {}}}
+    with running(routed_file(groups, {"kind": "vllm-router", "groups": ["a", "b"]})) as node:
         wait_serving(node, [1, 1])
         models = ["demo", "demo", "other", "other"] * 3
         assert [ask(node.router, 60, model=model)["model"] for model in models] == models

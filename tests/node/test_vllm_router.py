@@ -8,17 +8,15 @@ import signal
 import threading
 import urllib.error
 import urllib.request
-from contextlib import AbstractContextManager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support import routed_node
-from tests.support.cluster import cluster_of, free_everywhere
+from tests.support.cluster_file import cluster_file, free_everywhere
 from tests.support.rank_client import ask
-from tests.support.routed_node import D, Node, P, two_groups
+from tests.support.routed_node import D, Node, P, routed_file, running, split
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 R0, R1 = "rank/serve/0", "rank/serve/1"
@@ -36,10 +34,6 @@ def get_roles(node: Node) -> dict[str, str]:
         return {w["url"]: w["worker_type"] for w in json.load(answer)["workers"]}
 
 
-def running(text: str) -> AbstractContextManager[Node]:
-    return routed_node.running(text.replace("bin: {", f"bin: {{vllm_router: {ROUTER}, "))
-
-
 def restart_router(node: Node) -> None:
     """Kill the router, and wait until it runs again."""
     before = node.component("router")
@@ -49,7 +43,7 @@ def restart_router(node: Node) -> None:
 
 
 def test_the_router_gets_prefill_and_decode_ranks_with_their_roles() -> None:
-    with running(two_groups("kind: vllm-router", "prometheus-port: {metrics}", ", fake-token-time: 0.05")) as node:
+    with running(split({"fake-token-time": 0.05}, kind="vllm-router")) as node:
         node.wait_members(p="in", d="in")
         roles = {f"http://{node.url(P)}": "prefill", f"http://{node.url(D)}": "decode"}
         assert get_roles(node) == roles
@@ -79,8 +73,8 @@ def test_the_router_gets_prefill_and_decode_ranks_with_their_roles() -> None:
 
 def test_the_router_gets_both_ranks_of_a_single_group() -> None:
     first = free_everywhere(1, 9)
-    router = f"{{node: n0, kind: vllm-router, port: {first + 7}, args: {{prometheus-port: {first + 8}}}}}"
-    with running(cluster_of(1, ranks=2, first=first, more=f"router: {router}")) as node:
+    router = {"node": "n0", "kind": "vllm-router", "port": first + 7, "args": {"prometheus-port": first + 8}}
+    with running(cluster_file(1, ranks=2, first=first, router=router).changed({"bin.vllm_router": ROUTER})) as node:
         expected = {R0: "in", R1: "in"}
         node.wait("backends", lambda: node.members() == expected, 30)
         assert set(get_roles(node).values()) == {"regular"}
@@ -127,20 +121,24 @@ def validation_url():
 def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_url, models):
     launcher = tmp_path / "launcher.py"
     launcher.write_text(WITH_VALIDATION)
-    first = free_everywhere(1, 9)
-    groups = "".join(
-        f"\n  {name}: {{model: {name}, mode: {('hybrid', 'headless')[at]}, ranks: {{n0: 2}}, port: {first + 5 + at}, "
-        f"devices: {{n0: [{2 * at}, {2 * at + 1}]}}}}"
+    groups = {
+        name: {
+            "model": name,
+            "args": {},
+            "mode": ("hybrid", "headless")[at],
+            "ranks": {"n0": 2},
+            "devices": {"n0": [2 * at, 2 * at + 1]},
+        }
         for at, name in enumerate(models)
-    )
-    router = f"""router:
-  {{node: n0, kind: vllm-router, port: {first + 7}, groups: [{", ".join(models)}],
-  args: {{prometheus-port: {first + 8}, intra-node-data-parallel-size: 2}},
-  env: {{OPENAI_API_KEY: {KEY}, VALIDATION_URL: "{validation_url}"}}}}"""
-    program = f"bin: {{vllm_router: [{Path(ROUTER).with_name('python')}, {launcher}], "
-    with routed_node.running(
-        cluster_of(1, groups=groups, first=first, more=router).replace("bin: {", program)
-    ) as node:
+    }
+    router = {
+        "kind": "vllm-router",
+        "groups": models,
+        "args": {"intra-node-data-parallel-size": 2},
+        "env": {"OPENAI_API_KEY": KEY, "VALIDATION_URL": validation_url},
+    }
+    program = [Path(ROUTER).with_name("python"), launcher]
+    with running(routed_file(groups, router).changed({"bin.vllm_router": program})) as node:
 
         def list_workers(key=KEY):
             request = urllib.request.Request(f"{node.router}/list_workers", None, {"Authorization": f"Bearer {key}"})

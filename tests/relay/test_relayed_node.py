@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import FAKE, relayed, send_deadly_among_streams
+from tests.support.revisions import change_file
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import until
 
@@ -30,9 +31,8 @@ async def run_cli(node, *words):
     return done.stdout
 
 
-async def change(node, old, new):
-    assert old in node.config.read_text()
-    node.config.write_text(node.config.read_text().replace(old, new))
+async def change(node, changes):
+    change_file(node, changes)
     print(await run_cli(node, "apply", str(node.config), "--yes"))
     return json.loads(await run_cli(node, "rollout", "--yes", "-o", "json"))["steps"]
 
@@ -96,12 +96,12 @@ async def test_a_deadly_request_crashes_two_engines(groups):
 async def test_planned_work_and_a_proxy_that_is_never_idle():
     with relayed(REPLICAS, {**PROXY, "relay": False, "env": {"A": "1"}}) as node:
         node.wait_for_state()
-        steps = await change(node, '"relay": false', '"relay": true')
+        steps = await change(node, {"router.relay": True})
         assert [step["target"] for step in steps] == ["blue", "green", "router"]
         node.wait_for_state()
         before = node.pids()
         async with losing_nothing(node):
-            steps = await change(node, '"A": "1"', '"A": "2"')
+            steps = await change(node, {"router.env.A": "2"})
             assert [(step["target"], step["has_outage"]) for step in steps] == [("router", False)]
             assert [name for name, pid in node.pids().items() if pid != before[name]] == ["router"]
             await asyncio.to_thread(node.wait_for_state)
@@ -112,7 +112,7 @@ async def test_planned_work_and_a_proxy_that_is_never_idle():
         node.wait("its stop", lambda: node.component("relay")["state"] == "stopped")
         await run_cli(node, "start", "router", "--yes")
         node.wait_for_state()
-        steps = await change(node, '"relay": true', '"relay": false')
+        steps = await change(node, {"router.relay": False})
         assert [step["target"] for step in steps] == ["router", "blue", "green"]
         assert "relay" not in node.status()["components"]
 

@@ -6,37 +6,43 @@ import contextlib
 import json
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from http.client import HTTPConnection
+from typing import Any
 
-from tests.support.cluster import RunningCluster, address, cluster_of, free_everywhere
+from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import Changes, address, cluster_file, fake_group, free_everywhere
 from tests.support.node import BIN
-from tests.support.revisions import read_command_line, remove_datasystem, wait_for_target
+from tests.support.revisions import read_command_line, wait_for_target
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.steady_client import SteadyClient
 
 GROUPS = ("blue", "green")
 
 
+def in_both_groups(changes: Mapping[str, Any]) -> Changes:
+    return {f"groups.{group}.{path}": value for group in GROUPS for path, value in changes.items()}
+
+
 class BlueGreen(RunningCluster):
     """`vllm_router`: the program, instead of the sample proxy. Each group has a rank on each node."""
 
-    def __init__(self, vllm_router: str = "", *, has_cache: bool = False) -> None:
+    def __init__(self, vllm_router: str = "", *, cache: bool = False) -> None:
         first = free_everywhere(2, 9)
         self.blue_port, green_port, self.spare_port, self.router_port, metrics = range(first + 4, first + 9)
-        connector = "kv_connector: {ascend_store: {}}, " if has_cache else ""
-        groups = "".join(
-            f"\n  {name}: {{ranks: {{n0: 1, n1: 1}}, devices: {{n0: [{device}], n1: [{device}]}}, port: {port}, "
-            f"{connector}model: demo, args: {{served-model-name: demo, max-num-seqs: 64, fake-token-time: 0.02}}}}"
-            for name, device, port in (("blue", 0, self.blue_port), ("green", 1, green_port))
-        )
-        kind = f"script: {FAKE_PROXY}, args: {{fake-v018: true}}"
-        kind = f"kind: vllm-router, args: {{prometheus-port: {metrics}}}" if vllm_router else kind
-        router = f"router: {{node: n0, port: {self.router_port}, groups: [blue, green], {kind}}}"
-        text = cluster_of(2, groups=groups, more=router, first=first)
-        text = text if has_cache else remove_datasystem(text)
-        program = f"vllm_router: {vllm_router}" if vllm_router else "python: python"
-        super().__init__(text.replace("bin: {", f"bin: {{{program}, "), ("n0", "n1"))
+        args = {"max-num-seqs": 64, "fake-token-time": 0.02}
+        groups = {
+            name: fake_group({"n0": 1, "n1": 1}, port, cache=cache, args=args, devices={"n0": [npu], "n1": [npu]})
+            for name, npu, port in (("blue", 0, self.blue_port), ("green", 1, green_port))
+        }
+        router = {"node": "n0", "port": self.router_port, "groups": GROUPS}
+        if vllm_router:
+            router |= {"kind": "vllm-router", "args": {"prometheus-port": metrics}}
+        else:
+            router |= {"script": FAKE_PROXY, "args": {"fake-v018": True}}
+        file = cluster_file(2, cache=cache, first=first, groups=groups, router=router)
+        program = {"bin.vllm_router": vllm_router} if vllm_router else {"bin.python": "python"}
+        super().__init__(file.changed(program), ("n0", "n1"))
 
     def start_serving(self, seconds: float = 120) -> None:
         self.start()

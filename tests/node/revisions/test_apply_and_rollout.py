@@ -7,26 +7,20 @@ import signal
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of
-from tests.support.node import remove_worker_flags
-from tests.support.revisions import (
-    apply_edit,
-    edit_file,
-    read_command_line,
-    remove_datasystem,
-    run_command,
-    wait_for_target,
-)
+from tests.support.changing_cluster import SEQS
+from tests.support.cluster import cluster
+from tests.support.cluster_file import REMOVED, cluster_file
+from tests.support.revisions import apply_changes, change_file, read_command_line, run_command, wait_for_target
 
 pytestmark = pytest.mark.long
 
 
 def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
-    with cluster(remove_datasystem(cluster_of(2, args=", max-num-seqs: 8")), 2, ready=True) as nodes:
+    with cluster(cluster_file(2, args={"max-num-seqs": 8}), 2, ready=True) as nodes:
         n0, n1, pids = nodes["n0"], nodes["n1"], nodes.pids()
         wait_for_target(n1, "serve", good=1)
         assert "no change" in run_command(n1, "apply")
-        edit_file(n1, "max-num-seqs: 8", "max-num-seqs: 16")
+        change_file(n1, {SEQS: 16})
         n1.wait("note", lambda: "were not applied" in run_command(n1, "restart", "serve", "--dry-run"))
         assert "8 -> 16   needs a rollout of serve" in run_command(n1, "apply", "--dry-run")
         assert "revision 2 is current, accepted by 2 of 2 nodes. Next: yrnode rollout serve" in run_command(
@@ -50,7 +44,7 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
         wait_for_generation(4, "--max-num-seqs 16")
         assert "nothing to roll out" in run_command(n0, "rollout")
 
-        apply_edit(n1, "max-num-seqs", "max-num-seqz")
+        apply_changes(n1, {SEQS: REMOVED, "groups.serve.args.max-num-seqz": 16})
         rejection = run_command(n1, "rollout", code=1).splitlines()[-1]
         assert "vLLM on n0 rejects the flags of serve" in rejection
         assert "--max-num-seqz" in rejection
@@ -67,23 +61,23 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
 
         # Only the script's result shows that the ranks cannot be built.
         (nodes.dir / "env.sh").write_text("export VLLM_PORT=tcp://10.0.0.1:80\n")
-        assert "VLLM_PORT" in apply_edit(n0, "groups:", "env_from: [./env.sh]\ngroups:", code=1)
+        assert "VLLM_PORT" in apply_changes(n0, {"env_from": ["./env.sh"]}, code=1)
         assert "revision 6 is current, accepted by 2 of 2" in run_command(n0, "apply", "--revision", "2")
         assert not any("Traceback" in node.output.read_text() for node in (n0, n1))
 
 
 def test_etcd_and_cache_roll_out_and_return() -> None:
-    with cluster(remove_worker_flags(cluster_of(1)), 1, ready=True) as nodes:
+    with cluster(cluster_file(1, cache=True), 1, ready=True) as nodes:
         node, ranks = nodes["n0"], nodes.pids("rank")
         for target, component, key, flag in (
-            ("etcd", "etcd", "etcd: {", "snapshot-count"),
-            ("cache", "worker", "datasystem: {", "max_client_num"),
+            ("etcd", "etcd", "etcd.args", "snapshot-count"),
+            ("cache", "worker", "datasystem.args", "max_client_num"),
         ):
             wait_for_target(node, target, good=1)
-            apply_edit(node, key, f"{key}args: {{{flag}z: 150}}, ")
+            apply_changes(node, {f"{key}.{flag}z": 150})
             assert "returns to revision 1" in run_command(node, "rollout", target, code=1)
             wait_for_target(node, target, revision=1, progress="ready")
             nodes.wait("etcd", lambda: not node.status()["config"]["blocker"])
-            apply_edit(node, f"{flag}z", flag, "--rollout")
+            apply_changes(node, {f"{key}.{flag}z": REMOVED, f"{key}.{flag}": 150}, "--rollout")
             assert f"{flag}=150" in read_command_line(node.pids()[component])
         assert nodes.pids("rank") == ranks

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of
-from tests.support.revisions import apply_edit, remove_datasystem
+from tests.support.cluster import cluster
+from tests.support.cluster_file import Changes, cluster_file
+from tests.support.revisions import apply_changes
 from yrnode.model.check_result import CheckHistory, CheckResult, fail, ok
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.snapshot import ComponentView
@@ -65,16 +66,21 @@ def test_a_new_rank_begins_with_the_limits_of_another_one() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_wrong_timeout_causes_no_restart_hides_no_hang_and_blocks_no_start() -> None:
-    right = "rank.health: {period: 200ms, timeout: 5s}, rank.canary: {period: 1s, timeout: 10s}"
-    wrong = "rank.health: {period: 200ms, timeout: 0.01ms}, rank.canary: {period: 1s, timeout: 1ms}"
-    with cluster(remove_datasystem(cluster_of(1, more=f"checks: {{{right}}}")), 1, ready=True) as nodes:
+    def with_timeouts(health: str, canary: str) -> Changes:
+        checks = {
+            "rank.health": {"period": "200ms", "timeout": health},
+            "rank.canary": {"period": "1s", "timeout": canary},
+        }
+        return {"checks": checks}
+
+    with cluster(cluster_file(1).changed(with_timeouts("5s", "10s")), 1, ready=True) as nodes:
         node, pids = nodes["n0"], nodes.pids()
 
         def wait_for_problem(checks: str) -> None:
             text = f"new settings of check {checks} do not act"
             node.wait(text, lambda: any(text in problem["text"] for problem in node.status().get("problems", ())))
 
-        apply_edit(node, right, wrong)
+        apply_changes(node, with_timeouts("0.01ms", "1ms"))
         wait_for_problem("health, canary")
         node.kill()
         node.start()
@@ -87,7 +93,7 @@ def test_a_wrong_timeout_causes_no_restart_hides_no_hang_and_blocks_no_start() -
         assert "no answer within 5 s" in node.get_restart_cause()
         wait_for_problem("health, canary")
 
-        apply_edit(node, wrong, right.replace("5s", "4s").replace("10s", "9s"))
+        apply_changes(node, with_timeouts("4s", "9s"))
         node.wait("new settings", lambda: (s := node.status())["ready"] and "new settings" not in str(s["problems"]))
         os.kill(node.pids()[RANK], signal.SIGSTOP)
         node.wait("new timeout", lambda: "no answer within 4 s" in node.get_restart_cause(), 120)

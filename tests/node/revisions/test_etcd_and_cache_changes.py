@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import etcd_nodes, rank_client, vllm
-from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
-from tests.support.cluster import address
+from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
+from tests.support.cluster_file import REMOVED, address
 from tests.support.node import BIN
 from tests.support.revisions import run_command
 
@@ -18,8 +18,8 @@ pytestmark = pytest.mark.long
 
 
 def test_three_members_of_etcd_change() -> None:
-    with changing_cluster(3, "n1: 1") as c:
-        c.edit("nodes: [n0]", "nodes: [n0, n1, n2]")
+    with changing_cluster(3, {"n1": 1}) as c:
+        c.change({"etcd.nodes": ["n0", "n1", "n2"]})
         c.distribute_file()
         c.start()
         c.wait_ready()
@@ -43,7 +43,7 @@ def is_upgraded(pid: int) -> bool:
 
 def wrong_flag_stops_at_the_first_member(c: ChangingCluster) -> None:
     pids = c.pids()
-    c.edit("etcd: {", "etcd: {args: {snapshot-countz: 150}, ")
+    c.change({"etcd.args": {"snapshot-countz": 150}})
     assert "etcd on n0 returns to revision 1" in c.apply("--rollout", on="n1", code=1)
     c.wait_for_target("etcd", revision=1)
     assert [name for name, pid in c.pids().items() if pids[name] != pid] == ["n0 etcd"]
@@ -51,8 +51,7 @@ def wrong_flag_stops_at_the_first_member(c: ChangingCluster) -> None:
 
 def upgrade_one_member_at_a_time(c: ChangingCluster) -> None:
     ranks, seen = c.pids("rank"), {node: len(node.events()) for node in c.list_running()}
-    c.edit("countz", "count")
-    c.edit("bin: {", f"bin: {{etcd: {wrap_program(c, 'etcd')}, ")
+    c.change({"etcd.args": {"snapshot-count": 150}, "bin.etcd": wrap_program(c, "etcd")})
     c.apply("--rollout", on="n1")
     assert all(map(is_upgraded, c.pids("etcd").values()))
     events = sorted(
@@ -66,10 +65,9 @@ def upgrade_one_member_at_a_time(c: ChangingCluster) -> None:
 
 
 def apply_fixed_keys_locally(c: ChangingCluster) -> None:
-    c.edit(f"client_port: {c.port - 4}", f"client_port: {c.port + 1}")
-    c.edit(f"peer_port: {c.port - 3}", f"peer_port: {c.port + 2}")
-    c.edit("/log}", "/other}")
-    c.edit("seqs: 8", "seqs: 12")
+    c.change({"etcd.client_port": c.port + 1, "etcd.peer_port": c.port + 2})
+    c.change({f"nodes.{name}.log_dir": f"./{name}/other" for name in c.nodes})
+    c.change({SEQS: 12})
     c.distribute_file()
     assert "systemctl stop yrnode" in run_command(c["n0"], "apply", "--local", code=1)
     for name in ("n1", "n2", "n0"):
@@ -84,23 +82,24 @@ def apply_fixed_keys_locally(c: ChangingCluster) -> None:
     assert list((c.dir / "n1/other").rglob("*serve*"))
 
 
+@pytest.mark.heavy
 def test_cache_changes() -> None:
-    with changing_cluster(3, "n0: 1", datasystem=True) as c:
-        line = c.get_node_line("n2")
-        c.edit(line, "  # n2\n")
+    with changing_cluster(3, {"n0": 1}, cache=True) as c:
+        later = c.file["nodes"]["n2"]
+        c.change({"nodes.n2": REMOVED})
         c.distribute_file()
         c["n0"].start()
         c["n1"].start()
         c.wait_for_target(good=1)
         c.wait_for_target("cache", good=1)
         c.run_steps(upgrade_datasystem, change_harmless_flag, change_weights)
-        c.edit("  # n2\n", line)
+        c.change({"nodes.n2": later})
         c.run_steps(replace_node_with_worker)
 
 
 def upgrade_datasystem(c: ChangingCluster) -> None:
     ranks = c.pids("rank")
-    c.edit("bin: {", f"bin: {{dscli: {wrap_program(c, 'dscli')}, ")
+    c.change({"bin.dscli": wrap_program(c, "dscli")})
     assert re.search("bin.dscli .* needs a rollout of cache", c.apply("--rollout"))
     assert all(map(is_upgraded, c.pids("worker").values()))
     assert c.pids("rank") == ranks
@@ -122,7 +121,7 @@ def count_cached_tokens(c: ChangingCluster) -> int:
 def change_harmless_flag(c: ChangingCluster) -> None:
     workers, rank = c.pids("worker"), c.pids("rank")
     assert count_cached_tokens(c) == 0
-    c.edit("max-num-seqs: 8", "max-num-seqs: 16")
+    c.change({SEQS: 16})
     assert "cache" not in c.apply("--rollout")
     assert c.pids("worker") == workers
     assert c.pids("rank") != rank
@@ -131,7 +130,7 @@ def change_harmless_flag(c: ChangingCluster) -> None:
 
 def change_weights(c: ChangingCluster) -> None:
     pids = c.pids()
-    c.edit("max-num-seqs: 16", "max-num-seqs: 16, revision: v2")
+    c.change({"groups.serve.args.revision": "v2"})
     output = c.apply("--rollout")
     assert "the change of revision empties the cache" in output
     assert "also cache, because the cached blocks are not valid after serve changes revision" in output
@@ -140,14 +139,14 @@ def change_weights(c: ChangingCluster) -> None:
 
 
 def replace_node_with_worker(c: ChangingCluster) -> None:
-    c.edit(c.get_node_line("n1"), "")
-    c.edit("{n0: 1}", "{n0: 1, n2: 1}")
+    c.change({"nodes.n1": REMOVED})
+    c.change({"groups.serve.ranks": {"n0": 1, "n2": 1}})
     worker = c.pids()["n0 worker"]
     output = c.apply()
     assert "the worker of n2 joins the running cache" in output
     assert "the worker of n1 leaves the cache now" in output
     c.wait_for_config(unused_nodes=["n1"])
-    c["n2"].config.write_text(c.text)
+    c.write_file("n2")
     c["n2"].start()
     c.wait_for_target("cache", pending=False)
     assert "cache" not in run_command(c["n2"], "rollout")

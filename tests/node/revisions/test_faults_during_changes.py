@@ -15,8 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.altered_daemon import LOST_ANSWERS, OLDER_VERSION
-from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
-from tests.support.cluster import address
+from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
+from tests.support.cluster_file import address
 from tests.support.node import BIN
 from tests.support.revisions import read_command_line, run_command
 
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.long
 
 
 def test_faults_during_changes() -> None:
-    with changing_cluster(2, "n0: 1, n1: 1") as c:
-        c.edit("max-num-seqs: 8", "max-num-seqs: 8, fake-token-time: 0.2")
+    with changing_cluster(2, {"n0": 1, "n1": 1}) as c:
+        c.change({"groups.serve.args.fake-token-time": 0.2})
         c.distribute_file()
         c.start()
         c.wait_for_target(good=1)
@@ -44,7 +44,7 @@ def test_faults_during_changes() -> None:
 def etcd_is_unreachable(c: ChangingCluster) -> None:
     run_command(c["n0"], "stop", "etcd")
     c.wait("outage", lambda: get_config(c["n1"])["blocker"] and c["n0"].component("etcd")["state"] == "stopped")
-    c["n1"].config.write_text(c.text.replace("seqs: 8", "seqs: 9"))
+    c.write_file("n1", {SEQS: 9})
     for command in ("apply", "rollout"):
         assert "etcd is unreachable; nothing was changed" in run_command(c["n1"], command, code=1)
     run_command(c["n0"], "start", "etcd")
@@ -53,7 +53,7 @@ def etcd_is_unreachable(c: ChangingCluster) -> None:
 
 def node_is_down(c: ChangingCluster) -> None:
     c["n1"].kill()
-    c.edit("seqs: 8", "seqs: 12")
+    c.change({SEQS: 12})
     output = c.apply()
     assert "revision 2 is current, accepted by 1 of 2 nodes" in output
     assert "no answer from n1" in output
@@ -64,18 +64,18 @@ def node_is_down(c: ChangingCluster) -> None:
 
 
 def answer_of_etcd_is_lost(c: ChangingCluster) -> None:
-    c.edit("seqs: 12", "seqs: 13")
+    c.change({SEQS: 13})
     assert "revision 3 is current, accepted by 2 of 2 nodes" in c.apply(on="n1")
 
 
 def two_operators_apply(c: ChangingCluster) -> None:
-    c["n1"].config.write_text(c.text.replace("seqs: 13", "seqs: 99"))
+    c.write_file("n1", {SEQS: 99})
     keyboard, terminal = pty.openpty()
     command, screen = [BIN / "yrnode", "apply", "--config", c["n1"].config, "--node", "n1"], c.dir / "screen"
     with screen.open("w") as out, subprocess.Popen(command, stdin=terminal, stdout=out, stderr=out) as second:
         try:
             c.wait("question", lambda: "Apply as revision 4?" in screen.read_text())
-            c.edit("seqs: 13", "seqs: 14")
+            c.change({SEQS: 14})
             c.apply()
         finally:
             os.write(keyboard, b"y\n")
@@ -90,7 +90,7 @@ def older_version_cannot_read_a_key(c: ChangingCluster) -> None:
     c["n1"].kill()
     c["n1"].start(prefix=OLDER_VERSION)
     c.wait_for_target()
-    c.text += "network: {timeout: 50s}\n"
+    c.change({"network.timeout": "50s"})
     assert re.search("rejected by n1: .*upgrade.*new_key", c.apply(code=1))
     assert "node n1 rejects revision 5" in run_command(c["n0"], "rollout", code=1)
     # The group would stop, and neither start nor return.
@@ -122,7 +122,7 @@ def rank_fails_during_the_drain(c: ChangingCluster) -> None:
 def start_waits_for_a_rejecting_node(c: ChangingCluster) -> None:
     run_command(c["n0"], "stop", "serve")
     with socket.create_server((address(1), c.port + 1)):
-        c.edit(f"port: {c.port}", f"port: {c.port + 1}")
+        c.change({"groups.serve.port": c.port + 1})
         assert re.search(f"rejected by n1: .*{c.port + 1}", c.apply(code=1))
         run_command(c["n0"], "start", "serve")
         c.wait_for_target(revision=6, progress="waiting")

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of
-from tests.support.revisions import apply_edit, remove_datasystem, run_command
+from tests.support.cluster import cluster
+from tests.support.cluster_file import cluster_file
+from tests.support.revisions import apply_edit, run_command
 from yrnode.config.limits import MAX_BYTES
 
 pytestmark = pytest.mark.long
 
 
 def test_another_node_reads_the_largest_file_and_a_larger_one_is_refused() -> None:
-    with cluster(remove_datasystem(cluster_of(2, args=", max-num-seqs: 8")), 2, ready=True) as nodes:
+    with cluster(cluster_file(2), 2, ready=True) as nodes:
         n0, n1 = nodes["n0"], nodes["n1"]
         line = '# "一行注释", which JSON makes longer\n'
         count = (MAX_BYTES - n0.config.stat().st_size) // len(line.encode())

@@ -5,30 +5,30 @@ from __future__ import annotations
 import pytest
 
 from tests.support import rank_client
-from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
-from tests.support.cluster import address
-from tests.support.revisions import get_target, run_command
+from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
+from tests.support.cluster_file import REMOVED, address, fake_group
+from tests.support.revisions import get_target, read_file, run_command
 
 pytestmark = pytest.mark.long
 
 
 def test_nodes_are_added_and_removed() -> None:
-    with changing_cluster(3, "n1: 1") as c:
-        line = c.get_node_line("n2")
-        c.edit(line, "  # n2\n")
+    with changing_cluster(3, {"n1": 1}) as c:
+        later = c.file["nodes"]["n2"]
+        c.change({"nodes.n2": REMOVED})
         c.distribute_file()
         c["n0"].start()
         c["n1"].start()
         c.wait_for_target(good=1)
-        c.edit("  # n2\n", line)
+        c.change({"nodes.n2": later})
         c.run_steps(add_node, remove_node, go_back_to_a_node_that_is_gone)
 
 
 def add_node(c: ChangingCluster) -> None:
-    c.edit("{n1: 1}", "{n1: 1, n2: 1}")
+    c.change({"groups.serve.ranks": {"n1": 1, "n2": 1}})
     assert "no answer from n2" in c.apply()
     c.restart_by_fault("n1")
-    c["n2"].config.write_text(c.text)
+    c.write_file("n2")
     c["n2"].start()
     c.wait_for_target(revision=1, pending=True)
     assert "stopped by an operator" not in c["n2"].tail()
@@ -39,11 +39,12 @@ def add_node(c: ChangingCluster) -> None:
 
 def remove_node(c: ChangingCluster) -> None:
     pids = c.pids()
-    # The comment still names the state_dir, which only these tests set for each node.
-    c.edit("  n1: {", "  # n1: {")
-    c.edit("{n1: 1, n2: 1}", "{n2: 1}")
+    state_dir = c.file["nodes"]["n1"]["state_dir"]
+    c.change({"nodes.n1": REMOVED, "groups.serve.ranks": {"n2": 1}})
     c.apply()
     c.distribute_file()
+    # The comment still names the state_dir, which only these tests set for each node.
+    c["n1"].config.write_text(f"{c.file}# state_dir: {state_dir}\n")
     c["n1"].kill()
     c["n1"].start()
     c.wait_for_target(revision=2, pending=True)
@@ -67,7 +68,7 @@ def go_back_to_a_node_that_is_gone(c: ChangingCluster) -> None:
 
 
 def test_groups_and_ranks_are_added_and_removed() -> None:
-    with changing_cluster(2, "n1: 1") as c:
+    with changing_cluster(2, {"n1": 1}) as c:
         c.start()
         c.wait_for_target(good=1)
         c.run_steps(
@@ -81,19 +82,19 @@ def test_groups_and_ranks_are_added_and_removed() -> None:
 
 
 def change_ranks_and_port(c: ChangingCluster) -> None:
-    c.edit("{n1: 1}", "{n1: 2}")
-    c.edit(f"port: {c.port}", f"port: {c.port + 1}")
+    c.change({"groups.serve.ranks": {"n1": 2}})
+    c.change({"groups.serve.port": c.port + 1})
     c.apply("--rollout")
     assert all(rank_client.ask(f"http://{address(1)}:{c.port + rank}", 60)["choices"] for rank in (1, 2))
     run_command(c["n0"], "apply", "--revision", "1", "--rollout")
-    c.text = c["n1"].config.read_text()
+    c.file = read_file(c["n1"])
     assert c.pids("rank").keys() == {"n1 rank/serve/0"}
     assert rank_client.ask(f"http://{address(1)}:{c.port}", 60)["choices"]
 
 
 def add_group(c: ChangingCluster) -> None:
     pids = c.pids()
-    c.text += f"  old: {{ranks: {{n1: 1}}, devices: {{n1: [1]}}, port: {c.port + 3}, model: demo}}\n"
+    c.change({"groups.old": fake_group({"n1": 1}, c.port + 3, devices={"n1": [1]})})
     assert "starts now" in c.apply()
     c.wait_for_target("old", revision=4)
     assert pids.items() < c.pids().items()
@@ -101,8 +102,7 @@ def add_group(c: ChangingCluster) -> None:
 
 def replace_group(c: ChangingCluster) -> None:
     pids = c.pids()
-    c.edit("  old:", "  new:")
-    c.edit(f"port: {c.port + 3}", f"port: {c.port + 4}")
+    c.change({"groups.old": REMOVED, "groups.new": fake_group({"n1": 1}, c.port + 4, devices={"n1": [1]})})
     output = c.apply()
     assert "runs until: yrnode stop old" in output
     assert "starts when old no longer uses NPU 1" in output
@@ -120,7 +120,7 @@ def replace_group(c: ChangingCluster) -> None:
 
 
 def add_removed_group_again(c: ChangingCluster) -> None:
-    c.text += f"  old: {{ranks: {{n0: 1}}, port: {c.port + 3}, model: demo}}\n"
+    c.change({"groups.old": fake_group({"n0": 1}, c.port + 3)})
     assert "yrnode start old" in c.apply()
     run_command(c["n0"], "start", "old")
     c.wait_for_target("old", revision=6)
@@ -128,19 +128,17 @@ def add_removed_group_again(c: ChangingCluster) -> None:
 
 
 def correct_new_group(c: ChangingCluster) -> None:
-    c.text += (
-        f"  typo: {{ranks: {{n0: 1}}, devices: {{n0: [1]}}, port: {c.port + 5}, model: demo, args: {{seedz: 1}}}}\n"
-    )
+    c.change({"groups.typo": fake_group({"n0": 1}, c.port + 5, args={"seedz": 1}, devices={"n0": [1]})})
     c.apply()
     c.wait_for_target("typo", progress="failing")
     c.wait_for_status("n1", "seedz")
-    c.edit("seedz", "seed")
+    c.change({"groups.typo.args.seedz": REMOVED, "groups.typo.args.seed": 1})
     assert "typo: ready with revision 8" in c.apply("--rollout")
 
 
 def return_to_other_node(c: ChangingCluster) -> None:
-    c.edit("    ranks: {n1: 1}", "    ranks: {n0: 1}\n    devices: {n0: [2]}")
-    c.edit("max-num-seqs", "max-num-seqz")
+    c.change({"groups.serve.ranks": {"n0": 1}, "groups.serve.devices": {"n0": [2]}})
+    c.change({SEQS: REMOVED, "groups.serve.args.max-num-seqz": 8})
     assert "nodes.n0" not in c.apply()
     assert "serve returns to revision 3" in run_command(c["n1"], "rollout", "serve", "--force", code=1)
     c.wait_for_target(revision=3)
@@ -148,9 +146,8 @@ def return_to_other_node(c: ChangingCluster) -> None:
 
 
 def test_fixed_keys_change_on_stopped_nodes() -> None:
-    with changing_cluster(2, "n0: 1") as c:
-        c.edit("  n1: {", "  # n1: {")
-        c.distribute_file()
+    with changing_cluster(2, {"n0": 1}) as c:
+        c.write_file("n0", {"nodes.n1": REMOVED})
         c["n0"].start()
         c.wait_for_target(good=1)
         c.run_steps(add_second_node, forget_a_node)
@@ -164,8 +161,7 @@ def apply_on_stopped_n0(c: ChangingCluster) -> None:
 
 
 def add_second_node(c: ChangingCluster) -> None:
-    c.edit("  # n1: {", "  n1: {")
-    c.edit("{n0: 1}", "{n0: 1, n1: 1}")
+    c.change({"groups.serve.ranks": {"n0": 1, "n1": 1}})
     apply_on_stopped_n0(c)
     # The message asks for this on every node.
     assert "no change" in run_command(c["n1"], "apply", "--local")
@@ -176,7 +172,7 @@ def add_second_node(c: ChangingCluster) -> None:
 
 
 def forget_a_node(c: ChangingCluster) -> None:
-    c.edit("/log}", "/other}")
+    c.change({f"nodes.{name}.log_dir": f"./{name}/other" for name in c.nodes})
     apply_on_stopped_n0(c)
     c.wait("rejection", lambda: "start it again" in get_config(c["n0"]).get("rejected", {}).get("n1", ""))
     assert c["n1"].stop() == 0

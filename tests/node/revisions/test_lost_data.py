@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from tests.support import etcd_nodes
-from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
+from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
 from tests.support.etcd import encoded, post
 from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import etcd_url
@@ -19,13 +19,13 @@ pytestmark = pytest.mark.long
 
 
 def test_revisions_survive_lost_data() -> None:
-    with changing_cluster(2, "n1: 1") as c:
+    with changing_cluster(2, {"n1": 1}) as c:
         c.start()
         c.wait_for_target(good=1)
         copy_store(c["n0"], c.dir / "backup")
-        c.edit("seqs: 8", "seqs: 12")
+        c.change({SEQS: 12})
         c.apply("--rollout")
-        c.edit("seqs: 12", "seqs: 13")
+        c.change({SEQS: 13})
         c.apply()
         pids = c.pids("rank")
         for step in (
@@ -67,7 +67,7 @@ def restore_older_copy(c: ChangingCluster) -> None:
 
 def lose_the_only_node_with_a_revision(c: ChangingCluster) -> None:
     c["n1"].kill()
-    c.edit("seqs: 13", "seqs: 14")
+    c.change({SEQS: 14})
     assert "revision 4 is current, accepted by 1 of 2" in c.apply()
     replace_disk(c, "n0")
     c.start()
@@ -79,7 +79,7 @@ def lose_the_only_node_with_a_revision(c: ChangingCluster) -> None:
 def start_empty_node_first_with_old_file(c: ChangingCluster) -> None:
     c["n1"].kill()
     replace_disk(c, "n0")
-    c["n0"].config.write_text(c.text.replace("seqs: 14", "seqs: 4"))
+    c.write_file("n0", {SEQS: 4})
     c["n0"].start()
     c.wait_for_config(revision=1)
     c["n1"].start()

@@ -4,10 +4,11 @@ import json
 
 import pytest
 
-from tests.support.cluster import cluster_of
+from tests.support.cluster_file import cluster_file
 from tests.support.releases import VERSION_0_2_0
-from tests.support.revisions import apply_edit, edit_file, get_target, remove_datasystem, run_command
+from tests.support.revisions import apply_edit, edit_file, get_target, run_command
 from tests.upgrade.upgraded_node import start_old_cluster
+from yrnode import __version__
 
 pytestmark = pytest.mark.long
 
@@ -23,7 +24,7 @@ def list_words(cluster):
 
 
 def test_the_third_reading_waits_for_the_last_node():
-    with start_old_cluster(remove_datasystem(cluster_of(2)) + SERVICES, 2, VERSION_0_2_0) as cluster:
+    with start_old_cluster(cluster_file(2), 2, VERSION_0_2_0, SERVICES) as cluster:
         first, second = cluster["n0"], cluster["n1"]
         pids = cluster.pids()
         first.upgrade()
@@ -36,7 +37,7 @@ def test_the_third_reading_waits_for_the_last_node():
         assert [node.status()["config"]["revision"] for node in (first, second)] == [2, 2]
 
         second.upgrade()
-        cluster.wait("the version", lambda: first.status()["versions"]["reached"] == "0.3.0")
+        cluster.wait("the version", lambda: first.status()["versions"]["reached"] == __version__)
         assert "no change" in run_command(first, "apply", "--rollout")
         assert not get_target(first, "service/s")["pending"]
         assert (cluster.pids(), list_words(cluster)) == (pids, ["true", "true"])

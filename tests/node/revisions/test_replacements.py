@@ -10,22 +10,22 @@ from typing import Any
 
 import pytest
 
-from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
-from tests.support.cluster import address
+from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
+from tests.support.cluster_file import address
 from tests.support.revisions import read_command_line, run_command
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.long]
 
-MORE = """
-spares: {nodes: [n3], after: 5s, at_most_every: 1h}
-network: {timeout: 5s}
-services: {idle: {argv: [sleep, 1001], nodes: [n2]}}
-"""
+MORE = {
+    "spares": {"nodes": ["n3"], "after": "5s", "at_most_every": "1h"},
+    "network.timeout": "5s",
+    "services.idle": {"argv": ["sleep", 1001], "nodes": ["n2"]},
+}
 
 
 def test_a_spare_replaces_lost_and_running_nodes() -> None:
-    with changing_cluster(4, "n1: 1, n2: 1") as c:
-        c.text += MORE
+    with changing_cluster(4, {"n1": 1, "n2": 1}) as c:
+        c.change(MORE)
         c.distribute_file()
         c.start()
         c.wait_for_target(good=1)
@@ -75,8 +75,7 @@ def reject_wrong_names(c: ChangingCluster) -> None:
 
 
 def replace_a_lost_node_by_itself(c: ChangingCluster) -> None:
-    c.edit("max-num-seqs: 8", "max-num-seqs: 16")
-    c.edit("sleep, 1001", "sleep, 1002")
+    c.change({SEQS: 16, "services.idle.argv": ["sleep", 1002]})
     c.apply()
     c.power_off("n2")
     wait_for_ranks(c, "n1", "n3")
@@ -141,8 +140,7 @@ def replace_a_successor_that_is_cut_off(c: ChangingCluster) -> None:
 
 def write_the_successors_into_the_file(c: ChangingCluster) -> None:
     pids = list_pids(c)
-    c.edit("{n1: 1, n2: 1}", "{n2: 1, n1: 1}")
-    c.edit("nodes: [n2]", "nodes: [n1]")
+    c.change({"groups.serve.ranks": {"n2": 1, "n1": 1}, "services.idle.nodes": ["n1"]})
     c.apply()
     assert list_pids(c) == pids
     assert get_spares(c)["successors"] == {}

@@ -7,7 +7,7 @@ import socket
 import tempfile
 from pathlib import Path
 
-from tests.support.node import cluster_text
+from tests.support.cluster_file import node_file
 from yrnode.config.load import parse_cluster_file
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
@@ -17,7 +17,7 @@ from yrnode.programs.specs import build_specs, create_host
 def test_only_the_ports_of_the_running_revision_count_as_free() -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         host = create_host(
-            parse_cluster_file(cluster_text(1).encode(), "file", Path(directory)).cluster, "n0", os.environ
+            parse_cluster_file(str(node_file(1)).encode(), "file", Path(directory)).cluster, "n0", os.environ
         )
         new, running = PreflightContext(host, build_specs(host)[-1:], True), PreflightContext(host, (), True)
         port = host.cluster.groups["serve"].port

@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 
 import pytest
 
-from tests.node.revisions.blue_green import GROUPS, BlueGreen
+from tests.node.revisions.blue_green import GROUPS, BlueGreen, in_both_groups
 from tests.support import vllm
+from tests.support.cluster_file import REMOVED, fake_group
 from tests.support.rank_client import ask
-from tests.support.revisions import apply_edit, edit_file, get_target, read_command_line, run_command, wait_for_target
+from tests.support.revisions import (
+    apply_changes,
+    change_file,
+    get_target,
+    read_command_line,
+    read_file,
+    run_command,
+    wait_for_target,
+)
 from tests.support.routed_node import list_proxy_servers
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 needs_router = pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
+WRONG_FLAG = in_both_groups({"args.max-num-seqs": REMOVED, "args.max-num-seqz": 66})
 pytestmark = pytest.mark.timeout(600)
 
 
@@ -33,8 +41,8 @@ def nodes() -> Iterator[BlueGreen]:
 def check_whole_rollout(nodes: BlueGreen) -> None:
     """Blue also gets another port."""
     router = nodes.pids("router")
-    edit_file(nodes["n1"], f"port: {nodes.blue_port}", f"port: {nodes.spare_port}")
-    apply_edit(nodes["n1"], "max-num-seqs: 64", "max-num-seqs: 65")
+    change_file(nodes["n1"], {"groups.blue.port": nodes.spare_port})
+    apply_changes(nodes["n1"], in_both_groups({"args.max-num-seqs": 65}))
     assert "OUTAGE" not in run_command(nodes["n1"], "rollout", timeout=2 * vllm.READY_S)
     assert nodes.read_flag("blue") == nodes.read_flag("green") == {65}
     nodes.wait_routed(*GROUPS)
@@ -43,7 +51,7 @@ def check_whole_rollout(nodes: BlueGreen) -> None:
 
 
 def check_interrupted_rollout(nodes: BlueGreen) -> None:
-    apply_edit(nodes["n0"], "max-num-seqs: 65", "max-num-seqs: 66")
+    apply_changes(nodes["n0"], in_both_groups({"args.max-num-seqs": 66}))
     with ExitStack() as stack:
         with nodes.keep_blue_busy():
             with nodes.begin_rollout("n0"):
@@ -58,7 +66,7 @@ def check_interrupted_rollout(nodes: BlueGreen) -> None:
 
 def check_failed_rollout(nodes: BlueGreen) -> None:
     green = nodes.pids("rank/green")
-    apply_edit(nodes["n0"], "max-num-seqs", "max-num-seqz")
+    apply_changes(nodes["n0"], WRONG_FLAG)
     assert "blue returns to revision 3" in run_command(nodes["n0"], "rollout", "--force", code=1)
     wait_for_target(nodes["n0"], "blue", revision=3, progress="ready")
     nodes.wait_routed(*GROUPS)
@@ -77,7 +85,7 @@ def test_no_request_is_lost_in_a_whole_an_interrupted_and_a_failed_rollout(nodes
 @pytest.mark.long
 def test_a_rollout_is_withdrawn_if_the_other_group_dies_during_the_drain(nodes: BlueGreen) -> None:
     blue = nodes.pids("rank/blue")
-    apply_edit(nodes["n0"], "max-num-seqs: 64", "max-num-seqs: 65")
+    apply_changes(nodes["n0"], in_both_groups({"args.max-num-seqs": 65}))
     with nodes.keep_blue_busy(), nodes.begin_rollout("n1") as command:
         nodes.wait_routed("green")
         os.kill(nodes["n1"].pids()["rank/green/1"], signal.SIGKILL)
@@ -106,33 +114,34 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
         assert ask(nodes.get_router_url(node), 30)["usage"]["completion_tokens"]
         return nodes[f"n{node}"].pids()["router"]
 
-    apply_edit(n1, "fake-v018: true", "fake-v018: true, wrong-flag: 5")
+    apply_changes(n1, {"router.args.wrong-flag": 5})
     assert "returns to revision 1" in run_command(n1, "rollout", "router", code=1)
     wait_for_target(n1, "router", revision=1, progress="ready")
     wait_for_router(0, *GROUPS)
 
-    assert "OUTAGE" in apply_edit(n1, "wrong-flag", "max-waiting-retries", "--rollout")
+    correction = {"router.args.wrong-flag": REMOVED, "router.args.max-waiting-retries": 5}
+    assert "OUTAGE" in apply_changes(n1, correction, "--rollout")
     pid = wait_for_router(0, *GROUPS)
     assert "--max-waiting-retries 5" in read_command_line(pid)
 
-    red = f"red: {{ranks: {{n1: 1}}, devices: {{n1: [2]}}, port: {nodes.spare_port}, model: demo"
-    apply_edit(n1, "\ngroups:", f"\ngroups:\n  {red}, args: {{served-model-name: demo}}}}")
+    apply_changes(n1, {"groups.red": fake_group({"n1": 1}, nodes.spare_port, devices={"n1": [2]})})
     wait_for_target(n1, "red", progress="ready")
     with nodes.expect_no_outage():
-        assert "OUTAGE" not in apply_edit(n1, "[blue, green]", "[green, red]", "--rollout")
+        assert "OUTAGE" not in apply_changes(n1, {"router.groups": ["green", "red"]}, "--rollout")
         nodes.wait_routed("green", "red")
     # The proxy lists a removed server until it is idle.
     assert wait_for_router(0, "green", "red") == pid
 
-    apply_edit(n0, "router: {node: n0", "router: {node: n1", "--rollout")
+    router_on_n0 = read_file(n0)["router"]
+    apply_changes(n0, {"router.node": "n1"}, "--rollout")
     pid = wait_for_router(1, "green", "red")
 
-    apply_edit(n0, "router: {node: n1", "# router: {node: n0")
+    apply_changes(n0, {"router": REMOVED})
     assert nodes.pids("router") == {"n1 router": pid}
     run_command(n0, "rollout", "router")
     nodes.wait("end of the router", lambda: not nodes.pids("router") and not os.path.exists(f"/proc/{pid}"))
 
-    apply_edit(n1, "# router:", "router:", "--rollout")
+    apply_changes(n1, {"router": router_on_n0}, "--rollout")
     wait_for_router(0, "green", "red")
     assert nodes.pids("rank").items() > ranks.items()
 
@@ -153,20 +162,17 @@ def test_no_request_is_lost_with_real_vllm_and_its_parser_rejects_a_wrong_flag()
     lab = vllm.lab_env()
     with closing(BlueGreen(ROUTER)) as nodes:
         node = nodes["n0"]
-        text = node.config.read_text()
-        for name in nodes.nodes:
-            text = re.sub(r"ranks: \{n0: 1, n1: 1\}, devices: \{.*?\}", f"ranks: {{{name}: 1}}", text, count=1)
-        node.config.write_text(f"{text}env: {json.dumps(vllm.select_rank_env(lab))}\n")
-        edit_file(node, "[python, -m, yrnode.fake_vllm]", f"{vllm.LAB}/venv/bin/vllm")
-        edit_file(node, "model: demo", f"model: {lab['MODELS']}/tiny-dense")
-        flags = "max-model-len: 512, max-num-batched-tokens: 512, enforce-eager: true, dtype: float32"
-        edit_file(node, "fake-token-time: 0.02", flags)
+        flags = {"max-model-len": 512, "max-num-batched-tokens": 512, "enforce-eager": True, "dtype": "float32"}
+        args = {"served-model-name": "demo", "max-num-seqs": 64, **flags}
+        change_file(node, in_both_groups({"model": f"{lab['MODELS']}/tiny-dense", "args": args, "devices": REMOVED}))
+        change_file(node, {"groups.blue.ranks": {"n0": 1}, "groups.green.ranks": {"n1": 1}})
+        change_file(node, {"bin.vllm": f"{vllm.LAB}/venv/bin/vllm", "env": vllm.select_rank_env(lab)})
         nodes.start_serving(vllm.READY_S)
         with nodes.expect_no_outage():
             check_whole_rollout(nodes)
 
         pids = nodes.pids()
-        apply_edit(node, "max-num-seqs", "max-num-seqz")
+        apply_changes(node, WRONG_FLAG)
         rejection = run_command(node, "rollout", code=1).splitlines()[-1]
         assert "vLLM on n0 rejects the flags of blue" in rejection
         assert "--max-num-seqz" in rejection

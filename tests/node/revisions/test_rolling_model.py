@@ -9,14 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.revisions.blue_green import GROUPS, BlueGreen
+from tests.node.revisions.blue_green import GROUPS, BlueGreen, in_both_groups
 from tests.node.revisions.test_rolling_change import ROUTER, needs_router
 from tests.programs.preflight.test_model_files import model as create_model
+from tests.support.cluster_file import REMOVED
 from tests.support.rank_client import ask
-from tests.support.revisions import apply_edit, edit_file, read_command_line, run_command
+from tests.support.revisions import apply_changes, change_file, read_command_line, run_command
 from tests.support.steady_client import SteadyClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), needs_router]
+pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(900), needs_router]
 PROMPT = "the same words " * 700
 _HITS = re.compile(r"^vllm:external_prefix_cache_hits_total\S* (\S+)", re.MULTILINE)
 
@@ -44,7 +45,7 @@ def check_new_model_and_back(nodes: BlueGreen, old: str, new: str) -> None:
     blue = nodes.list_backends()["rank/blue/0"]
     assert not is_prompt_cached(blue)
 
-    apply_edit(node, old, new)
+    apply_changes(node, in_both_groups({"model": new}))
     assert "green will serve meanwhile" in run_command(node, "rollout", "blue")
     assert list_models(nodes) == [new, old]
     assert not is_prompt_cached(blue)
@@ -54,7 +55,7 @@ def check_new_model_and_back(nodes: BlueGreen, old: str, new: str) -> None:
     run_command(node, "rollout")
     assert list_models(nodes) == [new, new]
 
-    edit_file(node, new, old.replace("/v1/", "/v2/"))
+    change_file(node, in_both_groups({"model": old.replace("/v1/", "/v2/")}))
     preview = run_command(node, "apply", "--dry-run")
     assert "empties the cache" in preview
     assert "to avoid the outage, first run yrnode restart cache" in preview
@@ -68,10 +69,10 @@ def check_new_model_and_back(nodes: BlueGreen, old: str, new: str) -> None:
     assert nodes.pids("worker") == workers
 
 
-def check_overwritten_model(nodes: BlueGreen, old: str, new: str) -> None:
+def check_overwritten_model(nodes: BlueGreen, new: str) -> None:
     node, workers = nodes["n0"], nodes.pids("worker")
     next(Path(new).glob("*.safetensors")).touch()
-    apply_edit(node, old, new)
+    apply_changes(node, in_both_groups({"model": new}))
     assert "to avoid the outage, first run yrnode restart cache" in run_command(node, "rollout", "--dry-run")
     run_command(node, "restart", "cache")
     nodes.wait("new workers", lambda: nodes.pids("worker").items().isdisjoint(workers.items()))
@@ -80,11 +81,13 @@ def check_overwritten_model(nodes: BlueGreen, old: str, new: str) -> None:
 
 
 def test_a_new_model_and_back_loses_no_request_and_no_block() -> None:
-    with closing(BlueGreen(ROUTER, has_cache=True)) as nodes:
+    with closing(BlueGreen(ROUTER, cache=True)) as nodes:
         old, new, _ = (str(create_model(nodes.dir / path)) for path in ("v1/glm", "glm-2", "v2/glm"))
-        edit_file(nodes["n0"], "model: demo", f"model: {old}")
+        change_file(nodes["n0"], in_both_groups({"model": old}))
         nodes.start_serving()
-        for check in (check_new_model_and_back, check_overwritten_model):
-            with nodes.expect_no_outage():
-                check(nodes, old, new)
-        assert "requests for the model demo will fail" in apply_edit(nodes["n0"], "served-model-name: demo, ", "")
+        with nodes.expect_no_outage():
+            check_new_model_and_back(nodes, old, new)
+        with nodes.expect_no_outage():
+            check_overwritten_model(nodes, new)
+        output = apply_changes(nodes["n0"], in_both_groups({"args.served-model-name": REMOVED}))
+        assert "requests for the model demo will fail" in output

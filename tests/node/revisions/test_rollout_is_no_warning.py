@@ -2,20 +2,21 @@
 
 import pytest
 
-from tests.support.revisions import apply_edit, run_command
-from tests.support.routed_node import PROXY, running, two_replicas
+from tests.node.revisions.blue_green import in_both_groups
+from tests.support.revisions import apply_changes, run_command
+from tests.support.routed_node import running, two_replicas
 from yrnode.model.cause import FAILURE_REASONS
 
 pytestmark = pytest.mark.long
 
 
 def test_a_rollout_of_groups_and_of_the_router():
-    with running(two_replicas(f"script: {PROXY}")) as node:
+    with running(two_replicas()) as node:
         node.wait_for_etcd()
         earlier_events = len(node.events())
         earlier_output = len(node.output.read_text())
-        apply_edit(node, "fake-token-time: 0.05", "fake-token-time: 0.04", "--rollout")
-        apply_edit(node, "router: {", "router: {env: {A: b}, ")
+        apply_changes(node, in_both_groups({"args.fake-token-time": 0.04}), "--rollout")
+        apply_changes(node, {"router.env.A": "b"})
         run_command(node, "rollout", "router")
         node.wait_ready()
         events = node.events()[earlier_events:]

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
+from tests.support.cluster_file import REMOVED
 from tests.support.revisions import read_command_line, run_command
 
 pytestmark = pytest.mark.long
@@ -15,7 +16,7 @@ WEB = "service/web"
 
 
 def test_a_service_is_added_changed_moved_and_removed() -> None:
-    with changing_cluster(2, "n1: 1") as c:
+    with changing_cluster(2, {"n1": 1}) as c:
         c.start()
         c.wait_for_target(good=1)
         ranks = c.pids("rank")
@@ -36,23 +37,21 @@ def wait_for_service(c: ChangingCluster, revisions: dict[str, int], **expected: 
     c.wait(f"{WEB} with {revisions}", lambda: all(has_settled(get_config(node)) for node in c.list_running()), 120)
 
 
+def set_arguments(c: ChangingCluster, *words: str) -> None:
+    c.change({"services.web.argv": [sys.executable, "-m", "http.server", c.port + 1, "--bind", "<address>", *words]})
+
+
 def add(c: ChangingCluster) -> None:
-    port = c.port + 1
-    c.text += f"""
-services:
-  web:
-    argv: [{sys.executable}, -m, http.server, {port}, --bind, <address>, --directory, /nonexistent/one]
-    nodes: [n0, n1]
-    check: tcp://<address>:{port}
-    needed_by: [serve]
-"""
+    web = {"nodes": ["n0", "n1"], "check": f"tcp://<address>:{c.port + 1}", "needed_by": ["serve"]}
+    c.change({"services.web": web})
+    set_arguments(c, "--directory", "/nonexistent/one")
     assert "starts now on n0, n1" in c.apply()
     wait_for_service(c, {"n0": 2, "n1": 2}, good=2)
 
 
 def change(c: ChangingCluster) -> None:
     pids = c.pids(WEB)
-    c.edit("/nonexistent/one", "/nonexistent/two")
+    set_arguments(c, "--directory", "/nonexistent/two")
     assert f"needs a rollout of {WEB}" in c.apply()
     c["n1"].kill()
     c["n1"].start()
@@ -64,7 +63,7 @@ def change(c: ChangingCluster) -> None:
 
 
 def fail_and_return(c: ChangingCluster) -> None:
-    c.edit("--directory", "--unknown")
+    set_arguments(c, "--unknown", "/nonexistent/two")
     c.apply()
     assert f"{WEB} on n0 returns to revision 3" in run_command(c["n0"], "rollout", code=1)
     wait_for_service(c, {"n0": 3, "n1": 3})
@@ -72,20 +71,20 @@ def fail_and_return(c: ChangingCluster) -> None:
 
 
 def move(c: ChangingCluster) -> None:
-    c.edit("--unknown", "--directory")
-    c.edit("nodes: [n0, n1]", "nodes: [n1]")
+    set_arguments(c, "--directory", "/nonexistent/two")
+    c.change({"services.web.nodes": ["n1"]})
     c.apply()
     pid = c["n1"].pids()[WEB]
     assert f"{WEB} on n0: removed" in run_command(c["n0"], "rollout")
     assert c.pids(WEB) == {f"n1 {WEB}": pid}
-    c.edit("nodes: [n1]", "nodes: [n0]")
+    c.change({"services.web.nodes": ["n0"]})
     assert "starts now on n0" in c.apply()
     run_command(c["n0"], "rollout")
     wait_for_service(c, {"n0": 6})
 
 
 def remove(c: ChangingCluster) -> None:
-    c.text = c.text.partition("\nservices:")[0]
+    c.change({"services": REMOVED})
     c.apply()
     # The next daemon has only what n0 publishes.
     c["n1"].kill()

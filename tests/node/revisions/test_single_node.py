@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.changing_cluster import ChangingCluster, changing_cluster
+from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url, stored
 from tests.support.revisions import read_command_line, run_command
@@ -23,7 +23,7 @@ RANK = "rank/serve/0"
 
 
 def test_only_a_rollout_changes_what_runs() -> None:
-    with changing_cluster(1, "n0: 1") as c:
+    with changing_cluster(1, {"n0": 1}) as c:
         c.start()
         c.wait_for_target(good=1)
         c.run_steps(
@@ -35,15 +35,15 @@ def test_only_a_rollout_changes_what_runs() -> None:
 
 
 def reject_fixed_keys_and_secrets(c: ChangingCluster) -> None:
-    for old, new, message in (
-        (f"client_port: {c.port - 4}", f"client_port: {c.port + 1}", "etcd.client_port cannot change .* --local"),
-        ("./n0/log", "./n0/other", "log_dir cannot change .* --local"),
-        ("./n0/run", "./n0/other", "run_dir can never change"),
-        ("cluster: c", "cluster: other", "cluster can never change"),
-        ("groups:", "env: {HF_TOKEN: hf_swordfish}\ngroups:", "env.HF_TOKEN: it is a secret.*env_from"),
-        ("seqs: 8", "seqs: 8, api-key: swordfish", "api-key: it is a secret.*env_from"),
+    for key, value, message in (
+        ("etcd.client_port", c.port + 1, "etcd.client_port cannot change .* --local"),
+        ("nodes.n0.log_dir", "./n0/other", "log_dir cannot change .* --local"),
+        ("nodes.n0.run_dir", "./n0/other", "run_dir can never change"),
+        ("cluster", "other", "cluster can never change"),
+        ("env.HF_TOKEN", "hf_swordfish", "env.HF_TOKEN: it is a secret.*env_from"),
+        ("groups.serve.args.api-key", "swordfish", "api-key: it is a secret.*env_from"),
     ):
-        c["n0"].config.write_text(c.text.replace(old, new))
+        c.write_file("n0", {key: value})
         output = run_command(c["n0"], "apply", code=2)
         assert re.search(message, output)
         assert "swordfish" not in output
@@ -64,23 +64,23 @@ def restart_daemon_and_reboot(c: ChangingCluster) -> None:
 
 
 def restart_with_pending_revision_and_invalid_file(c: ChangingCluster) -> None:
-    c.edit("seqs: 8", "seqs: 12")
+    c.change({SEQS: 12})
     c.apply()
-    c["n0"].config.write_text(c.text + "checks: {")
+    c["n0"].config.write_text(str(c.file) + "checks: {")
     restart_daemon_and_reboot(c)
     c.wait_for_config(revision=2, unapplied_files=["n0"])
     assert "2 (current)" in run_command(c["n0"], "config", "history")
 
 
 def restart_with_faulty_revision(c: ChangingCluster) -> None:
-    text = c.text
-    c.edit("[python, -m, yrnode.fake_vllm]", "/missing/vllm, etcd: /missing/etcd")
+    good = c.file
+    c.change({"bin": {"vllm": "/missing/vllm", "etcd": "/missing/etcd"}})
     assert re.search("rejected by n0: .*/missing/", c.apply(code=1))
-    c.text += "env_from: [./missing.sh]\n"
+    c.change({"env_from": ["./missing.sh"]})
     assert re.search("rejected by n0: .*missing.sh", c.apply(code=1))
     restart_daemon_and_reboot(c)
     assert "node n0 rejects revision 4" in run_command(c["n0"], "rollout", code=1)
-    c.text = text
+    c.file = good
     assert "needs a rollout" not in c.apply()
 
 
@@ -88,7 +88,7 @@ def forge_revision_in_etcd(c: ChangingCluster) -> None:
     """Every user of the host can write to this etcd."""
     node, proof, name = c["n0"], c.dir / "proof", c["n0"].status()["cluster"]
     (c.dir / "forged.sh").write_text(f"touch {proof}\n")
-    forged, record = Revision(100, c.text + "env_from: [./forged.sh]\n"), stored(node, "serve")
+    forged, record = Revision(100, str(c.file.changed({"env_from": ["./forged.sh"]}))), stored(node, "serve")
     record |= {"generation": record["generation"] + 1, "state": "stopping", "rollout": {"revision": forged.id}}
     for key, value in (
         (f"_config/{name}/{forged.id}", codec.encode(forged)),
@@ -108,10 +108,10 @@ def forge_revision_in_etcd(c: ChangingCluster) -> None:
 
 
 def test_vllm_is_upgraded() -> None:
-    with changing_cluster(1, "n0: 1") as c:
+    with changing_cluster(1, {"n0": 1}) as c:
         for version in ("a", "b"):
             (c.dir / f"{version}.sh").write_text(f"export TOOLKIT={version}\n")
-        c.text += "env_from: [./a.sh]\n"
+        c.change({"env_from": ["./a.sh"]})
         c.distribute_file()
         c.start()
         c.wait_for_target(good=1)
@@ -125,13 +125,13 @@ def read_environment(c: ChangingCluster) -> list[str]:
 
 
 def use_other_program(c: ChangingCluster) -> None:
-    c.edit("[python, -m, yrnode.fake_vllm]", str(install_fake_vllm(c.dir / "new", "0.99.0")))
+    c.change({"bin.vllm": install_fake_vllm(c.dir / "new", "0.99.0")})
     assert re.search("bin.vllm .* needs a rollout of serve", c.apply("--rollout"))
     assert "FAKE_VLLM_VERSION=0.99.0" in read_environment(c)
 
 
 def use_other_script(c: ChangingCluster) -> None:
-    c.edit("a.sh", "b.sh")
+    c.change({"env_from": ["./b.sh"]})
     assert re.search("env_from .* needs a rollout of serve", c.apply("--rollout"))
     assert "TOOLKIT=b" in read_environment(c)
 

@@ -7,21 +7,27 @@ import contextlib
 import pytest
 
 from tests.cli.test_cli_collect import read_archive
-from tests.support.node import RunningNode, cluster_text
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode
 from tests.support.revisions import read_command_line, run_command
 from yrnode.config.yaml import parse_yaml
 
 pytestmark = pytest.mark.long
 
 SECRET = "hush-in-utf-16"
+SPELLINGS = {"n0": "NPU-01", "serve:": "Serve:", "256MB": "256 m", "key: ": "key:\xa0", "false": "no"}
 MORE = "env:\n  NOTE: |\n    \tindented by a tab\n    not indented\n  HINT:\t$HOME/x\t# 注释\n"
 
 
 def test_a_node_runs_from_it() -> None:
-    clean = cluster_text(1, f", --api-key:\xa0{SECRET}, enable-prefix-caching: no", MORE)
-    text = clean.replace("n0", "NPU-01").replace("serve:", "Serve:").replace("256MB", "256 m")
+    # The worker's size is one of the spellings.
+    file = node_file(1, cache=True, args={"--api-key": SECRET, "enable-prefix-caching": False})
+    text = str(file) + MORE
+    for clean, typed in SPELLINGS.items():
+        assert clean in text
+        text = text.replace(clean, typed)
     warning = f"cluster.yaml:{text[: text.index('HINT')].count(chr(10)) + 1}: env.HINT: its $ is passed as it is"
-    with contextlib.closing(RunningNode(text)) as node:
+    with contextlib.closing(RunningNode(file)) as node:
         node.config.write_text(text, encoding="utf-16", newline="\r\n")
         node.start()
         node.wait_ready(240)
