@@ -11,7 +11,7 @@ import pytest
 from tests.ci.parts import WITH_STORE
 from yrnode.extras.fake_vllm.external_cache import build_key
 
-pytestmark = pytest.mark.ascend
+pytestmark = [pytest.mark.ascend, pytest.mark.foreign]
 STORE = "vllm_ascend/distributed/kv_transfer/kv_pool/ascend_store"
 MODELS = ("/models/glm", "/models/glm-5.1", "/models/glm-5_1", f"/models/{'m' * 1100}1", f"/models/{'m' * 1100}2")
 

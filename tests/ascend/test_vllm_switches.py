@@ -9,7 +9,7 @@ from tests.support.ascend import build_env
 from yrnode.config import vllm_switches
 from yrnode.programs.vllm.spec import block_settings
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.foreign, pytest.mark.timeout(1800)]
 
 DESCRIBE_PARSER = """
 import json

@@ -31,8 +31,8 @@ from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception
 from yrnode.programs.vllm.logs.start_log import find_start_markers
 
 FAKE = pytest.param("fake", marks=pytest.mark.long)
-ON_CPU = pytest.param("vllm", marks=[pytest.mark.vllm, pytest.mark.timeout(900)])
-IN_LAB = [pytest.mark.ascend, pytest.mark.timeout(900)]
+ON_CPU = pytest.param("vllm", marks=[pytest.mark.vllm, pytest.mark.foreign, pytest.mark.timeout(900)])
+IN_LAB = [pytest.mark.ascend, pytest.mark.foreign, pytest.mark.timeout(900)]
 
 
 def pytest_generate_tests(metafunc):
