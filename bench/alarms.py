@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from bench.result import Peer, Row
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 from yrnode.config.load import load_cluster
 from yrnode.model.spec import CheckSpec
 from yrnode.programs import specs as components
@@ -45,13 +46,13 @@ def specs(file: Path) -> dict[str, tuple[str, CheckSpec]]:
     return {f"{c.name} {check.name}": (c.kind, check) for c in found for check in c.checks if check.runs_when_ready}
 
 
-def faster(own: Mapping[str, tuple[str, CheckSpec]]) -> str:
-    """The line of a cluster file that makes these checks run `FASTER` times as often."""
+def faster(own: Mapping[str, tuple[str, CheckSpec]]) -> dict[str, dict[str, str]]:
+    """The `checks` of a cluster file that make these checks run `FASTER` times as often."""
     # The period of a canary in the cluster file is that of idle ranks. The check itself runs more often.
     periods = {_key(*one): one[1].params.get("idle_s", one[1].period_s) for one in own.values()}
-    each = (f"{name}: {{period: {s * 1000 / FASTER:g}ms}}" for name, s in periods.items() if name not in KEEP)
+    checks = {name: {"period": f"{s * 1000 / FASTER:g}ms"} for name, s in periods.items() if name not in KEEP}
     # A saturated host is slow, so that alarm would be right.
-    return f"checks: {{{', '.join(each)}, rank.speed: {{mode: off}}}}"
+    return checks | {"rank.speed": {"mode": "off"}}
 
 
 def _key(kind: str, check: CheckSpec) -> str:
@@ -83,14 +84,14 @@ def worth(before: Counts, after: Counts, fast: Mapping[str, tuple[str, CheckSpec
 
 
 def measure(wanted: Set[str]) -> Iterator[Row]:
-    text = cluster_text()
-    with yrnode(text, start=False) as node:
-        node.config.write_text(text + faster(specs(node.config)) + "\n")
+    file = node_file(cache=True)
+    with yrnode(file, start=False) as node:
+        node.config.write_text(str(file.changed({"checks": faster(specs(node.config))})))
         fast = specs(node.config)
         node.start()
         node.wait_ready(120)
         node.wait("all checks in order", lambda: _in_order(node), 30)
-        ports = [int(text.partition("    port: ")[2].split()[0]) + i for i in (0, 1)]
+        ports = [file["groups"]["serve"]["port"] + i for i in (0, 1)]
         last, before = node.events()[-1]["seq"], counted(node.status())
         plain = [0]
         with saturated(ports), probing(ports, plain):

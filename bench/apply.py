@@ -15,35 +15,36 @@ from bench.groups import PROCESSES, ROOT
 from bench.proc import cpu_s
 from bench.result import Row, percentile
 from bench.store import deployed_etcd
-from tests.support.cluster import cluster, cluster_of, free_everywhere
+from tests.support.cluster import cluster
+from tests.support.cluster_file import REMOVED, ClusterFile, cluster_file, free_everywhere
 from tests.support.node import RunningNode
-from tests.support.revisions import get_target, remove_datasystem
+from tests.support.revisions import get_target
 
 NAMES_8, NAMES_256 = ("apply",), ("apply-256",)
 RUNS = 5
 START_S = 300.0
 PAUSE_S = 8.0
 """After a revision, the nodes check its flags and collect facts about themselves."""
-FLAG = ", max-num-seqs: 1"
+FLAG = "max-num-seqs"
 
 
 def measure_8(wanted: Set[str]) -> Iterator[Row]:
-    with cluster(remove_datasystem(cluster_of(8, args=FLAG)), 8) as nodes:
+    with cluster(cluster_file(8, args={FLAG: 1}), 8) as nodes:
         nodes.wait_ready(START_S)
         yield _measure_applies("apply", nodes["n0"], 8, "8 daemons on this host's cores, each with a fake vLLM")
 
 
 def measure_256(wanted: Set[str], count: int = 256) -> Iterator[Row]:
     """Node n0 is a daemon without a rank. Each agent has one."""
-    text = cluster_of(
-        count + 1, args=FLAG, at=lambda i: f"127.0.{i // 200}.{i % 200 + 2}", first=free_everywhere(1, 5)
+    file = cluster_file(
+        count + 1, args={FLAG: 1}, at=lambda i: f"127.0.{i // 200}.{i % 200 + 2}", first=free_everywhere(1, 5)
     )
-    text = re.sub("cluster: .*", "cluster: agents", remove_datasystem(text)).replace("n0: 1, ", "")
+    file = file.changed({"cluster": "agents", "groups.serve.ranks.n0": REMOVED})
     with contextlib.ExitStack() as stack:
         url = stack.enter_context(deployed_etcd()).url
         # In memory, because real nodes do not share a disk.
         where = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="yrb-", dir="/dev/shm")))
-        node = RunningNode(re.sub("etcd: .*", f'etcd: {{external: ["{url}"]}}', text), "n0", where)
+        node = RunningNode(file.changed({"etcd": {"external": [url]}}), "n0", where)
         stack.callback(node.close)
         node.start()
         for first in range(1, PROCESSES + 1):
@@ -67,9 +68,10 @@ def _measure_applies(name: str, node: RunningNode, count: int, note: str) -> Row
     assert node.process is not None
     # Not the file that these nodes share: an operator edits that of one node.
     samples, used, new = [], [], node.dir / "new.yaml"
+    file = ClusterFile.parse(node.config.read_text())
     for run in range(1, RUNS + 1):
         time.sleep(PAUSE_S)
-        new.write_text(node.config.read_text().replace(FLAG, f", max-num-seqs: {run + 1}"))
+        new.write_text(str(file.changed({f"groups.serve.args.{FLAG}": run + 1})))
         started_at, before_s = time.monotonic(), cpu_s(node.process.pid)
         result = node.cli("apply", str(new), "--yes", timeout=START_S)
         samples.append(time.monotonic() - started_at)

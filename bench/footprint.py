@@ -10,9 +10,9 @@ import psutil
 
 from bench.proc import rss_mib
 from bench.result import Row
+from tests.support.cluster_file import node_file
 from tests.support.flood import flooded
-from tests.support.node import BIN, cluster_text, yrnode
-from tests.support.revisions import remove_datasystem
+from tests.support.node import BIN, yrnode
 
 NAMES = ("help", "probe", "init-rss", "flood-status", "flood-rss")
 RUNS = 10
@@ -21,7 +21,7 @@ RUNS = 10
 def measure(wanted: Set[str]) -> Iterator[Row]:
     yield Row("help", _repeat(lambda: subprocess.run([BIN / "yrnode", "--help"], capture_output=True, check=True)))
     # The shell appends the flag, and becomes the init.
-    with yrnode(remove_datasystem(cluster_text(ranks=1)), start=False) as node:
+    with yrnode(node_file(ranks=1), start=False) as node:
         node.start(prefix=("sh", "-c", 'exec "$@" --init', "sh"))
         node.wait_ready()
         assert node.process is not None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import compileall
-import re
 import resource
 import time
 from collections.abc import Callable
@@ -14,7 +13,8 @@ from statistics import median
 
 from bench.growth_clusters import GROUP, ME, NOW, make
 from tests.api.api_thread import served
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import name_nodes, node_file
+from tests.support.node import RunningNode, yrnode
 from yrnode.config.load import load_cluster
 from yrnode.store.etcd import Store
 from yrnode.store.http_transport import HttpTransport
@@ -27,11 +27,10 @@ def measure_status(stage: str, nodes: int) -> dict[str, tuple[float, float]]:
     """Return the CPU seconds of client and server together, and the elapsed seconds, by kind of client."""
     # As in an installed package.
     compileall.compile_dir(Path(__file__).parent.parent / "yrnode", quiet=1)
-    others = "".join(f", n{i}: {{address: 127.1.{i // 250}.{i % 250 + 1}}}" for i in range(1, nodes))
-    text = cluster_text(ranks=8).replace("{address: 127.0.0.1}", "{address: 127.0.0.1}" + others)
-    text = text.replace("n0: 8", ", ".join(f"n{i}: 8" for i in range(nodes)))
-    text = re.sub(r"    port: \d+", "    port: 8100", text)
-    node = RunningNode(text, ME)
+    others = {f"nodes.n{i}.address": f"127.1.{i // 250}.{i % 250 + 1}" for i in range(1, nodes)}
+    ranks = dict.fromkeys(name_nodes(nodes), 8)
+    file = node_file(cache=True).changed({**others, "groups.serve.ranks": ranks, "groups.serve.port": 8100})
+    node = RunningNode(file, ME)
 
     def run_request() -> None:
         if (code := node.get("/status")[0]) != 200:
@@ -45,8 +44,8 @@ def measure_status(stage: str, nodes: int) -> dict[str, tuple[float, float]]:
         with served(node.dir) as api:
             api.node.state = make(stage, ranks=8, nodes=nodes).create_snapshot(NOW)
             api.node.identity = replace(api.node.identity, cluster=load_cluster(str(node.config)).cluster)
-            node.config.write_text(text.replace(node.api, f"127.0.0.1:{api.port}"))
             node.api = f"127.0.0.1:{api.port}"
+            node.config.write_text(str(file.changed({"api.listen": node.api})))
             return {"GET /status": _measure(run_request), "yrnode status": _measure(run_command)}
     finally:
         node.close()
@@ -69,7 +68,7 @@ def _measure(work: Callable[[], None]) -> tuple[float, float]:
 
 def list_idle_writes(seconds: float) -> list[str]:
     """Return the keys that a serving daemon writes while its status is read. A single node republishes no key."""
-    with yrnode(cluster_text()) as node:
+    with yrnode(node_file(cache=True)) as node:
         node.wait_ready(180)
         # The last phase and the facts of the node follow its readiness.
         time.sleep(seconds)

@@ -17,7 +17,7 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.cluster import cluster_of, free_everywhere
+from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.process import instance_record, json_file, process_table
@@ -29,24 +29,23 @@ REQUEST_EACH_S = 0.5
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
-def cluster_file() -> str:
+def build_file() -> ClusterFile:
     """One node with etcd, a worker and two groups of fake vLLM ranks, on free ports."""
     first = free_everywhere(1, 8)
-    rank = "model: demo, args: {served-model-name: demo}, kv_connector: {ascend_store: {}}"
-    groups = (
-        f"\n  serve: {{ranks: {{n0: 2}}, port: {first + 4}, {rank}}}"
-        f"\n  second: {{ranks: {{n0: 1}}, port: {first + 6}, devices: {{n0: [2]}}, {rank}}}"
-    )
-    text = cluster_of(1, groups=groups, first=first)
+    groups = {
+        "serve": fake_group({"n0": 2}, first + 4, cache=True),
+        "second": fake_group({"n0": 1}, first + 6, cache=True, devices={"n0": [2]}),
+    }
+    file = cluster_file(1, cache=True, first=first, groups=groups)
     # The worker must survive a drill that stops etcd for 8 s.
-    return text.replace("node_timeout: 5s, node_dead_timeout: 10s", "node_timeout: 10s, node_dead_timeout: 30s")
+    return file.changed({"datasystem.node_timeout": "10s", "datasystem.node_dead_timeout": "30s"})
 
 
 class Node(RunningNode):
     """`keep`: whether a killed daemon is restarted at once, as by systemd."""
 
     def __init__(self) -> None:
-        super().__init__(cluster_file(), "n0")
+        super().__init__(build_file(), "n0")
         self.run_dir = self.dir / "n0/run"
         self.keep = True
         self.starts = 0

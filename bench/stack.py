@@ -16,7 +16,8 @@ from typing import Any
 from bench import groups, guides, peers
 from bench.proc import cpu_s, rss_mib
 from bench.result import Peer, Row, peer, percentile
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.releases import VERSION_0_2_0, build_release
 
 IDLE = ("idle-rss", "idle-cpu", "livez")
@@ -43,9 +44,9 @@ RELEASE = VERSION_0_2_0
 
 
 @contextlib.contextmanager
-def _create_node(text: str, release: str = "") -> Iterator[RunningNode]:
+def _create_node(file: ClusterFile, release: str = "") -> Iterator[RunningNode]:
     """A node of this checkout or of a release, not started yet. Both have their bytecode, as an installation has."""
-    with yrnode(text, start=False) as node:
+    with yrnode(file, start=False) as node:
         if release:
             node.program = build_release(release) / "yrnode"
         else:
@@ -59,13 +60,13 @@ def measure(wanted: Set[str]) -> Iterator[Row]:
     if wanted.isdisjoint({*IDLE, *FREEZES}):
         yield from groups.measure_node_loss(wanted)
         return
-    checks = f"checks: {{rank.progress: {{stall_timeout: {STALL_S}s}}}}"
-    with _create_node(cluster_text(more=checks)) as node:
+    checks = {"rank.progress": {"stall_timeout": f"{STALL_S}s"}}
+    with _create_node(node_file(cache=True, checks=checks)) as node:
         idle: Row | None = None
         if wanted.isdisjoint(IDLE):
             node.start()
         else:
-            with _create_node(cluster_text(more=checks), RELEASE) as earlier:
+            with _create_node(node_file(cache=True, checks=checks), RELEASE) as earlier:
                 idle, *rows = _idle(node, earlier)
             yield from (idle, *rows)
         for name, (drill, target, times) in FREEZES.items():
@@ -212,7 +213,7 @@ def metrics(wanted: Set[str]) -> Iterator[Row]:
 
 def _scrape(release: str = "") -> tuple[list[float], float]:
     """The milliseconds of each scrape, and the daemon's CPU time divided by their number."""
-    with _create_node(cluster_text(ranks=16), release) as node:
+    with _create_node(node_file(ranks=16, cache=True), release) as node:
         node.start()
         node.wait_ready(150)
         time.sleep(SETTLE_S)
@@ -230,7 +231,7 @@ def cold(wanted: Set[str]) -> Iterator[Row]:
 
 
 def _cold(release: str = "") -> float:
-    with _create_node(cluster_text(), release) as node:
+    with _create_node(node_file(cache=True), release) as node:
         began = time.monotonic()
         node.start()
         node.wait("livez", lambda: node.get("/livez")[0] == 200, 30)

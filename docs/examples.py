@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from ruamel.yaml import YAML
 
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.main import main as run_command
@@ -200,8 +201,9 @@ def record_command(nodes: Nodes, node: str, *words: str) -> str:
 def main() -> None:
     stack = DemoStack(nodes=2)
     # Ranks that load for some seconds can be seen while they start.
-    name = "served-model-name: demo"
-    stack.config.write_text(stack.config.read_text().replace(name, f"{name}, fake-load-time: 4"))
+    data = YAML().load(stack.config)
+    data["groups"]["serve"]["args"]["fake-load-time"] = 4
+    YAML().dump(data, stack.config)
     try:
         stack.start()
         nodes = Nodes(stack)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import shutil
 import sys
 import tempfile
@@ -16,7 +14,7 @@ from typing import Any, Protocol
 from bench.about import ROOT
 from bench.outages.judge import MODEL
 from bench.outages.record import Restart
-from tests.support.cluster import address, cluster_of, free_everywhere
+from tests.support.cluster_file import ClusterFile, address, cluster_file, free_everywhere
 from yrnode.config.load import read_file_to_run
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs import specs
@@ -121,8 +119,8 @@ class Deployment:
         # The path is short, because sockets are created in it.
         self.dir = Path(tempfile.mkdtemp(prefix="yro-", dir="/tmp"))
         self.nodes = [f"n{i}" for i in range(layout.nodes)]
-        self.text = self._build_cluster_file(load, has_relay)
-        (self.dir / "cluster.yaml").write_text(self.text)
+        self.file = self._build_cluster_file(load, has_relay)
+        (self.dir / "cluster.yaml").write_text(str(self.file))
         cluster = read_file_to_run(self.dir / "cluster.yaml").cluster
         hosts = [specs.create_host(cluster, node, os.environ) for node in self.nodes]
         self.specs: dict[str, ComponentSpec] = {s.name: s for host in hosts for s in specs.build_specs(host)}
@@ -139,29 +137,28 @@ class Deployment:
     def remove(self) -> None:
         shutil.rmtree(self.dir, ignore_errors=True)
 
-    def _build_cluster_file(self, load: str, has_relay: bool) -> str:
+    def _build_cluster_file(self, load: str, has_relay: bool) -> ClusterFile:
         first = free_everywhere(self.layout.nodes, 11)
-        groups = "".join(
-            f"\n  {name}: {json.dumps(self._build_group(name, number, first + 5 + 3 * number, load))}"
+        groups = {
+            name: self._build_group(name, number, first + 5 + 3 * number, load)
             for number, name in enumerate(self.layout.groups)
-        )
+        }
         checks: dict[str, Mapping[str, str]] = {"rank.progress": {"stall_timeout": f"{self.timeouts.stall_s:g}s"}}
         # The calibration of a new model sends requests for minutes, so no rank would be idle.
         checks |= {"rank.answers": {"mode": "off"}} if load == "idle" else {}
         checks |= self.settings.checks
-        more = f"checks: {json.dumps(checks)}\nnetwork: {{check_addresses: false}}"
+        keys: dict[str, Any] = {"bin.python": sys.executable, "checks": checks, "network.check_addresses": False}
         if self.layout.routing:
             router = {"node": "n0", "port": first + 4, "script": str(Path(__file__).with_name("router.py"))}
             router |= {"args": {"fake-faults": str(self.get_faults_dir("router"))}, "env": {"PYTHONPATH": str(ROOT)}}
-            more += f"\nrouter: {json.dumps({**router, **self.layout.routing, 'relay': has_relay})}"
+            keys["router"] = {**router, **self.layout.routing, "relay": has_relay}
         elif has_relay:
             urls = [f"http://{address(node)}:{first + 5}" for node in range(self.layout.nodes)]
             argv = [sys.executable, str(ROOT / "yrnode/extras/demo/router.py"), str(first + 10), *urls]
             router = {"node": "n0", "port": first + 4, "kind": "command", "argv": argv}
-            more += f"\nrouter: {json.dumps({**router, 'relay': {'router_port': first + 10}})}"
-        text = cluster_of(self.layout.nodes, groups=groups, more=more, at=address, first=first)
-        text = text.replace("bin: {", f"bin: {{python: {sys.executable}, ")
-        return text if self.settings.has_cache else re.sub("datasystem: .*", "datasystem: false", text)
+            keys["router"] = {**router, "relay": {"router_port": first + 10}}
+        file = cluster_file(self.layout.nodes, cache=self.settings.has_cache, first=first, groups=groups)
+        return file.changed(keys)
 
     def _build_group(self, name: str, number: int, port: int, load: str) -> dict[str, Any]:
         keys, timeouts = self.layout.groups[name], self.timeouts

@@ -21,7 +21,7 @@ SINGLE_COMPONENTS = ("router", "relay", "worker", "etcd")
 class Yrnode:
     def __init__(self, deployment: Deployment, http: aiohttp.ClientSession) -> None:
         self._deployment, self._http = deployment, http
-        self._nodes = [RunningNode(deployment.text, name, deployment.dir) for name in deployment.nodes]
+        self._nodes = [RunningNode(deployment.file, name, deployment.dir) for name in deployment.nodes]
         self._statuses: list[dict[str, Any]] = []
         self._last_event = 0
         self._problems: dict[str, None] = {}

@@ -6,7 +6,6 @@ bare start share one directory of compiled files, which the first start has fill
 
 from __future__ import annotations
 
-import json
 import tempfile
 from collections.abc import Iterator, Set
 from pathlib import Path
@@ -16,11 +15,11 @@ from bench.serve_again.lab import Measurements
 from bench.serve_again.restarts import compare_starts
 from tests.ci.parts import RELEASES
 from tests.support import ascend
-from tests.support.node import cluster_text
+from tests.support.cluster_file import ClusterFile, node_file
 
 ALL = "serve-again-ascend"
 NAMES = KILLED, STANDBY, FORK = f"{ALL}-killed", f"{ALL}-standby", f"{ALL}-fork"
-FLAGS = "served-model-name: tiny, quantization: ascend, max-model-len: 8192"
+FLAGS = {"served-model-name": "tiny", "quantization": "ascend", "max-model-len": 8192}
 
 
 def measure(lab: Measurements, names: Set[str]) -> Iterator[Row]:
@@ -34,9 +33,12 @@ def measure(lab: Measurements, names: Set[str]) -> Iterator[Row]:
             yield from compare_starts(lab, names, (KILLED, node), standbys)
 
 
-def build_cluster(release: ascend.AscendLab, *, standby: bool = False, **variables: str) -> str:
-    text = cluster_text(ranks=1, more=f"restarts: {{compile_dir: {release.dir / 'compiled'}}}")
-    text = text.replace("[python, -m, yrnode.fake_vllm]", str(release.vllm))
-    text = text.replace("served-model-name: demo", FLAGS).replace("model: demo", f"model: {release.get_model()}")
-    keys = f"env: {json.dumps(ascend.RANK_ENV | ascend.STANDBY_ENV | variables)}\n    standby: {json.dumps(standby)}"
-    return text.replace("kv_connector: {ascend_store: {}}", keys)
+def build_cluster(release: ascend.AscendLab, *, standby: bool = False, **variables: str) -> ClusterFile:
+    changes = {
+        "bin.vllm": release.vllm,
+        "groups.serve.model": release.get_model(),
+        "groups.serve.env": ascend.RANK_ENV | ascend.STANDBY_ENV | variables,
+        "groups.serve.standby": standby,
+        "restarts.compile_dir": release.dir / "compiled",
+    }
+    return node_file(ranks=1, args=FLAGS).changed(changes)

@@ -6,7 +6,6 @@ A container is a mount namespace with an empty /tmp, which contains HOME. Its in
 from __future__ import annotations
 
 import contextlib
-import re
 import shlex
 import sys
 import tempfile
@@ -43,10 +42,10 @@ def _describe_start(compiled: Counter[str], ready_s: float) -> str:
 def _start_container(lab: Measurements, volume: Path) -> tuple[Counter[str], float]:
     """Return the numbers of files that were compiled until the first answer, and the seconds until then."""
     env = {name: value for name, value in lab.env.items() if name not in SHARED_CACHES}
-    text = vllm.real(env | CPU_VARIABLES, args={"enforce-eager": False}) + f"restarts: {{compile_dir: {volume}}}\n"
+    cluster = vllm.real(env | CPU_VARIABLES, args={"enforce-eager": False}).changed({"restarts.compile_dir": volume})
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as scratch,
-        contextlib.closing(vllm.RealNode(re.sub("datasystem: .*", "datasystem: false", text))) as node,
+        contextlib.closing(vllm.RealNode(cluster)) as node,
         vllm.Shm(node) as shm,
     ):
         began_at = time.time()

@@ -30,7 +30,7 @@ def measure_retry(lab: Measurements, names: Set[str]) -> Iterator[Row]:
 def measure_scale_down(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     samples, notes = list[float](), list[str]()
     for engine_s in SCALE_DOWN_TIMES_S:
-        with fault_tolerance.run_tolerant_cluster("0.35.0", f", fake-scale-down-time: {engine_s}") as cluster:
+        with fault_tolerance.run_tolerant_cluster("0.35.0", {"fake-scale-down-time": engine_s}) as cluster:
             shm = vllm.Shm(cluster["n0"])
             shm.ours.update(*map(vllm.paths_mapped, cluster.list_processes(fault_tolerance.ALL)))
             assert shm.ours

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from tests.support import vllm
+from tests.support.cluster_file import ClusterFile
 
 
 @dataclass(frozen=True)
@@ -20,9 +20,9 @@ class Measurements:
     leftovers: list[set[str]] = field(default_factory=list)
 
     @contextlib.contextmanager
-    def run_node(self, text: str) -> Iterator[vllm.RealNode]:
-        """Run a cluster file without its datasystem. The node is ready when the block begins."""
-        with vllm.running(re.sub(r"datasystem: .*", "datasystem: false", text)) as node:
+    def run_node(self, file: ClusterFile) -> Iterator[vllm.RealNode]:
+        """Run a cluster file. The node is ready when the block begins."""
+        with vllm.running(file) as node:
             yield node
             left = node.shm.left()
         self.leftovers.append(left | node.shm.left())

@@ -19,6 +19,7 @@ from bench.result import Row
 from bench.serve_again.bare_start import Times, measure_bare_start, wait_for_answers
 from bench.serve_again.lab import Measurements
 from tests.support import vllm
+from tests.support.cluster_file import ClusterFile
 from tests.support.keys import reset_failures
 from yrnode.cli.table import format_table
 from yrnode.model.rank_start import StartPhase
@@ -33,14 +34,14 @@ PHASES = ("detect", "stop", "clean", *(phase.value for phase in StartPhase), "to
 def measure(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     with lab.run_node(vllm.real(lab.env, model="tiny-moe", ranks=2)) as node:
         if names & {KILLED, STANDBY}:
-            text = vllm.real(lab.env, model="tiny-moe", ranks=2, more="    standby: true\n")
-            yield from compare_starts(lab, names, (KILLED, node), {STANDBY: text})
+            file = vllm.real(lab.env, model="tiny-moe", ranks=2, standby=True)
+            yield from compare_starts(lab, names, (KILLED, node), {STANDBY: file})
         if HANG in names:
             yield _measure_hang(node)
 
 
 def compare_starts(
-    lab: Measurements, names: Set[str], plain: tuple[str, vllm.RealNode], standbys: Mapping[str, str]
+    lab: Measurements, names: Set[str], plain: tuple[str, vllm.RealNode], standbys: Mapping[str, ClusterFile]
 ) -> Iterator[Row]:
     """`plain`: the row and the node whose ranks the bare start copies. `standbys`: cluster files by row."""
     nodes = dict([plain])

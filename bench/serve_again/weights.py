@@ -51,7 +51,7 @@ def _compare_loading(name: str, lab: Measurements, model: Path) -> Row:
     _evict_model(model)
     by_hand = Peer("by hand", _load_by_hand(lab, model), 1)
     _evict_model(model)
-    control = Peer("without read-ahead", _load_by_yrnode(lab, model, "restarts: {read_ahead: false}"), 1)
+    control = Peer("without read-ahead", _load_by_yrnode(lab, model, restarts={"read_ahead": False}), 1)
     _evict_model(model)
     resident_s = threads.POOL.submit(_wait_until_resident, model)
     loaded_s = _load_by_yrnode(lab, model)
@@ -59,8 +59,8 @@ def _compare_loading(name: str, lab: Measurements, model: Path) -> Row:
     return Row(name, (loaded_s,), (by_hand, control), note)
 
 
-def _load_by_yrnode(lab: Measurements, model: Path, more: str = "") -> float:
-    with lab.run_node(f"{vllm.real(lab.env, model=model.name, args=ARGS)}\n{more}\n") as node:
+def _load_by_yrnode(lab: Measurements, model: Path, **keys: object) -> float:
+    with lab.run_node(vllm.real(lab.env, model=model.name, args=ARGS).changed(keys)) as node:
         (loaded_s,) = map(float, _LOADED.findall((node.dir / "log/rank-serve-0.log").read_text()))
     return loaded_s
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from bench.wrong_answers.healthy import count_outcomes
 from tests.support import vllm
+from tests.support.cluster_file import ClusterFile
 from tests.support.node import RunningNode, yrnode
-from tests.support.revisions import remove_datasystem
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE
 
@@ -31,10 +31,10 @@ BLOCK_SIZE, CHATS = 32, 4
 Result = tuple[str, bool]
 
 
-def build_cluster(lab: dict[str, str]) -> str:
+def build_cluster(lab: dict[str, str]) -> ClusterFile:
     env = {**lab, "PYTHONPATH": str(HERE), "FAULT_FILE": f"{lab['MODELS']}/smol/fault"}
     args = {"max-num-seqs": 16, "block-size": BLOCK_SIZE, "worker-cls": "faulty_worker.FaultyWorker"}
-    return remove_datasystem(vllm.real(env, model="smol/healthy", args=args))
+    return vllm.real(env, model="smol/healthy", args=args)
 
 
 def get_detail(node: RunningNode) -> str:
@@ -61,10 +61,10 @@ def measure_report(node: RunningNode, fault: str, file: Path) -> Result:
     return f"{fault}: reported after {seconds:.0f} s, {state}; {get_detail(node)}", seconds <= LIMIT_S
 
 
-def measure_rollout(node: RunningNode, fault: str, text: str) -> Result:
+def measure_rollout(node: RunningNode, fault: str, file: ClusterFile, models: Path) -> Result:
     """The faults of the weights and of the tokenizer are in a copy of the model, which has another path."""
-    old, new = ("smol/fault", "smol/cache-fault") if fault == "cache" else ("smol/healthy", f"smol/{fault}")
-    node.config.write_text(text.replace(old, new))
+    key, name = ("env.FAULT_FILE", "cache-fault") if fault == "cache" else ("model", fault)
+    node.config.write_text(str(file.changed({f"groups.serve.{key}": models / name})))
     node.cli("apply", "--yes").check_returncode()
     done = node.cli("rollout", "serve", "--yes", "--drain", "0s", timeout=2 * vllm.READY_S)
     has_returned = done.returncode == 1 and "wrong answers" in done.stderr and "returns to revision" in done.stderr
@@ -96,14 +96,14 @@ def measure(faults: list[str], probes: int) -> Iterator[Result]:
     subprocess.run([f"{vllm.LAB}/venv/bin/python", HERE / "models.py", models], check=True)
     (models / "fault").write_text("")
     (models / "cache-fault").write_text("cache")
-    with yrnode(text := build_cluster(lab)) as node:
+    with yrnode(file := build_cluster(lab)) as node:
         node.wait_ready(vllm.READY_S)
         yield measure_calibration(node)
         yield from measure_alarms(node, models / "healthy", probes)
         for fault in faults:
             yield measure_report(node, fault, models / "fault")
             (models / "fault").write_text("")
-            yield measure_rollout(node, fault, text)
+            yield measure_rollout(node, fault, file, models)
 
 
 def main() -> int:

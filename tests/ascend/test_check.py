@@ -10,6 +10,7 @@ import pytest
 from tests.support import netns
 from tests.support.ascend import EXAMPLES, WITHOUT_BACKEND, create_lab, list_named_releases, render
 from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
+from tests.support.cluster_file import STORE
 from yrnode.config.load import load_cluster
 from yrnode.model.versions import parse_version
 from yrnode.programs import specs
@@ -18,10 +19,9 @@ from yrnode.programs.vllm.preflight.vllm_flags import check_ranks
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
 OLD_MODULE = "vllm_ascend.distributed.mooncake_connector"
-STORE = {"ascend_store": {}}
 
 
-def build_file(lab, groups, more=""):
+def build_file(lab, groups, **settings):
     """All groups have the dense model, and their own ports and devices on n0."""
     built = {}
     for index, (name, own) in enumerate(groups.items()):
@@ -29,7 +29,8 @@ def build_file(lab, groups, more=""):
         count = keys["ranks"]["n0"] * keys.get("tensor_parallel", 1)
         first = sum(len(group["devices"]["n0"]) for group in built.values())
         built[name] = build_group(lab, model="dense", devices={"n0": list(range(first, first + count))}, **keys)
-    return build_cluster_file(lab, built, more=more)
+    has_store = any("ascend_store" in group.get("kv_connector", {}) for group in groups.values())
+    return build_cluster_file(lab, built, cache=has_store, **settings)
 
 
 def build_pair(prefill, decode, kv_port, *, decode_size=1, **mooncake):
@@ -40,17 +41,17 @@ def build_pair(prefill, decode, kv_port, *, decode_size=1, **mooncake):
     }
 
 
-def run_check(text, *options):
+def run_check(file, *options):
     """Return the exit code, the findings by name, and standard error."""
-    with running(text, 1, start=False) as cluster:
+    with running(file, 1, start=False) as cluster:
         done = cluster.nodes["n0"].cli("check", "-o", "json", *options, timeout=600)
     assert done.returncode in (0, 1), done.stderr
     return done.returncode, {finding["name"]: finding for finding in json.loads(done.stdout)["checks"]}, done.stderr
 
 
-def probe_file(lab, text, directory):
+def probe_file(lab, file, directory):
     """The lab's error for the first rank of each group, without its type and place."""
-    (directory / "cluster.yaml").write_text(text)
+    (directory / "cluster.yaml").write_text(str(file))
     results = lab.probe([render(directory / "cluster.yaml", directory)], level=2, model="dense", ranks=["rank/*/0"])
     pattern = r"^\w+: (1 validation error for \w+ (Value error|Assertion failed), )?| \[type=.*| \(\w+\.py:\d+\)$"
     return {result["rank"].split("/")[1]: re.sub(pattern, "", result["error"] or "") for result in results}
@@ -66,9 +67,9 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
         **build_pair("stale-p", "stale-d", 36000, module_path=OLD_MODULE),
         **build_pair("small-p", "large-d", 37000, decode_size=2),
     }
-    text = build_file(lab, groups)
-    causes = probe_file(lab, text, tmp_path)
-    code, found, errors = run_check(text)
+    file = build_file(lab, groups)
+    causes = probe_file(lab, file, tmp_path)
+    code, found, errors = run_check(file)
     assert code == 1
     assert errors.startswith("waiting for vLLM to check external, headless")
     accepted = {"headless", "external", "stale-p", "stale-d"} if lab.release == "0.18.0" else {"headless"}
@@ -94,15 +95,15 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
 def test_the_printed_cure_makes_the_store_usable(lab, tmp_path):
     lab = create_lab(lab.release, tmp_path / "own")
     router = {"node": "n0", "script": str(lab.proxy), "groups": ["a", "b"], "user": "root"}
-    text = build_file(lab, {name: {"kv_connector": STORE} for name in "ab"}, f"router: {json.dumps(router)}\n")
-    _, found, _ = run_check(text, "--quick")
+    file = build_file(lab, {name: {"kv_connector": STORE} for name in "ab"}, router=router)
+    _, found, _ = run_check(file, "--quick")
     assert found["router's imports"]["severity"] == "good"
     if lab.release == WITHOUT_BACKEND:
         assert "0001-Implement-yuanrong-backend.patch" in found["vllm-ascend"]["advice"]
     elif command := found["vllm-ascend"].get("command"):
         for _ in range(2):
             subprocess.run(["sh", "-c", command], check=True, timeout=60)
-        code, found, errors = run_check(text, "--quick")
+        code, found, errors = run_check(file, "--quick")
         assert code == 0, errors
     else:
         assert found["vllm-ascend"]["severity"] == "good"
@@ -172,8 +173,8 @@ def test_only_certain_errors_are_blockers(lab, tmp_path):
         "variable": {"env": {"VLLM_UNKNOWN": "1"}, "args": {"fail-on-environ-validation": True}},
         "plain": {"args": {"fail-on-environ-validation": True}},
     }
-    text = build_file(lab, groups).replace(str(lab.get_model("dense")), "someone/model", 1)
-    _, found, _ = run_check(text)
+    file = build_file(lab, groups).changed({"groups.named.model": "someone/model"})
+    _, found, _ = run_check(file)
     severities = {name: found[f"vLLM for {name}"]["severity"] for name in groups}
     expected = dict.fromkeys(groups, "blocker") | {"named": "not here", "draft": "warning", "plain": "good"}
     assert severities == expected, found
@@ -181,8 +182,8 @@ def test_only_certain_errors_are_blockers(lab, tmp_path):
 
 @pytest.mark.one_release
 def test_the_advice_for_a_dense_model_serves_and_a_check_does_not_disturb_it(lab):
-    text = build_file(lab, {"serve": {"ranks": {"n0": 2}, "mode": "headless"}})
-    with running(text, 1) as cluster:
+    file = build_file(lab, {"serve": {"ranks": {"n0": 2}, "mode": "headless"}})
+    with running(file, 1) as cluster:
         node = cluster.nodes["n0"]
         done = node.cli("check", timeout=600)
         assert done.returncode == 0, done.stdout

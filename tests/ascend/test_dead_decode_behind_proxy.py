@@ -17,7 +17,8 @@ def get_service(node):
 
 
 def test_decode_is_named_and_is_the_only_one_to_restart(lab, tmp_path):
-    with running(build_prefill_decode_file(lab), 2) as cluster:
+    # The cache worker shows that the machine of decode is up while its daemon is away.
+    with running(build_prefill_decode_file(lab, cache=True), 2) as cluster:
         first, second = cluster["n0"], cluster["n1"]
         cluster.wait("a test", lambda: check(first, "completion", "router")[0] == "ok", 120)
         others = {name: first.pids()[name] for name in ("router", "rank/prefill/0")}

@@ -1,10 +1,9 @@
 """`yrnode init` and `deploy` on two hosts with real vllm-ascend, which only a login has in its PATH."""
 
-import json
-
 import pytest
 
 from tests.support.ascend import RANK_ENV
+from tests.support.cluster_file import ClusterFile
 from tests.support.ssh_site import ADDRESS, PROGRAMS, VENV, SshSite
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1200), pytest.mark.releases("0.35.0rc1")]
@@ -19,5 +18,6 @@ def test_two_hosts_serve(lab):
         assert "no external KV cache: npu1, npu2: vllm-ascend with datasystem" in site.run(
             "init", "--hosts=npu[1-2]", *flags
         )
-        site.edit("\nrouter:", f"\nenv: {json.dumps(RANK_ENV | lab.quick_env)}\nrouter:")
+        file = ClusterFile.parse(site.file.read_text())
+        site.file.write_text(str(file.changed({"env": RANK_ENV | lab.quick_env})))
         assert site.complete(site.deploy(*PROGRAMS, "--timeout=10m")) == 4

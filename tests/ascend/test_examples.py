@@ -69,7 +69,7 @@ def test_the_connectors_without_the_store_start_on_the_ports_that_yrnode_reserve
 
 def test_the_old_module_of_mooncake_is_rejected(lab, tmp_path):
     cluster_file = tmp_path / "cluster.yaml"
-    cluster_file.write_text(build_prefill_decode_file(lab))
+    cluster_file.write_text(str(build_prefill_decode_file(lab)))
     path = render(cluster_file, tmp_path)
     connector = r"\"kv_connector\":\"MooncakeConnectorV1\""
     path.write_text(
@@ -86,7 +86,7 @@ def test_the_old_module_of_mooncake_is_rejected(lab, tmp_path):
 def test_a_dense_model_with_external_data_parallelism_is_rejected(lab, tmp_path):
     # The probe replaces the model after the command line was rendered for one with experts.
     cluster_file = tmp_path / "cluster.yaml"
-    cluster_file.write_text(build_cluster_file(lab, {"serve": build_group(lab, {"n0": 2}, model="moe")}))
+    cluster_file.write_text(str(build_cluster_file(lab, {"serve": build_group(lab, {"n0": 2}, model="moe")})))
     (result,) = lab.probe([render(cluster_file, tmp_path)], model="dense", ranks=["rank/serve/1"])
     if lab.release == "0.18.0":
         assert result["error"] is None

@@ -14,7 +14,7 @@ from tests.support.crowd import crowd
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
-CHECKS = "checks: {rank.progress: {stall_timeout: 30s}}"
+CHECKS = {"rank.progress": {"stall_timeout": "30s"}}
 BASES = [f"http://{netns.address(i)}:{RANK_PORT}" for i in range(2)]
 
 
@@ -30,11 +30,14 @@ def test_held_blocks_end_serving_and_restart_the_group(lab):
         "decode": build_group(lab, {"n1": 1}, role="consumer", peer="prefill"),
     }
     groups = {name: {**group, "kv_connector": {"mooncake": {}}} for name, group in groups.items()}
-    with running(build_cluster_file(lab, groups, more=CHECKS), 2) as cluster:
+    with running(build_cluster_file(lab, groups, checks=CHECKS), 2) as cluster:
         node, unfetched = cluster["n0"], {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
 
         def hold_block():
-            """A request also waits behind a test prompt that is longer than the free blocks."""
+            """A request also waits behind a test prompt that is longer than the free blocks.
+
+            That is a known fault: see tests/node/test_own_requests.py.
+            """
             is_held = complete(node, BASES[0], 10, prompt=secrets.token_hex(10), **unfetched)
             page = node.request(f"{BASES[0]}/metrics")[1].encode()
             return not is_held and parse_engine_metrics(page).cache_usage > 0.95
@@ -57,7 +60,7 @@ def test_a_rank_that_balance_scheduling_starves_is_not_restarted(lab):
     args = {"max-num-seqs": 2, "additional-config": {"enable_balance_scheduling": True}}
     group = build_group(lab, {"n0": 1, "n1": 1}, model="moe", args=args)
     env = {"VLLM_ASCEND_BALANCE_SCHEDULING": "1", "ASCEND_LAB_STEP_SECONDS": "0.1"}
-    with running(build_cluster_file(lab, {"serve": group}, env=env, more=CHECKS), 2) as cluster:
+    with running(build_cluster_file(lab, {"serve": group}, env=env, checks=CHECKS), 2) as cluster:
         node = cluster["n0"]
         with ThreadPoolExecutor() as pool:
             long = [pool.submit(complete, node, BASES[0], READY_S, max_tokens=800, ignore_eos=True) for _ in range(2)]

@@ -1,7 +1,5 @@
 """The traffic of a real prefill rank and a real decode rank behind the sample proxy."""
 
-import json
-
 import pytest
 
 from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
@@ -17,7 +15,7 @@ def test_a_request_through_prefill_and_decode_counts_once(lab):
         "decode": build_group(lab, {"n0": 1}, role="consumer", **beside),
     }
     router = {"node": "n0", "script": str(lab.proxy), "prefill": "prefill", "decode": "decode"}
-    with running(build_cluster_file(lab, groups, more=f"router: {json.dumps(router)}"), 1) as cluster:
+    with running(build_cluster_file(lab, groups, router=router), 1) as cluster:
         with cluster["n0"].namespace.entered():
             traffic = compare_with_client(cluster["n0"])
         rates = [figures["requests_per_s"] for figures in traffic["groups"].values()]

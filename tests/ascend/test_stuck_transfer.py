@@ -15,9 +15,10 @@ def test_a_rollout_whose_transfers_hang_returns(lab, tmp_path):
         "prefill": build_group(lab, {"n0": 1}, role="producer", peer="decode", kv_connector=connector),
         "decode": build_group(lab, {"n1": 1}, role="consumer", peer="prefill", kv_connector=connector, env=faults),
     }
-    with running(build_cluster_file(lab, groups), 2) as cluster:
+    file = build_cluster_file(lab, groups)
+    with running(file, 2) as cluster:
         node = cluster["n0"]
-        node.config.write_text(node.config.read_text().replace("/no-faults", str(tmp_path)))
+        node.config.write_text(str(file.changed({"groups.decode.env.ASCEND_LAB_FAULTS": tmp_path})))
         done = node.cli("apply", "--rollout", "--yes", timeout=480)
         print(done.stdout, done.stderr, cluster["n1"].tail())
         assert done.returncode == 1

@@ -1,6 +1,5 @@
 """Two real prefill groups and a real decode group behind the real sample proxy. One prefill group is killed."""
 
-import json
 import os
 import signal
 import threading
@@ -11,7 +10,6 @@ import pytest
 
 from tests.support.ascend_cluster import READY_S, ROUTER, build_cluster_file, build_group, running
 from tests.support.rank_client import check
-from tests.support.revisions import remove_datasystem
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 CLIENTS = 3
@@ -26,8 +24,7 @@ def build_file(lab):
         "second": build_group(lab, {"n2": 1}, role="producer", kv_connector=MOONCAKE),
     }
     router = {"node": "n0", "script": str(lab.proxy), "prefill": ["first", "second"], "decode": "decode"}
-    text = build_cluster_file(lab, groups, more=f"router: {json.dumps(router)}")
-    return remove_datasystem(text)
+    return build_cluster_file(lab, groups, router=router)
 
 
 class Clients:

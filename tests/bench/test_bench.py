@@ -17,8 +17,8 @@ from bench.contract import CONTRACT, LINES, select_rows
 from bench.result import Peer, Row, peer, percentile
 from bench.supervised import LATE_S, DeathTimes
 from bench.table import format_table
+from tests.support.cluster_file import node_file
 from tests.support.etcd import ETCD_35, start_etcd
-from tests.support.node import cluster_text
 
 KEYS = ["name", "value", "unit", "n", "p50", "p99", "target", "met", "peer", "peer_value", "ratio"]
 
@@ -201,10 +201,10 @@ def test_the_99th_percentile_of_few_samples_is_called_the_worst(name: str, n: in
 
 def test_all_checks_run_more_often_with_unchanged_timeouts(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yaml"
-    text = cluster_text()
-    file.write_text(text)
+    keys = node_file(cache=True)
+    file.write_text(str(keys))
     own = alarms.specs(file)
-    file.write_text(text + alarms.faster(own) + "\n")
+    file.write_text(str(keys.changed({"checks": alarms.faster(own)})))
     fast = alarms.specs(file)
     assert {n for n, _ in own.items()} == set(fast) > {"etcd read", "worker kv", "rank/serve/0 health"}
     for name, (kind, check) in own.items():
@@ -219,7 +219,7 @@ def test_all_checks_run_more_often_with_unchanged_timeouts(tmp_path: Path) -> No
 
 def test_the_hours_are_calculated_from_the_check_that_ran_least(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yaml"
-    file.write_text(cluster_text())
+    file.write_text(str(node_file()))
     kind, check = alarms.specs(file)["etcd process"]
     fast = {n: (kind, replace(check, period_s=p / alarms.FASTER)) for n, p in {"a x": 1.0, "b y": 5.0}.items()}
     before = {n: {"run_count": 10, "unknown_count": 1, "failing": 0} for n in fast}

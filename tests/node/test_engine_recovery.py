@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import routed_node, vllm
-from tests.support.cluster import cluster_of, free_everywhere
+from tests.support.cluster_file import cluster_file, free_everywhere
 from tests.support.fault_tolerance import (
     ALL,
     API_SERVER,
@@ -112,7 +112,7 @@ def test_0_35_serves_with_fewer_ranks_until_a_restart() -> None:
 
 @pytest.mark.long
 def test_a_recovery_that_does_not_end_leads_to_one_restart() -> None:
-    with run_tolerant_cluster("0.35.0", more="restarts: {recovery_timeout: 4s}") as cluster:
+    with run_tolerant_cluster("0.35.0", restarts={"recovery_timeout": "4s"}) as cluster:
         cluster.outcome.write_text("hang")
         cluster.kill_process(3, ENGINE)
         cluster.wait_serving(2)
@@ -144,7 +144,7 @@ def test_the_group_serves_without_a_lost_node(is_busy: bool) -> None:
 
 @pytest.mark.slow
 def test_a_kept_request_survives_a_slow_scale_down_and_a_new_orchestrator() -> None:
-    args = ", fault-tolerance-config: {request_failure_policy: recompute}"
+    args = {"fault-tolerance-config": {"request_failure_policy": "recompute"}}
     with run_tolerant_cluster("0.35.0", args) as cluster:
         cluster.outcome.write_text("hang")
         running = cluster.start_request(2, tokens=300)
@@ -182,12 +182,15 @@ def test_two_ranks_are_lost_at_once_and_then_one_freezes() -> None:
 @pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
 def test_vllm_router_follows_a_group_that_has_only_a_fault_tolerance_config() -> None:
     first = free_everywhere(1, 9)
-    more = "    env: {FAKE_VLLM_VERSION: 0.35.0}\n"
-    more += f"router: {{node: n0, kind: vllm-router, port: {first + 7}, args: {{prometheus-port: {first + 8}}}}}"
-    args = ", fault-tolerance-config: {engine_recovery_timeout_sec: 120}, enable-eplb: true, fake-token-time: 0.02"
-    text = cluster_of(1, ranks=3, args=args, more=more, first=first)
-    text = re.sub(r"datasystem: .*", "datasystem: false", re.sub(r" *kv_connector: .*\n", "", text))
-    with routed_node.running(text.replace("bin: {", f"bin: {{vllm_router: {ROUTER}, ")) as node:
+    router = {"node": "n0", "kind": "vllm-router", "port": first + 7, "args": {"prometheus-port": first + 8}}
+    args = {
+        "fault-tolerance-config": {"engine_recovery_timeout_sec": 120},
+        "enable-eplb": True,
+        "fake-token-time": 0.02,
+    }
+    file = cluster_file(1, ranks=3, args=args, first=first, router=router)
+    file = file.changed({"bin.vllm_router": ROUTER, "groups.serve.env.FAKE_VLLM_VERSION": "0.35.0"})
+    with routed_node.running(file) as node:
         node.wait("an answer", lambda: is_answering(node.router, "demo"))
         os.kill(vllm.member(node, "rank/serve/0", ENGINE).pid, signal.SIGKILL)
         node.wait("the recovery", lambda: node.find_events("group-recovered"))

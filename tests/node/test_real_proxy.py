@@ -9,7 +9,7 @@ import pytest
 from tests.ci.parts import RELEASES
 from tests.support.ascend import PROXY, find_installation
 from tests.support.rank_client import ask
-from tests.support.routed_node import PYTHON, running, two_groups
+from tests.support.routed_node import running, split
 from yrnode.process.process_table import list_processes
 
 pytestmark = pytest.mark.ascend
@@ -27,8 +27,8 @@ def wait_for_answer(node):
 
 def test_no_process_outlives_a_killed_or_stopped_proxy():
     lab = find_installation(RELEASES[-1])
-    text = two_groups(f"script: {lab / PROXY}", "").replace(f"python: {PYTHON},", f"python: {lab}/bin/python,")
-    with running(text) as node:
+    file = split(script=lab / PROXY).changed({"bin.python": lab / "bin/python"})
+    with running(file) as node:
         wait_for_answer(node)
         first = node.pids()["router"]
         assert not Path(f"/tmp/vllm_lb_proxy_manager_{node.router.rpartition(':')[2]}.json").exists()

@@ -2,23 +2,18 @@
 
 import json
 import os
-import re
 import signal
 import urllib.request
 
 import pytest
 
-from tests.support.cluster import address, cluster, cluster_of, free_everywhere
+from tests.support.cluster import cluster
+from tests.support.cluster_file import STORE, address, cluster_file, free_everywhere
 from tests.support.split_ranks import expect_one_restart, find_worker
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
-
-
-def build_file(nodes, groups, **keys):
-    more = "".join(f"{key}: {json.dumps(value)}\n" for key, value in keys.items())
-    return cluster_of(nodes, groups=f" {json.dumps(groups)}", more=more)
 
 
 def complete(node, port, model="demo"):
@@ -35,9 +30,10 @@ def build_split_group(nodes, **keys):
     return {"ranks": ranks, "nodes_per_rank": 2, "model": "demo", "port": port, "args": args, **keys}
 
 
+@pytest.mark.heavy
 def test_a_fault_of_either_half_restarts_both_once():
-    group = build_split_group(2, tensor_parallel=2, kv_connector={"ascend_store": {}})
-    with cluster(build_file(2, {"serve": group}), 2, ready=True) as nodes:
+    group = build_split_group(2, tensor_parallel=2, kv_connector=STORE)
+    with cluster(cluster_file(2, groups={"serve": group}, cache=True), 2, ready=True) as nodes:
         assert set(nodes.pids("rank")) == {"n0 rank/serve/0", "n1 rank/serve/0.1"}
         for node, name in (("n1", "rank/serve/0.1"), ("n0", "rank/serve/0")):
             with expect_one_restart(nodes, f"{name} on {node}"):
@@ -52,8 +48,8 @@ def test_a_fault_of_either_half_restarts_both_once():
 
 
 def test_a_half_that_is_gone_with_its_daemon_is_found_without_a_worker():
-    text = re.sub(r"datasystem: .*", "datasystem: false", build_file(2, {"serve": build_split_group(2)}))
-    with cluster(text, 2, ready=True) as nodes, expect_one_restart(nodes, ""):
+    file = cluster_file(2, groups={"serve": build_split_group(2)})
+    with cluster(file, 2, ready=True) as nodes, expect_one_restart(nodes, ""):
         half = nodes["n1"].pids()["rank/serve/0.1"]
         nodes["n1"].kill()
         nodes.wait("the absence of n1", lambda: nodes["n0"].status()["peers"]["n1"]["up"] is False, 180)
@@ -66,7 +62,7 @@ def test_split_ranks_with_data_parallelism():
     serve = build_split_group(4, mode="headless")
     other = build_split_group(4, devices={f"n{i}": [1] for i in range(4)})
     other["per_rank"] = {"1": {"port": free_everywhere(4), "args": {"served-model-name": "second"}}}
-    with cluster(build_file(4, {"serve": serve, "other": other}), 4) as nodes:
+    with cluster(cluster_file(4, groups={"serve": serve, "other": other}), 4) as nodes:
         nodes.wait_ready(300)
         for group in ("serve", "other"):
             with expect_one_restart(nodes, f"rank/{group}/1.1 on n3", group):
@@ -86,8 +82,8 @@ def build_services(port):
 def test_a_fault_of_a_service_of_the_group_or_of_its_node_restarts_all_parts_once():
     group = build_split_group(2)
     group["args"]["distributed-executor-backend"] = "ray"
-    text = build_file(2, {"serve": group}, services=build_services(free_everywhere(2)))
-    with cluster(text, 2, ready=True) as nodes:
+    file = cluster_file(2, groups={"serve": group}, services=build_services(free_everywhere(2)))
+    with cluster(file, 2, ready=True) as nodes:
         parts = [("n1", "service/serve/member"), ("n0", "service/serve/head"), ("n0", "rank/serve/0")]
         for node, name in parts:
             with expect_one_restart(nodes, f"{name} on {node}"):
@@ -111,7 +107,7 @@ def test_a_fault_of_a_service_of_the_group_or_of_its_node_restarts_all_parts_onc
             nodes["n1"].start()
 
         changed = nodes.dir / "changed.yaml"
-        changed.write_text(text.replace('"3600"', '"3601"'))
+        changed.write_text(str(file.changed({"services.member.argv": ["sleep", "3601"]})))
         applied = nodes["n0"].cli("apply", str(changed), "--yes", timeout=300)
         assert "needs a rollout of serve" in applied.stdout, applied.stdout + applied.stderr
         with expect_one_restart(nodes, ""):
@@ -124,7 +120,8 @@ def test_each_engine_of_a_hybrid_group_is_tested_with_the_name_from_the_config_f
     settings = tmp_path / "vllm.yaml"
     settings.write_text("served_model_name: [heron]\nshutdown-timeout: 1\nfake-dense: true\n")
     group = {"ranks": {"n0": 2, "n1": 2}, "mode": "hybrid", "model": "demo", "port": free_everywhere(2)}
-    with cluster(build_file(2, {"serve": group | {"args": {"config": str(settings)}}}), 2, ready=True) as nodes:
+    group["args"] = {"config": settings}
+    with cluster(cluster_file(2, groups={"serve": group}), 2, ready=True) as nodes:
         assert complete(0, group["port"], "heron") == complete(1, group["port"], "heron") == 1
         canary = nodes["n1"].component("rank/serve/2")["checks"]["canary"]
         assert (canary["status"], canary["detail"][:9]) == ("ok", "2 engines")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import time
 
@@ -11,15 +10,12 @@ import pytest
 
 from tests.support import vllm
 from tests.support.accounts import opened, system_users, users_of
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import read_command_line, run_command
 from yrnode.process import instance_record, process_table
 
 RANKS = FIRST, SECOND = "rank/serve/0", "rank/serve/1"
-
-
-def remove_datasystem(text: str) -> str:
-    return re.sub("checks: .*", "", re.sub("datasystem: .*", "datasystem: false", text))
 
 
 def wait_for_standbys(node: RunningNode, seconds: float = 90) -> dict[str, int]:
@@ -54,8 +50,8 @@ def check_instances(node: RunningNode) -> None:
 @pytest.mark.timeout(600)
 def test_standbys_from_start_to_shutdown() -> None:
     user, other_user, *_ = system_users()
-    text = re.sub("kv_connector: .*", f"standby: true\n    user: {user}", remove_datasystem(cluster_text()))
-    with yrnode(text, start=False) as node:
+    file = node_file().changed({"groups.serve.standby": True, "groups.serve.user": user})
+    with yrnode(file, start=False) as node:
         node.start(prefix=opened(node))
         standbys = wait_for_standbys(node)
         assert set(users_of(standbys).values()) == {user}
@@ -84,7 +80,7 @@ def test_standbys_from_start_to_shutdown() -> None:
 
         # One rank is removed, and the other one gets another user.
         standbys = wait_for_standbys(node)
-        node.config.write_text(text.replace("n0: 2", "n0: 1").replace(f"user: {user}", f"user: {other_user}"))
+        node.config.write_text(str(file.changed({"groups.serve.ranks.n0": 1, "groups.serve.user": other_user})))
         run_command(node, "apply")
         run_command(node, "rollout", "serve", "--yes")
         node.wait("end of the standbys", lambda: not any(map(vllm.session, standbys.values())))
@@ -103,8 +99,8 @@ def test_standbys_from_start_to_shutdown() -> None:
 @pytest.mark.vllm
 @pytest.mark.timeout(1800)
 def test_real_ranks_start_from_their_standbys() -> None:
-    text = vllm.real(vllm.lab_env(), model="tiny-moe", ranks=2, more="    standby: true\n")
-    with vllm.running(remove_datasystem(text)) as node:
+    file = vllm.real(vllm.lab_env(), model="tiny-moe", ranks=2, standby=True)
+    with vllm.running(file) as node:
         standbys, began = wait_for_standbys(node, vllm.READY_S), time.monotonic()
         print(f"standby: {node.component(FIRST)['standby']}")
         assert kill_engine(node, vllm.READY_S) == standbys

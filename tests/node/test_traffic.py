@@ -5,7 +5,8 @@ import re
 
 import pytest
 
-from tests.support.cluster import address, cluster, cluster_of, free_everywhere
+from tests.support.cluster import cluster
+from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
 from tests.support.counting_client import compare_with_client, read_traffic, stream_answer
 from tests.support.prometheus import expressions, needs_prometheus, prometheus
 from tests.support.routed_node import FAKE_PROXY
@@ -17,12 +18,15 @@ pytestmark = pytest.mark.long
 @pytest.fixture(scope="module")
 def nodes():
     first = free_everywhere(3, 7)
-    rank = f"model: demo, port: {first + 4}, args: {{fake-token-time: 0.005}}"
-    groups = f"\n  blue: {{{rank}, ranks: {{n0: 1}}}}\n  green: {{{rank}, ranks: {{n1: 1}}}}"
-    more = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 5}, groups: [blue, green]}}\nspares: [n2]"
-    text = cluster_of(3, groups=groups, more=more, first=first).replace("bin: {", "bin: {python: python, ")
-    text = text.replace("etcd: {", "etcd: {tls: ./ca/all, ").replace("api: {", f"api: {{peer_port: {first + 6}, ")
-    with cluster(re.sub(r"datasystem: .*", "datasystem: false", text), 3, start=False) as found:
+    groups = {
+        name: fake_group({node: 1}, first + 4, args={"fake-token-time": 0.005})
+        for name, node in (("blue", "n0"), ("green", "n1"))
+    }
+    router = {"node": "n0", "script": FAKE_PROXY, "port": first + 5, "groups": list(groups)}
+    file = cluster_file(3, first=first, groups=groups, router=router, spares=["n2"])
+    peer_ports = {f"nodes.{name}.api.peer_port": first + 6 for name in file["nodes"]}
+    file = file.changed({"bin.python": "python", "etcd.tls": "./ca/all", **peer_ports})
+    with cluster(file, 3, start=False) as found:
         issue_certificates(found.dir / "ca", {"all": [address(i) for i in range(3)]})
         found.start()
         found.wait("both replicas", lambda: found["n2"].status().get("service", {}).get("state") == "serving", 180)
@@ -37,6 +41,7 @@ def test_the_tests_of_yrnode_are_no_traffic(nodes):
 
 
 def test_a_node_without_ranks_shows_what_a_client_counts(nodes):
+    # With shorter answers, the known fault of test_own_requests.py can exceed the tolerance.
     (endpoint,) = compare_with_client(nodes["n2"], tokens=32)["endpoints"]
     text = nodes["n2"].cli("status").stdout
     print(text)

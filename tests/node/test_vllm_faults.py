@@ -134,6 +134,7 @@ def test_long_requests_make_measurable_progress(
     prompt = " ".join(str(time.time_ns() + i)[-7:] for i in range(prompt_tokens // 8))
     names: dict[str, int] = {}
     # The tests of yrnode queue up behind a long prompt, and the next request would wait for all of them.
+    # That is a known fault: see test_own_requests.py.
     pair.wait("an empty queue", lambda: check(pair, RANKS[1], "progress") == ("ok", "idle") and not vllm.load(base))
     with NoFailure(pair):
         began = time.monotonic()
@@ -299,7 +300,7 @@ def unmarked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
     site = tmp_path_factory.mktemp("site")
     (site / "sitecustomize.py").write_text(ERASE)
     lab = vllm.lab_env() | {"PYTHONPATH": str(site)}
-    with vllm.running(vllm.real(lab, more="    unset: [SPT_NOENV]\n")) as node:
+    with vllm.running(vllm.real(lab, unset=["SPT_NOENV"])) as node:
         yield node
 
 

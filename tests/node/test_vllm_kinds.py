@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from tests.support import vllm
-from tests.support.node import cluster_text
 from tests.support.vllm import READY_S, check, member
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(1800)]
@@ -66,8 +65,7 @@ def find_model(lab: dict[str, str], name: str, directory: Path) -> str:
 @pytest.mark.parametrize("kind", SERVERS)
 def test_it_is_tested_and_a_frozen_engine_is_restarted(lab: dict[str, str], kind: str, tmp_path: Path) -> None:
     name, args = SERVERS[kind]
-    text = vllm.with_vllm(cluster_text(ranks=1), lab, model="MODEL", args=args)
-    with vllm.running(text.replace(f"{lab['MODELS']}/MODEL", find_model(lab, name, tmp_path))) as node:
+    with vllm.running(vllm.real(lab, model=find_model(lab, name, tmp_path), args=args)) as node:
         answer = node.wait("an answer", lambda: (c := check(node, RANK, "canary"))[1].startswith(f"{kind}:") and c)
         print(answer)
         assert answer[0] == "ok"

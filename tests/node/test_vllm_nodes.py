@@ -13,8 +13,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support import vllm
-from tests.support.cluster import RunningCluster, cluster, cluster_of
-from tests.support.keys import reset_failures
+from tests.support.cluster import RunningCluster, cluster
+from tests.support.cluster_file import cluster_file
 from yrnode.process import process_table
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(900)]
@@ -24,50 +24,24 @@ READY_S = 600.0
 
 @pytest.fixture(scope="module", params=["external", "headless"])
 def two(request: pytest.FixtureRequest) -> Iterator[RunningCluster]:
-    mode = f"    mode: {request.param}\n"
-    text = vllm.with_vllm(cluster_of(NODES), vllm.lab_env(), model="tiny-moe", more=mode)
-    with cluster(text, NODES) as found:
+    file = vllm.with_vllm(cluster_file(NODES), vllm.lab_env(), model="tiny-moe", mode=request.param)
+    with cluster(file, NODES) as found:
         began = time.monotonic()
         found.wait_ready(READY_S)
         print(f"\n{request.param}: both nodes ready after {time.monotonic() - began:.0f} s")
         yield found
 
 
-def ranks(c: RunningCluster) -> dict[str, int]:
-    return c.pids("rank/")
+def ranks(two: RunningCluster) -> dict[str, int]:
+    return two.pids("rank/")
 
 
-def assert_serving(c: RunningCluster) -> None:
+def assert_serving(two: RunningCluster) -> None:
     """Every API server answers several requests, so that each engine behind a head gets some."""
-    for i, node in enumerate(c.nodes.values()):
+    for i, node in enumerate(two.nodes.values()):
         if "health" in node.component(f"rank/serve/{i}")["checks"]:
             for _ in range(4):
                 assert vllm.ask(vllm.url(node, f"rank/serve/{i}"), 60)["usage"]["completion_tokens"] == 4
-
-
-def signal_and_restart(c: RunningCluster, what: str, node: str, pid: int, number: int) -> None:
-    """Signal one process. Both ranks must restart together, once, and no other component."""
-    reset_failures(c["n0"])
-    before, old, n = c.pids(), ranks(c), c.get_running_generation()
-    members = [p for leader in old.values() for p in vllm.session(leader)]
-    began = time.monotonic()
-    os.kill(pid, number)
-    c.wait("the restart", lambda: any(g > n for g, _ in c.get_generations()), 60)
-    seen = time.monotonic() - began
-    c.wait(
-        "both serving",
-        lambda: c.get_generations() == {(n + 1, "running")} and all(x.status()["ready"] for x in c.nodes.values()),
-        READY_S,
-    )
-    print(f"\n{what}: detected after {seen:.1f} s, both serve again after {time.monotonic() - began:.0f} s")
-    print(f"  {c[node].get_restart_cause()}")
-    after = c.pids()
-    assert [name for name in old if after[name] == old[name]] == []
-    assert {k: after[k] for k in before if k not in old} == {k: before[k] for k in before if k not in old}
-    assert [str(p) for p in members if process_table.is_running(p)] == []
-    starts = [e for x in c.nodes.values() for e in x.events() if e["type"] == "starting" and e["generation"] == n + 1]
-    assert sorted(e["target"] for e in starts if e["target"].startswith("rank/")) == ["rank/serve/0", "rank/serve/1"]
-    assert_serving(c)
 
 
 def test_both_ranks_serve(two: RunningCluster) -> None:
@@ -75,18 +49,31 @@ def test_both_ranks_serve(two: RunningCluster) -> None:
 
 
 def test_a_killed_engine_on_the_second_node_restarts_both_ranks(two: RunningCluster) -> None:
-    leader = ranks(two)["n1 rank/serve/1"]
-    core = next(p.pid for p in vllm.session(leader) if "VLLM::EngineC" in p.comm)
-    signal_and_restart(two, "EngineCore of rank 1 killed", "n1", core, signal.SIGKILL)
-
-
-def test_a_terminated_rank_on_the_second_node_restarts_both_ranks(two: RunningCluster) -> None:
-    signal_and_restart(two, "rank 1 terminated by hand", "n1", ranks(two)["n1 rank/serve/1"], signal.SIGTERM)
-
-
-def test_a_killed_rank_on_the_first_node_restarts_both_ranks(two: RunningCluster) -> None:
-    """In headless mode, the second rank does not detect this by itself."""
-    signal_and_restart(two, "rank 0 killed", "n0", ranks(two)["n0 rank/serve/0"], signal.SIGKILL)
+    """They restart together, once, and no other component does."""
+    before, old, n = two.pids(), ranks(two), two.get_running_generation()
+    members = [p for leader in old.values() for p in vllm.session(leader)]
+    began = time.monotonic()
+    os.kill(vllm.member(two["n1"], "rank/serve/1", "VLLM::EngineC").pid, signal.SIGKILL)
+    two.wait("the restart", lambda: any(g > n for g, _ in two.get_generations()), 60)
+    seen = time.monotonic() - began
+    two.wait(
+        "both serving",
+        lambda: (
+            two.get_generations() == {(n + 1, "running")} and all(x.status()["ready"] for x in two.nodes.values())
+        ),
+        READY_S,
+    )
+    print(f"\ndetected after {seen:.1f} s, both serve again after {time.monotonic() - began:.0f} s")
+    print(f"  {two['n1'].get_restart_cause()}")
+    after = two.pids()
+    assert [name for name in old if after[name] == old[name]] == []
+    assert {k: after[k] for k in before if k not in old} == {k: before[k] for k in before if k not in old}
+    assert [str(p) for p in members if process_table.is_running(p)] == []
+    starts = [
+        e for x in two.nodes.values() for e in x.events() if e["type"] == "starting" and e["generation"] == n + 1
+    ]
+    assert sorted(e["target"] for e in starts if e["target"].startswith("rank/")) == ["rank/serve/0", "rank/serve/1"]
+    assert_serving(two)
 
 
 def test_both_nodes_stop_without_leftovers(two: RunningCluster) -> None:

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.node import BIN, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import BIN, yrnode
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE = ROOT / "tests" / "tools" / "ascend_lab" / "ascend_lab"
@@ -64,8 +65,7 @@ class AscendLab:
 
     def cure(self):
         """Run the command that `yrnode check` prints for the yuanrong backend. Return its other objections."""
-        text = cluster_text(ranks=1).replace("vllm: [python, -m, yrnode.fake_vllm]", f"vllm: {self.vllm}")
-        with yrnode(text, start=False) as node:
+        with yrnode(node_file(1, cache=True, bin={"vllm": self.vllm}), start=False) as node:
             findings = json.loads(node.cli("check", "--quick", "-o", "json", timeout=300).stdout)["checks"]
         blockers = [f for f in findings if f["name"].startswith("vllm-ascend") and f["severity"] == "blocker"]
         for command in filter(None, (finding.get("command") for finding in blockers)):

@@ -10,7 +10,7 @@ import urllib.request
 
 from tests.support import netns
 from tests.support.ascend import RANK_ENV, AscendLab
-from tests.support.cluster import cluster_of, name_nodes
+from tests.support.cluster_file import cluster_file, name_nodes
 from tests.support.node import open_url
 
 READY_S = 600.0
@@ -26,24 +26,25 @@ def build_group(lab: AscendLab, ranks, *, model="glm5", args=None, **keys):
     return {"ranks": ranks, "port": RANK_PORT, "model": str(lab.get_model(model)), "args": flags, **keys}
 
 
-def build_cluster_file(lab: AscendLab, groups, *, env=None, more="", quick=True):
-    """A cluster file for the nodes n0, n1, … that the groups name. `more`: further lines of YAML."""
+def build_cluster_file(lab: AscendLab, groups, *, env=None, quick=True, cache=False, **keys):
+    """A cluster file for the nodes n0, n1, … that the groups name. `keys` are set at its top."""
     nodes = {node for group in groups.values() for node in group["ranks"]}
-    settings = f"env: {json.dumps(RANK_ENV | (lab.quick_env if quick else {}) | (env or {}))}\n{more}"
-    text = cluster_of(len(nodes), groups=f" {json.dumps(groups)}", more=settings, at=netns.address, first=7000)
-    text = text.replace("vllm: [python, -m, yrnode.fake_vllm]", f"vllm: {lab.vllm}")
-    # The starting ranks take the CPU from the workers.
-    return text.replace("node_timeout: 5s, node_dead_timeout: 10s", "node_timeout: 30s, node_dead_timeout: 60s")
+    env = RANK_ENV | (lab.quick_env if quick else {}) | (env or {})
+    file = cluster_file(len(nodes), cache=cache, at=netns.address, first=7000, groups=groups, env=env)
+    if cache:
+        # The starting ranks take the CPU from the workers.
+        file = file.changed({"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"})
+    return file.changed({"bin.vllm": lab.vllm, **keys})
 
 
-def build_prefill_decode_file(lab: AscendLab, *, env=None, more=""):
+def build_prefill_decode_file(lab: AscendLab, **keys):
     """A prefill rank and the sample proxy (`ROUTER`) on n0, and a decode rank on n1. Mooncake, but no store."""
     groups = {
         "prefill": build_group(lab, {"n0": 1}, role="producer", peer="decode", kv_connector={"mooncake": {}}),
         "decode": build_group(lab, {"n1": 1}, role="consumer", peer="prefill", kv_connector={"mooncake": {}}),
     }
     router = {"node": "n0", "port": 8000, "script": str(lab.proxy), "prefill": "prefill", "decode": "decode"}
-    return build_cluster_file(lab, groups, env=env, more=f"router: {json.dumps(router)}\n{more}")
+    return build_cluster_file(lab, groups, router=router, **keys)
 
 
 class LabNode(netns.NetNode):
@@ -79,18 +80,22 @@ class LabNode(netns.NetNode):
         return message.get("content") or message.get("reasoning") or ""
 
 
+def print_logs(cluster):
+    for log in sorted(cluster.dir.glob("*/log/*.log")):
+        print(f"--- {log}\n{log.read_text(errors='replace')[-6000:]}")
+
+
 @contextlib.contextmanager
-def running(text, nodes, *, start=True, kind=LabNode):
+def running(file, nodes, *, start=True, kind=LabNode):
     """The nodes at the addresses of `netns`: their names, or how many of n0, n1, …. With `start`, all are ready."""
-    cluster = netns.NetCluster(text, name_nodes(nodes) if isinstance(nodes, int) else nodes, kind)
+    cluster = netns.NetCluster(file, name_nodes(nodes) if isinstance(nodes, int) else nodes, kind)
     try:
         if start:
             cluster.start()
             cluster.wait_ready(READY_S)
         yield cluster
     except BaseException:
-        for log in sorted(cluster.dir.glob("*/log/*.log")):
-            print(f"--- {log}\n{log.read_text(errors='replace')[-6000:]}")
+        print_logs(cluster)
         raise
     finally:
         cluster.close()

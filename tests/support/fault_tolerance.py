@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import signal
 import time
 from collections.abc import Iterator
@@ -13,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from tests.support import vllm
-from tests.support.cluster import RunningCluster, cluster_of, free_everywhere
-from tests.support.node import NO_PROBES, RunningNode
+from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import NO_PROBES, ClusterFile, cluster_file, fake_group, free_everywhere
+from tests.support.node import RunningNode
 from tests.support.rank_client import ask
 from tests.support.routed_node import FAKE_PROXY, list_proxy_servers
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
@@ -27,30 +27,20 @@ ENGINE, WORKER, API_SERVER = "EngineCor", "Worker", ""
 class TolerantCluster(RunningCluster):
     """n1 has the ranks 0 and 1. n0 has the ranks 2 and 3, etcd, the router, and the prefill rank that it requires."""
 
-    def __init__(self, version: str, args: str, more: str) -> None:
+    def __init__(self, version: str, args: dict[str, Any], **keys: Any) -> None:
         first = free_everywhere(2, 8)
-        group = f"""
-  prefill:
-    ranks: {{n0: 1}}
-    port: {first + 7}
-    model: demo
-    devices: {{n0: [2]}}
-    args: {{served-model-name: demo}}
-  serve:
-    ranks: {{n1: 2, n0: 2}}
-    port: {first + 4}
-    model: demo
-    env: {{FAKE_VLLM_VERSION: {version}}}
-    args: {{served-model-name: demo, enable-fault-tolerance: true, enable-eplb: true, fake-token-time: 0.02,
-           fake-recovery-file: OUTCOME{args}}}"""
-        router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 6}, "
-        router += "prefill: prefill, decode: serve, args: {fake-v018: true}}"
-        text = cluster_of(2, groups=group, more=f"{router}\n{more}{NO_PROBES}", first=first)
-        text = re.sub(r"datasystem: .*", "datasystem: false", text).replace("bin: {", "bin: {python: python, ")
-        super().__init__(text, ["n0", "n1"])
+        flags = {"enable-fault-tolerance": True, "enable-eplb": True, "fake-token-time": 0.02, **args}
+        groups = {
+            "prefill": fake_group({"n0": 1}, first + 7, devices={"n0": [2]}),
+            "serve": fake_group({"n1": 2, "n0": 2}, first + 4, args=flags, env={"FAKE_VLLM_VERSION": version}),
+        }
+        router = {"node": "n0", "script": FAKE_PROXY, "port": first + 6, "prefill": "prefill", "decode": "serve"}
+        file = cluster_file(2, first=first, groups=groups, router=router, checks=NO_PROBES, **keys)
+        file = file.changed({"bin.python": "python", "router.args.fake-v018": True})
+        super().__init__(file, ["n0", "n1"])
         self.outcome = self.dir / "outcome"
         """Write `fail` or `hang` to it."""
-        self["n0"].config.write_text(text.replace("OUTCOME", str(self.outcome)))
+        self["n0"].config.write_text(str(file.changed({"groups.serve.args.fake-recovery-file": self.outcome})))
         self.router = f"http://127.0.0.2:{first + 6}"
         self._prefill = f"127.0.0.2:{first + 7}"
         self.urls = [f"http://127.0.0.{host}:{first + 4 + at}" for host in (3, 2) for at in (0, 1)]
@@ -103,8 +93,8 @@ class TolerantCluster(RunningCluster):
 
 
 @contextlib.contextmanager
-def run_tolerant_cluster(version: str, args: str = "", more: str = "") -> Iterator[TolerantCluster]:
-    with contextlib.closing(TolerantCluster(version, args, more)) as cluster:
+def run_tolerant_cluster(version: str, args: dict[str, Any] | None = None, **keys: Any) -> Iterator[TolerantCluster]:
+    with contextlib.closing(TolerantCluster(version, args or {}, **keys)) as cluster:
         cluster.start()
         cluster.wait_serving(1)
         yield cluster
@@ -117,12 +107,11 @@ def is_answering(url: str, model: str) -> bool:
         return False
 
 
-def build_real_cluster(lab: dict[str, str], trigger: Path) -> str:
+def build_real_cluster(lab: dict[str, str], trigger: Path) -> ClusterFile:
     """Two real ranks, which raise an exception in the next step after `trigger` was created."""
     env = lab | {"PYTHONPATH": str(PLUGIN), "INJECT_FAULT_FILE": str(trigger)}
     args = {"enable-fault-tolerance": True, "all2all-backend": "deepep_low_latency"}
-    text = vllm.real(env, model="tiny-moe", ranks=2, args=args)
-    return re.sub(r"datasystem: .*", "datasystem: false", text)
+    return vllm.real(env, model="tiny-moe", ranks=2, args=args)
 
 
 def time_real_retry(node: RunningNode, trigger: Path) -> float:

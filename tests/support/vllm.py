@@ -16,7 +16,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, open_url
+from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.node import RunningNode, open_url
 from yrnode.process import process_table
 from yrnode.process.instance import SHARED_MEMORY_PREFIXES, list_mapped_memory
 
@@ -40,30 +41,22 @@ def select_rank_env(lab: dict[str, str]) -> dict[str, str]:
     return {name: value for name, value in lab.items() if name not in _NOT_FOR_RANKS}
 
 
-def real(
-    lab: dict[str, str],
-    *,
-    model: str = "tiny-dense",
-    ranks: int = 1,
-    args: dict[str, Any] | None = None,
-    more: str = "",
-) -> str:
-    """The test cluster with real ranks; more than one needs `tiny-moe`. `more`: lines of the group, indented by 4."""
-    return with_vllm(cluster_text(ranks=ranks), lab, model=model, args=args, more=more)
+def real(lab: dict[str, str], *, model: str = "tiny-dense", ranks: int = 1, **keys: Any) -> ClusterFile:
+    """One node with real ranks; more than one needs `tiny-moe`. `keys`: as for `with_vllm`."""
+    return with_vllm(node_file(ranks), lab, model=model, **keys)
 
 
 def with_vllm(
-    text: str, lab: dict[str, str], *, model: str, args: dict[str, Any] | None = None, more: str = ""
-) -> str:
-    """A test's cluster file with real vLLM ranks instead of fake ones."""
-    env = ", ".join(f"{k}: {json.dumps(v)}" for k, v in select_rank_env(lab).items())
-    words = ", ".join(f"{k}: {json.dumps(v)}" for k, v in {**ARGS, "dtype": "float32", **(args or {})}.items())
-    text = text.replace("vllm: [python, -m, yrnode.fake_vllm]", f"vllm: {LAB}/venv/bin/vllm")
-    text = text.replace("model: demo\n", f"model: {lab['MODELS']}/{model}\n", 1)
-    text = text.replace("served-model-name: demo", f"served-model-name: tiny, {words}")
-    group = f"    env: {{{env}}}\n    start_timeout: 10m\n{more}"
-    # With few cores, the engines starve the datasystem of CPU time, which must not fail the test.
-    return text.replace("    kv_connector: {ascend_store: {}}\n", group) + "checks: {worker.kv: {timeout: 15s}}\n"
+    file: ClusterFile, lab: dict[str, str], *, model: str, args: dict[str, Any] | None = None, **keys: Any
+) -> ClusterFile:
+    """Give the group serve real ranks, and these `keys`. `model`: one of the lab, or an absolute path."""
+    group = file["groups"]["serve"] | {
+        "model": Path(lab["MODELS"], model),
+        "args": {"served-model-name": "tiny", **ARGS, "dtype": "float32", **(args or {})},
+        "env": select_rank_env(lab),
+        "start_timeout": "10m",
+    }
+    return file.changed({"bin.vllm": f"{LAB}/venv/bin/vllm", "groups.serve": group | keys})
 
 
 def url(node: RunningNode, rank: str) -> str:
@@ -167,9 +160,9 @@ class RealNode(RunningNode):
 
 
 @contextlib.contextmanager
-def running(text: str) -> Iterator[RealNode]:
+def running(file: ClusterFile) -> Iterator[RealNode]:
     """The node with real ranks, ready."""
-    node = RealNode(text)
+    node = RealNode(file)
     try:
         with Shm(node) as node.shm:
             node.start()
