@@ -240,6 +240,12 @@ def _list_wanted_blocks(cluster: RevisionCluster, group: str) -> set[tuple[int, 
     return {(file.model, file.block_format)}
 
 
+def waits_for_removed_group(cluster: RevisionCluster, detail: str) -> bool:
+    """A known fault, which `test_changes.py` shows. Random histories tolerate it, so that they can find others."""
+    removed = cluster.etcd.state.records.keys() - cluster.file.groups.keys()
+    return "an empty cache" in detail and bool(removed) and cluster.ledger.is_etcd_restored
+
+
 def _waits_for_operator(cluster: RevisionCluster, group: str) -> bool:
     """Whether a node names a group that really has the device, or really has other blocks or no worker."""
     state = cluster.etcd.state
@@ -248,9 +254,7 @@ def _waits_for_operator(cluster: RevisionCluster, group: str) -> bool:
             return True
         if "the same keys" in report.detail and len(cluster.ledger.blocks | _list_wanted_blocks(cluster, group)) > 1:
             return True
-        # No node restores the record of a removed group, so a backup of etcd shows it as running until then.
-        removed = state.records.keys() - cluster.file.groups.keys()
-        if "an empty cache" in report.detail and removed and cluster.ledger.is_etcd_restored:
+        if waits_for_removed_group(cluster, report.detail):
             return True
         if "worker" in report.detail and group != CACHE:
             workers = cluster.get_file(state.records[CACHE].record.rollout.revision).groups[CACHE]

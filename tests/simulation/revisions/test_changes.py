@@ -6,15 +6,19 @@ YRNODE_SIM_SEED=<seed> pytest tests/simulation/revisions -k replay
 from __future__ import annotations
 
 import os
+import re
 from functools import partial
 
 import pytest
 
+from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import Mutant
+from tests.simulation.revisions import invariants
 from tests.simulation.revisions.faults import FAULTS, STEP_FAULTS, simulate_new_models, simulate_seed
 from tests.simulation.revisions.mutants import MUTANTS
 from tests.simulation.revisions.steps import Step
 from tests.simulation.seeds import check_mutant, choose_seeds, count_outcomes
+from tests.support.known_faults import expect, known_fault
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -54,12 +58,23 @@ RARE_SEEDS = {
     429: "an unchanged group waits at its start for one that has other blocks by now",
     475: "a node that has left a group does not count as replaced when etcd is restored",
     760: "a new format waits for a group whose restart etcd has lost",
+    1220: "a restored etcd has the record of a removed group",
 }
 
 
 @pytest.mark.parametrize("seed", RARE_SEEDS, ids=RARE_SEEDS.get)
 def test_rare_sequences(seed: int) -> None:
     run_seeds([seed])
+
+
+@known_fault("no node restores the record of a removed group, so its blocks count as cached until the cache restarts")
+def test_a_group_starts_without_an_operator_after_a_restore_of_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(invariants, "waits_for_removed_group", lambda *_: False)
+    try:
+        simulate_seed(1220)
+    except InvariantViolation as violation:
+        expect(not re.match(r"M: \w+ does not start: .*an empty cache", str(violation)), violation)
+        raise
 
 
 def test_replay() -> None:
