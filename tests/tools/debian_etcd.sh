@@ -1,10 +1,11 @@
 #!/bin/sh
 # Unpack etcd 3.5 of Debian 13 into DIR/usr/bin, unless it is there. It also runs on Debian 12.
-# usage: debian_etcd.sh DIR      (needs Debian, whose mirror it uses, but no root)
+# With SUITE, such as unstable, it takes whatever version that has.
+# usage: debian_etcd.sh DIR [SUITE]      (needs Debian, whose mirror it uses, but no root)
 set -eu
 [ ! -x "$1/usr/bin/etcd" ] || exit 0
 # A released suite stays with 3.5.
-suite=trixie
+suite=${2:-trixie}
 keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 fail() { echo "cannot fetch Debian's etcd: $1" >&2; exit 1; }
 { command -v apt-get >/dev/null && [ -e "$keyring" ]; } || fail "this host is no Debian"
@@ -24,7 +25,7 @@ suite_apt() { private_apt -o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Et
 { suite_apt update --error-on=any && suite_apt download etcd-server etcd-client; } || fail "$(head -n 1 log)"
 for package in *.deb; do dpkg -x "$package" .; done
 usr/bin/etcd --version >log 2>&1 || fail "it does not run on this host: $(head -n 1 log)"
-grep -q '^etcd Version: 3\.5\.' log || fail "$suite has no 3.5, but $(head -n 1 log)"
+[ $# -gt 1 ] || grep -q '^etcd Version: 3\.5\.' log || fail "$suite has no 3.5, but $(head -n 1 log)"
 mkdir -p ../usr/bin
 # etcd is moved last, because it shows that the directory is complete.
 mv usr/bin/etcd?* usr/bin/etcd ../usr/bin
