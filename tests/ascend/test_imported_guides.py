@@ -18,7 +18,7 @@ from tests.ascend.installed_cluster import (
 )
 from tests.support.ascend import ROOT
 from tests.support.ascend_cluster import running
-from tests.support.node import BIN
+from tests.support.etcd import ETCD
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(2400)]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
@@ -68,7 +68,7 @@ def programs(cured_lab, tmp_path, monkeypatch):
     """Put etcd and the lab, which has vllm and dscli, into PATH."""
     install_checkout()
     (tmp_path / "bin").mkdir()
-    (tmp_path / "bin" / "etcd").symlink_to(BIN / "etcd")
+    (tmp_path / "bin" / "etcd").symlink_to(ETCD)
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{cured_lab.dir}/bin:/usr/sbin:/usr/bin:/sbin:/bin")
     return cured_lab
 

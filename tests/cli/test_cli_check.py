@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.etcd import encoded, post
+from tests.support.cluster_file import ClusterFile
+from tests.support.etcd import WHEEL_ETCD, encoded, post
 from tests.support.keys import etcd_url
 from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.revisions import edit_file
@@ -38,6 +39,7 @@ def by_name(found: dict[str, Any]) -> dict[str, dict[str, str]]:
 
 
 def test_this_machine_can_run_the_fake_vllm(node: RunningNode) -> None:
+    node.config.write_text(str(ClusterFile.parse(node.config.read_text()).changed({"bin.etcd": WHEEL_ETCD})))
     before = sorted(node.dir.rglob("*"))
     found = as_json(node, 0)
     assert {"file", "errors", "notes", "cluster", "nodes", "groups"} <= set(found)

@@ -19,8 +19,8 @@ def test_a_new_machine_with_another_address(site):
     hosts[2].close()
     wait_until(lambda: first.status()["nodes"]["npu3"]["state"] != "up")
     wait_until(lambda: "done" in first.sh("yrnode fence npu3 --confirm-off --yes && echo done || :"))
-    site.edit("npu3", "npu4")
-    site.edit("10.77.0.3", "10.77.0.4")
+    # As an operator does, wherever the name stands in the file that init has written.
+    site.file.write_text(site.file.read_text().replace("npu3", "npu4").replace("10.77.0.3", "10.77.0.4"))
     assert site.complete(site.deploy(*PROGRAMS)) == 4
     assert hosts[3].pids().keys() >= {"etcd", "rank/replica3/0", "router"}
     assert first.pids()["rank/replica1/0"] == before["rank/replica1/0"]

@@ -11,7 +11,7 @@ from tests.docs.test_docs_first_steps import list_commands
 from tests.support.ssh_site import ADDRESS, MODEL, PROGRAMS, SshSite, copy_as_version
 from tests.support.steady_client import SteadyClient
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(900)]
 INIT, DEPLOY, *ON_A_HOST = list_commands("docs/tutorials/several-machines.md", blocks_only=True)
 
 
@@ -67,9 +67,14 @@ def test_an_older_yrnode(site, tmp_path):
 def test_a_fifth_host_joins_and_the_first_file_is_stale(site):
     before = {name: host.pids() for name, host in site.hosts.items()}
     fifth = site.add_host()
-    site.edit("\netcd:", "\n  npu5: {address: 10.77.0.5}\netcd:")
-    site.edit("replica4]", "replica4, replica5]")
-    site.file.write_text(site.file.read_text() + "  replica5: {<<: *replica, ranks: {npu5: 1}}\n")
+    file = site.read_file()
+    site.change(
+        {
+            "nodes.npu5.address": "10.77.0.5",
+            "groups.replica5": {**file["groups"]["replica1"], "ranks": {"npu5": 1}},
+            "router.groups": [*file["router"]["groups"], "replica5"],
+        }
+    )
     with site.desk.entered(), SteadyClient(f"http://{ADDRESS}:8000") as client:
         output = site.deploy()
     client.assert_nothing_lost()
@@ -82,7 +87,7 @@ def test_a_fifth_host_joins_and_the_first_file_is_stale(site):
     site.file.write_text(site.first_text)
     with site.unchanged():
         assert "is stale: it is revision 1, and the cluster has revision 2" in site.deploy(code=1)
-        site.edit("served-model-name: demo", "served-model-name: edited")
+        site.change({f"groups.{name}.args.served-model-name": "edited" for name in file["groups"]})
         output = site.run("deploy", "cluster.yaml", code=2)
     assert "nodes.npu5" in output
     assert output.endswith("pass --yes to confirm\n")

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.support.etcd import ETCD
 from tests.support.pages import ROOT
 from tests.support.ssh_site import ADDRESS, MODEL, PARTS, ROUTER, VENV, copy_as_version
 
@@ -20,7 +21,7 @@ BUILD = f"""
 mkdir -p /var/lib/containers; mount -t tmpfs tmpfs /var/lib/containers
 rm /usr/local/bin/keepalived /usr/local/bin/nft
 cp -an {PARTS}/lib/*-linux-gnu /usr/lib; ldconfig
-cp {PARTS}/sbin/keepalived {PARTS}/sbin/nft {PARTS}/bin/etcd /usr/local/bin
+cp {PARTS}/sbin/keepalived {PARTS}/sbin/nft {ETCD} /usr/local/bin
 mknod /dev/davinci_manager c 1 3
 mkdir -p /tmp/image; cd /tmp/image; mkdir -p etc tmp usr/local/bin usr/lib usr/lib64
 ln -s usr/bin usr/lib usr/lib64 .

@@ -15,6 +15,7 @@ import pytest
 
 from tests.packaging.test_containers import words as read_dockerfile
 from tests.support.checkout import copy_checkout
+from tests.support.etcd import ETCD
 from tests.support.node import BIN
 from tests.support.pages import ROOT
 from tests.support.ssh_site import MODEL, PARTS, VENV, SshSite
@@ -130,7 +131,7 @@ class Machine:
             (directory / name).mkdir()
         for name in ("config.json", "tokenizer.json", "model.safetensors"):
             (directory / "model" / name).write_text('{"model_type": "glm"}')
-        for name, target in {"etcd": BIN / "etcd", "dscli": BIN / "dscli", "python3": sys.executable}.items():
+        for name, target in {"etcd": ETCD, "dscli": BIN / "dscli", "python3": sys.executable}.items():
             (programs / name).symlink_to(Path(target).resolve())
         (programs / "vllm").write_text(f'#!/bin/sh\nexec {sys.executable} -m yrnode.fake_vllm "$@"\n')
         (programs / "vllm").chmod(0o755)

@@ -23,6 +23,7 @@ from pathlib import Path
 
 from tests.support import netns
 from tests.support.cluster_file import NO_PROBES, REMOVED, Changes, ClusterFile, cluster_file, fake_group
+from tests.support.etcd import ETCD
 from tests.support.freezable_mount import FreezableMount
 from tests.support.node import BIN
 from tests.support.routed_node import FAKE_PROXY
@@ -35,7 +36,7 @@ DEFAULT_WORKER_TIMES = {"datasystem.node_timeout": REMOVED, "datasystem.node_dea
 _PROGRAMS = {
     "vllm": [sys.executable, "-m", "yrnode.fake_vllm"],
     "dscli": [str(BIN / "dscli")],
-    "etcd": [str(BIN / "etcd")],
+    "etcd": [str(ETCD)],
     "python": [sys.executable],
 }
 _GATE = """#!{python}

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from tests.incidents.machines import ETCD_PORT, RANK_PORT, ROUTER_PORT, MachineCluster
 from tests.support import netns
 from tests.support.cluster_file import NO_PROBES, REMOVED, cluster_file, fake_group
-from tests.support.node import BIN
+from tests.support.etcd import ETCDCTL
 from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
 from yrnode.store.datasystem import DatasystemKeys, parse_worker_state
 
@@ -56,7 +56,7 @@ class ReplicaMachines(MachineCluster):
         files = {"cacert": "ca.crt", "cert": "node.crt", "key": "node.key"}
         flags = [f"--{flag}={self.dir / 'certs' / name}" for flag, name in files.items()]
         flags.append(f"--endpoints=https://{netns.address(NODES.index(member))}:{ETCD_PORT}")
-        argv = [*self["n3"].namespace.prefix, str(BIN / "etcdctl"), *flags, *words]
+        argv = [*self["n3"].namespace.prefix, str(ETCDCTL), *flags, *words]
         return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=60).stdout
 
     def list_worker_members(self, name: str) -> list[str]:

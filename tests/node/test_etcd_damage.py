@@ -18,9 +18,9 @@ import pytest
 
 from tests.support.background_thread import run_in_thread
 from tests.support.cluster_file import ClusterFile, node_file
-from tests.support.etcd import ETCD_35, cut_to_first_start, encoded, post
+from tests.support.etcd import ETCD_35, ETCDCTL, cut_to_first_start, encoded, post
 from tests.support.keys import etcd_url, record_key, stored
-from tests.support.node import BIN, RunningNode, yrnode
+from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import wait_for_target
 from tests.support.waiting import repeat_for
 
@@ -91,8 +91,7 @@ def test_restarts_wait_for_a_full_database_until_the_advice_is_followed() -> Non
         since = get_rejection(node)
         for line in found["advice"]:
             assert node.status()["groups"]["serve"]["generation"] == 1
-            # Debian has etcdctl in a package of its own
-            words = [str(BIN / "etcdctl"), *line.split()[1:]]
+            words = [str(ETCDCTL), *line.split()[1:]]
             subprocess.run(words, env={"PATH": os.defpath}, check=True, capture_output=True, timeout=20)
         node.wait("writes again", lambda: node.status()["etcd"]["write_rejection"] is None, 20)
         node.wait_ready()

@@ -18,9 +18,11 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process import json_file
 from yrnode.process.launch import InstanceOwner
 from yrnode.programs.base.hooks import HookContext
+from yrnode.programs.etcd.etcd_data_dir import MEMBERSHIP_FILE
 from yrnode.programs.etcd.member_list import EtcdContext
-from yrnode.programs.etcd.membership import MEMBERSHIP_FILE, EtcdMembership
+from yrnode.programs.etcd.membership import EtcdMembership
 from yrnode.store.credentials import NO_CREDENTIALS
+from yrnode.store.etcd_member import EtcdVersions
 from yrnode.telemetry.events import EventLog
 
 
@@ -57,6 +59,7 @@ async def test_a_single_member_gets_a_new_token_unless_it_has_data(tmp_path):
 async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Path) -> None:
     member, node_state = create_member(tmp_path)
     read = member._member_client.get_membership = AsyncMock(return_value=SavedMembership(1, 2, "s1"))
+    member._member_client.read_versions = AsyncMock(return_value=EtcdVersions("3.5.16", "3.5.0"))
     (tmp_path / "state").mkdir()
 
     async def count_reads(**fields: Any) -> int:
@@ -77,6 +80,6 @@ async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Pa
         read.return_value = SavedMembership(1, 2, "s2")
         assert await count_reads() == 1, "other data"
         saved = json_file.read_json(tmp_path / "state" / MEMBERSHIP_FILE)
-        assert saved == {"cluster_id": 1, "member_id": 2, "etcd_data_id": "s2"}
+        assert saved == {"cluster_id": 1, "member_id": 2, "etcd_data_id": "s2", "etcd_version": "3.5.16"}
     finally:
         await member.close()

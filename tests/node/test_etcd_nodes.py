@@ -10,7 +10,7 @@ import pytest
 
 from tests.support import netns
 from tests.support.changing_cluster import get_config
-from tests.support.etcd import ETCD_34
+from tests.support.etcd import ETCD_34, ETCD_35, WHEEL_ETCD
 from tests.support.etcd_machines import RANK_PORT, TIMEOUT_S, TLS, EtcdMachines, etcd_machines
 from tests.support.revisions import get_target, run_command
 from tests.support.steady_client import SteadyClient
@@ -59,7 +59,7 @@ def grow_to_three(c: EtcdMachines) -> None:
     client.assert_nothing_lost()
     print(f"{client.sent} requests")
     assert "n1 and n2 join now, one at a time; the workers read them only at their start" in output
-    assert "etcd on n0 is 3.5.1: several members of it can lose committed data" in output
+    assert ("several members of it can lose committed data" in output) == (ETCD_35 == WHEEL_ETCD)
     assert output.index("waiting until etcd on") < output.index("cache: restarting")
     c.wait_for_members("n0", "n1", "n2")
     assert list_changes(c, "n1") == list_changes(c, "n2") == JOINING

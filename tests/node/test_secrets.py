@@ -9,9 +9,9 @@ import time
 import pytest
 
 from tests.support.cluster_file import node_file
-from tests.support.etcd import free_port
+from tests.support.etcd import ETCDCTL, free_port
 from tests.support.keys import etcd_url
-from tests.support.node import BIN, RunningNode, read_existing, yrnode
+from tests.support.node import RunningNode, read_existing, yrnode
 
 pytestmark = [pytest.mark.long, pytest.mark.core]
 
@@ -67,7 +67,7 @@ def test_secrets_are_redacted_in_the_last_message_of_a_router() -> None:
 
 def read_etcd(node: RunningNode) -> str:
     """Everything that yrnode has written to etcd."""
-    ask = [str(BIN / "etcdctl"), f"--endpoints={etcd_url(node)}", "get", "--prefix", "/yrnode/"]
+    ask = [str(ETCDCTL), f"--endpoints={etcd_url(node)}", "get", "--prefix", "/yrnode/"]
     return subprocess.run(ask, capture_output=True, text=True, timeout=20, check=True).stdout
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.support.etcd import PARTS
-from tests.support.node import BIN, RunningNode, cluster_text
+from tests.support.cluster_file import REMOVED, node_file
+from tests.support.etcd import ETCD, PARTS
+from tests.support.node import BIN, RunningNode
 from tests.systemd.systemd_host import Service, SystemdHost
 
 CONFIG = "/etc/yrnode/cluster.yaml"
@@ -38,11 +39,13 @@ class Host(Service):
     """Its cluster file has etcd, a worker and a rank in the directories that yrnode has by default."""
 
     def __init__(self, *bind_paths: Path) -> None:
-        text = cluster_text(ranks=1, bin_=f", etcd: {BIN}/etcd, dscli: {BIN}/dscli")
         # Use the Python of this checkout: the fake vLLM needs the datasystem SDK, which is not packaged.
-        text = text.replace("[python,", f"[{BIN}/python,")
-        self.text = "".join(f"{line}\n" for line in text.splitlines() if line and "_dir: ./" not in line)
-        RunningNode.__init__(self, self.text)
+        programs = {"vllm": [BIN / "python", "-m", "yrnode.fake_vllm"], "etcd": ETCD, "dscli": BIN / "dscli"}
+        self.file = node_file(ranks=1, cache=True, bin=programs).changed(
+            dict.fromkeys(("state_dir", "run_dir", "log_dir"), REMOVED)
+        )
+        self.text = str(self.file)
+        RunningNode.__init__(self, self.file)
         try:
             self.box = SystemdHost(self.dir, *bind_paths)
         except BaseException:

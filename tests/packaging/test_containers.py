@@ -147,7 +147,7 @@ def config_map(file: Path) -> dict[str, Any]:
     return found
 
 
-def cluster_of(file: Path) -> Cluster:
+def read_cluster(file: Path) -> Cluster:
     return parse_cluster_file(
         config_map(file)["data"]["cluster.yaml"].encode(), "cluster.yaml", Path("/etc/yrnode")
     ).cluster
@@ -175,7 +175,7 @@ def test_there_are_examples() -> None:
 
 @each
 def test_the_pod_gets_a_node_name_that_is_in_the_cluster_file(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = cluster_of(file)
+    cluster = read_cluster(file)
     (variable,) = container(file)["env"]
     assert variable["valueFrom"]["fieldRef"]["fieldPath"] == "spec.nodeName"
     for node in cluster.nodes:
@@ -196,7 +196,7 @@ def test_the_cluster_file_is_mounted_at_the_default_path_and_can_be_updated(file
 
 @each
 def test_only_persistent_state_is_stored_on_the_host(file: Path) -> None:
-    cluster = cluster_of(file)
+    cluster = read_cluster(file)
     volumes = {v["name"]: v for v in pod(file)["volumes"]}
     hosts = {m["mountPath"]: volumes[m["name"]].get("hostPath") for m in container(file)["volumeMounts"]}
     for node in cluster.nodes:
@@ -210,7 +210,7 @@ def test_only_persistent_state_is_stored_on_the_host(file: Path) -> None:
 
 @each
 def test_the_probes_use_existing_endpoints_and_cannot_restart_an_engine(file: Path) -> None:
-    cluster, found = cluster_of(file), container(file)
+    cluster, found = read_cluster(file), container(file)
     for name, path in (("startupProbe", "/livez"), ("readinessProbe", "/readyz")):
         asked = found[name]["httpGet"]
         assert asked["path"] == path
@@ -229,7 +229,7 @@ def test_the_probes_use_existing_endpoints_and_cannot_restart_an_engine(file: Pa
 
 @each
 def test_the_grace_period_and_the_resources_are_sufficient(file: Path) -> None:
-    cluster = cluster_of(file)
+    cluster = read_cluster(file)
     assert stop_s(cluster) < pod(file)["terminationGracePeriodSeconds"]
     (shm,) = (v["emptyDir"]["sizeLimit"] for v in pod(file)["volumes"] if v["name"] == "shm")
     npus = container(file)["resources"]["limits"]["huawei.com/Ascend910"]
@@ -248,7 +248,7 @@ def test_kubernetes_never_restarts_a_whole_group_automatically(file: Path) -> No
         return
     spec = found["spec"]["leaderWorkerTemplate"]
     assert (spec["restartPolicy"], found["spec"]["startupPolicy"]) == ("None", "LeaderCreated")
-    cluster = cluster_of(file)
+    cluster = read_cluster(file)
     terms = pod(file)["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     names = [t["matchFields"][0]["values"] for t in terms["nodeSelectorTerms"]]
     assert names == [[node] for node in cluster.nodes]

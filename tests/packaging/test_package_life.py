@@ -153,7 +153,7 @@ def test_a_failed_upgrade_does_not_affect_running_processes(built: Path, kind: D
         assert (host.environments(), host.version()) == (environments, __version__)
         assert host.get("/readyz")[0] == 200
 
-    host.box.write(CONFIG, host.text + "no_such_key: 1\n")
+    host.box.write(CONFIG, str(host.file.changed({"no_such_key": 1})))
     assert_upgrade_fails(f"yrnode: version {NEXT} rejects the current cluster file, and nothing has changed.")
     host.box.write(CONFIG, host.text)
     host.box.write("/etc/yrnode/environment", "YRNODE_PYTHON=/usr/bin/false\n")

@@ -11,7 +11,6 @@ from tests.programs.conftest import CALLER, HostOf, by_name
 from yrnode.cli.main import main
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.spec.environment import expand_variables, filter_environment, source_scripts
-from yrnode.programs.etcd import etcd_spec
 
 CLUSTER = """
 cluster: c
@@ -74,7 +73,7 @@ def test_other_variables_of_yrnode_are_not_inherited(create_host: HostOf, script
             v
             for v in spec.env
             if (
-                v != etcd_spec.UNSUPPORTED
+                v != "ETCD_UNSUPPORTED_ARCH"
                 and v.startswith(("ETCD", "YRNODE", "BASH", "PROTOCOL", "GOOGLE", "RANDOM", "PYTHONSTART"))
             )
             or v.lower() in ("http_proxy", "https_proxy", "all_proxy")

@@ -85,7 +85,8 @@ def test_the_worker_uses_etcds_certificates_unless_it_has_its_own(create_host: H
 
 def test_the_command_line_of_etcd(demo_host: Host) -> None:
     spec = by_name(demo_host)["etcd"]
-    assert spec.argv[0] == str(BIN / "etcd")
+    assert spec.argv[0] == environment.find_program(("etcd",), CALLER)[0]
+    assert Path(spec.argv[0]).is_absolute()
     data = str(demo_host.directories.state_dir / "etcd")
     assert flags(spec.argv) == {
         "name": "n0",
@@ -380,10 +381,10 @@ ALL_CHECKS = list(health_checks.list_checks())
 
 
 def test_programs_beside_the_python_of_yrnode_come_first(tmp_path: Path) -> None:
-    etcd_there = tmp_path / "etcd"
-    etcd_there.write_text("#!/bin/sh\n")
-    etcd_there.chmod(0o700)
-    assert environment.find_program(("etcd", "x"), {"PATH": str(tmp_path)}) == (str(BIN / "etcd"), "x")
+    in_path = tmp_path / "dscli"
+    in_path.write_text("#!/bin/sh\n")
+    in_path.chmod(0o700)
+    assert environment.find_program(("dscli", "x"), {"PATH": str(tmp_path)}) == (str(BIN / "dscli"), "x")
     assert environment.find_program(("no-such",), CALLER) == ("no-such",)
     env = environment.prepend_program_dir({"PATH": "/a:/b"}, ("/opt/ds/bin/dscli",))
     assert env == {"PATH": "/opt/ds/bin:/a:/b"}

@@ -27,7 +27,7 @@ from yrnode.store.watch import Watch
 
 StoreFactory = Callable[..., Store]
 
-ETCDS = {"3.5.1": ETCD_35, "3.4": ETCD_34}
+ETCDS = {"3.5": ETCD_35, "3.4": ETCD_34}
 CLIENTS = {"gateway": HttpTransport, "etcd3": GrpcTransport}
 FAST = {"timeout_s": 1.5}
 DEADLINE_S = 30.0

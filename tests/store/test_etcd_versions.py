@@ -1,12 +1,11 @@
 """What other versions of etcd answer. tests/versions/ asks a real one."""
 
 import json
-from pathlib import Path
 
-import etcd_distro
 import pytest
 from aiohttp import web
 
+from tests.support.etcd import find_executable
 from tests.support.exits import explain_exit
 from yrnode.model.cause import Reason
 from yrnode.process.exit import ProcessExit
@@ -47,7 +46,5 @@ def test_a_member_with_an_unknown_peer_address_is_no_member():
 
 
 def test_etcd_contains_every_text_of_a_membership_error(etcd_binary):
-    # The program of the Python package is a script that starts the real one.
-    programs = [etcd_binary, *Path(etcd_distro.__file__).parent.glob("*/etcd")]
-    content = next(data for data in map(Path.read_bytes, programs) if data.startswith(b"\x7fELF"))
+    content = find_executable(etcd_binary).read_bytes()
     assert [text for text in etcd_spec._MEMBERSHIP_ERRORS.pattern.split("|") if text.encode() not in content] == []

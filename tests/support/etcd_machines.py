@@ -14,8 +14,7 @@ from typing import Any
 from tests.support import netns
 from tests.support.changing_cluster import ChangingCluster, NodeWithOwnFile, supervise
 from tests.support.cluster_file import NO_PROBES, REMOVED, cluster_file, fake_group, name_nodes
-from tests.support.etcd import ETCD_35
-from tests.support.node import BIN
+from tests.support.etcd import ETCD_35, ETCDCTL
 from tests.support.revisions import run_command
 
 CLIENT_PORT, RANK_PORT = 21000, 21010
@@ -62,7 +61,7 @@ class EtcdMachines(ChangingCluster, netns.NetCluster):
         files = {"cacert": "ca.crt", "cert": "node.crt", "key": "node.key"} if "tls" in self.file["etcd"] else {}
         url = f"{'https' if files else 'http'}://{netns.address(int(on[1:]))}:{CLIENT_PORT}"
         options = [f"--endpoints={url}", *(f"--{flag}={self.dir / CERTS / file}" for flag, file in files.items())]
-        argv = [*self.switch.nodes[on].prefix, str(BIN / "etcdctl"), *options, "-w", "json", *words]
+        argv = [*self.switch.nodes[on].prefix, str(ETCDCTL), *options, "-w", "json", *words]
         done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
         return json.loads(done.stdout or "{}")
 

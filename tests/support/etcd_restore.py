@@ -6,13 +6,14 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from tests.support.etcd import ETCDCTL
 from tests.support.keys import etcd_url
-from tests.support.node import BIN, RunningNode
+from tests.support.node import RunningNode
 from tests.support.revisions import read_file
 
 
 def etcdctl(*words: str) -> None:
-    subprocess.run([str(BIN / "etcdctl"), *words], check=True, capture_output=True, timeout=30)
+    subprocess.run([str(ETCDCTL), *words], check=True, capture_output=True, timeout=30)
 
 
 def copy_store(node: RunningNode, copy: Path) -> None:

@@ -12,6 +12,8 @@ import urllib.request
 from pathlib import Path
 
 from tests.support import netns
+from tests.support.cluster_file import ClusterFile
+from tests.support.etcd import ETCD
 from tests.support.pages import ROOT
 from tests.systemd.systemd_host import SystemdHost
 
@@ -21,7 +23,7 @@ ADDRESS = "10.77.0.100"
 MODEL = "/models/demo"
 PACKAGES = f"--packages={VENV}/wheels"
 ROUTER = f"--program=vllm-router={VENV}/router-wheels"
-PROGRAMS = (f"--program=etcd={PARTS}/bin/etcd", ROUTER)
+PROGRAMS = (f"--program=etcd={ETCD}", ROUTER)
 FAKE_VLLM = f"#!{sys.executable}\nimport runpy\nrunpy.run_module('yrnode.fake_vllm', run_name='__main__')\n"
 _SETUP = f"""
 chmod 711 /root
@@ -143,10 +145,11 @@ class SshSite(contextlib.ExitStack):
     def deploy(self, *words, **options):
         return self.run("deploy", "cluster.yaml", "--yes", "--timeout=4m", *words, **options)
 
-    def edit(self, old, new):
-        text = self.file.read_text()
-        assert old in text
-        self.file.write_text(text.replace(old, new))
+    def read_file(self):
+        return ClusterFile.parse(self.file.read_text())
+
+    def change(self, changes):
+        self.file.write_text(str(self.read_file().changed(changes)))
 
     def complete(self, output):
         """Send a request to the URL with which a deployment has ended."""

@@ -6,7 +6,6 @@ import contextlib
 import ctypes
 import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -20,7 +19,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.cluster_file import ClusterFile
+from tests.support.etcd import ETCD
 from tests.support.node import BIN, RunningNode, open_url
+from yrnode.extras.deploy.on_host.environment import SERVICE_PATH
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "tests/tools/systemd_boot.sh"
@@ -102,8 +104,8 @@ class SystemdHost:
 class Service(RunningNode):
     """yrnode as a service, with the unit of the repository and a drop-in with its path."""
 
-    def __init__(self, text: str, *bind: Path) -> None:
-        super().__init__(text)
+    def __init__(self, file: ClusterFile, *bind: Path) -> None:
+        super().__init__(file)
         try:
             self.box = SystemdHost(self.dir, *bind)
         except BaseException:
@@ -111,6 +113,7 @@ class Service(RunningNode):
             raise
         self.box.write(f"/etc/systemd/system/{UNIT}", (ROOT / "systemd" / UNIT).read_text())
         self.drop_in("test", f"ExecStart=\nExecStart={BIN}/yrnode run --config {self.config}\nRestartSec=200ms")
+        self.drop_in("etcd", f"Environment=PATH={SERVICE_PATH}:{ETCD.parent}")
 
     def drop_in(self, name: str, settings: str) -> None:
         self.box.write(f"/etc/systemd/system/{UNIT}.d/{name}.conf", f"[Service]\n{settings}\n")
@@ -146,7 +149,7 @@ class Service(RunningNode):
         """Send requests during the block. The list contains "ok" or the problem for each of them."""
         answers: list[str] = []
         over = threading.Event()
-        port = re.findall(r"^    port: (\d+)$", self.config.read_text(), re.M)[0]
+        port = ClusterFile.parse(self.config.read_text())["groups"]["serve"]["port"]
         url = f"http://127.0.0.1:{port}/v1/completions"
         body = json.dumps({"model": "demo", "prompt": "hello", "max_tokens": 4}).encode()
 

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support import failing_daemon
-from tests.support.node import cluster_text
+from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.etcd import ETCD
 from tests.systemd.systemd_host import UNIT, Service
 
 pytestmark = pytest.mark.long
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def installed() -> Iterator[Service]:
-    service = Service(cluster_text(ranks=1))
+    service = Service(node_file(ranks=1, cache=True))
     try:
         # Short, but longer than a busy host delays a working main loop.
         service.drop_in("watchdog", "WatchdogSec=5s")
@@ -51,7 +52,7 @@ def test_the_unit_is_not_less_restricted_than_before(installed: Service) -> None
 
 def test_an_error_in_the_cluster_file_fails_the_start_until_it_is_corrected(installed: Service) -> None:
     good = installed.config.read_text()
-    installed.config.write_text(good + "\nno_such_key: 1\n")
+    installed.config.write_text(str(ClusterFile.parse(good).changed({"no_such_key": 1})))
     try:
         installed.box.systemctl("start", UNIT, check=False)
         assert installed.box.show("ActiveState") in ("activating", "failed")
@@ -162,7 +163,7 @@ mkdir {late}/done && systemctl --no-block stop {UNIT}
 """
     )
     wrapper.chmod(0o755)
-    service.drop_in("late", f"Environment=PATH={late}:/usr/sbin:/usr/bin:/sbin:/bin")
+    service.drop_in("late", f"Environment=PATH={late}:/usr/sbin:/usr/bin:/sbin:/bin:{ETCD.parent}")
     (late / "done").mkdir()
     service.box.systemctl("restart", UNIT)
     service.wait_ready()

@@ -8,10 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster_file import ClusterFile, node_file
 from tests.support.freezable_mount import FreezableMount
-from tests.support.node import cluster_text
 from tests.support.waiting import repeat_for
 from tests.systemd.systemd_host import UNIT, Service
+
+
+def build_file(path: str) -> ClusterFile:
+    """The worker writes to the mount too, and must not count as hung."""
+    return node_file(cache=True, state_dir=f"{path}/state", run_dir=f"{path}/run", log_dir=f"{path}/log")
 
 
 @pytest.mark.timeout(480)
@@ -26,7 +31,7 @@ def test_the_watchdog_does_not_end_the_daemon(kind: str, seconds: int, settings:
     with (
         tempfile.TemporaryDirectory(prefix="yrt-", dir="/tmp") as path,
         contextlib.closing(FreezableMount(Path(path), kind)) as mount,
-        contextlib.closing(Service(cluster_text().replace("_dir: ./", f"_dir: {path}/"), mount.path)) as service,
+        contextlib.closing(Service(build_file(path), mount.path)) as service,
     ):
         service.drop_in("watchdog", settings)
         service.box.systemctl("start", UNIT)

@@ -12,8 +12,9 @@ import pytest
 
 from tests.store.conftest import NODE_USER
 from tests.support.checkout import copy_checkout
-from tests.support.etcd import ETCD_35, enable_auth, start_etcds
-from tests.support.node import cluster_text, remove_worker_flags, yrnode
+from tests.support.cluster_file import REMOVED, node_file
+from tests.support.etcd import WHEEL_ETCD, enable_auth, start_etcds
+from tests.support.node import yrnode
 from tests.support.pages import ROOT
 from tests.support.waiting import until
 from yrnode.programs.base.preflight.versions import is_at_least
@@ -31,9 +32,8 @@ def test_the_datasystem_becomes_ready_and_stores_blocks(version):
     # The fake vLLM gets the SDK of this environment, and everything else from that of the tests.
     (site_packages,) = venv.glob("lib/*/site-packages")
     (site_packages / "tests.pth").write_text(f"{sysconfig.get_path('purelib')}\n{ROOT}\n")
-    text = remove_worker_flags(cluster_text(bin_=f", dscli: {venv}/bin/dscli"))
-    text = text.replace("vllm: [python,", f"vllm: [{venv}/bin/python,")
-    with yrnode(text) as node:
+    programs = {"vllm": [venv / "bin/python", "-m", "yrnode.fake_vllm"], "dscli": venv / "bin/dscli"}
+    with yrnode(node_file(cache=True, bin=programs).changed({"datasystem.args": REMOVED})) as node:
         node.wait_ready(180)
         for name in ("worker", "rank/serve/0"):
             process = psutil.Process(node.pids()[name])
@@ -100,20 +100,21 @@ async def test_a_member_with_users_responds_without_a_quorum(tmp_path):
 
 
 def test_apply_accepts_a_patch_of_etcd_and_rejects_an_unsupported_step():
-    text = re.sub("(kv_connector|checks): .*", "", re.sub("datasystem: .*", "datasystem: false", cluster_text()))
-    with yrnode(text.replace("bin: {", f"bin: {{etcd: {ETCD_35}, "), ready=True) as node:
+    file = node_file()
+    # Its patch is too early for the step to 3.6.
+    with yrnode(file.changed({"bin.etcd": WHEEL_ETCD}), ready=True) as node:
         node.wait_for_etcd()
         next_minor = node.dir / "etcd-3.6"
         next_minor.write_text("#!/bin/sh\necho etcd Version: 3.6.14\n")
         next_minor.chmod(0o755)
         pids = node.pids()
-        node.config.write_text(text.replace("bin: {", f"bin: {{etcd: {next_minor}, "))
+        node.config.write_text(str(file.changed({"bin.etcd": next_minor})))
         for command in (["check"], ["apply", "--yes", "--rollout"]):
             done = node.cli(*command, timeout=120)
             assert done.returncode != 0, done
             assert "3.5.26 or later" in " ".join((done.stdout + done.stderr).split()), done
         assert node.pids() == pids
-        node.config.write_text(text.replace("bin: {", f"bin: {{etcd: {NEW_ETCD}, "))
+        node.config.write_text(str(file.changed({"bin.etcd": NEW_ETCD})))
         done = node.cli("apply", "--yes", "--rollout", timeout=180)
         assert done.returncode == 0, done
         assert psutil.Process(node.pids()["etcd"]).exe() == str(NEW_ETCD.resolve())

@@ -6,7 +6,7 @@ There is none while everything runs the current revision, and etcd is protected.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER
@@ -67,6 +67,12 @@ NOTICES = {
         "restart it there",
         "yrnode restart router",
     ),
+    "lossy-etcd": (
+        "etcd on {nodes} is {version}, which can lose committed data; "
+        "install the latest 3.5, name it as bin.etcd, and roll it out",
+        _APPLY,
+        "yrnode rollout etcd",
+    ),
     "open-etcd": (f"{_OPEN_ETCD}; enable certificates, or {ACCEPTANCE}", "yrnode certs --shared"),
     "open-external-etcd": (f"{_OPEN_ETCD}; let it require one and name it in etcd.tls, or {ACCEPTANCE}",),
 }
@@ -97,6 +103,14 @@ def list_config_notices(
         commands = (c for c in notice["commands"] if not (config["blocker"] and c == _APPLY))
         notice["commands"] = [apply_command if command == _APPLY else command for command in commands]
     return sorted(notices.values(), key=lambda notice: list(NOTICES).index(notice["kind"]))
+
+
+def describe_lossy_etcd(versions: Mapping[str, str], apply_command: str) -> NoticeJson:
+    """`versions`: by node."""
+    values = {"version": ", ".join(sorted(set(versions.values())))}
+    notice = _create_notice("lossy-etcd", values, [], sorted(versions))
+    notice["commands"] = [apply_command if command == _APPLY else command for command in notice["commands"]]
+    return notice
 
 
 def describe_open_etcd(*, is_external: bool) -> NoticeJson:

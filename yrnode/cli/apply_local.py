@@ -29,7 +29,7 @@ from yrnode.node.revisions.startup import LocalConfig, find_local_config
 from yrnode.process.lock import is_node_locked, lock_node
 from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.etcd import etcd_data_dir
-from yrnode.programs.etcd.membership import MEMBERSHIP_FILE
+from yrnode.programs.etcd.etcd_data_dir import MEMBERSHIP_FILE
 from yrnode.programs.specs import create_host
 
 if TYPE_CHECKING:

@@ -90,7 +90,8 @@ class Programs(Model):
     dscli: Argv = ("dscli",)
     """The command of the datasystem."""
     etcd: Argv = ("etcd",)
-    """The etcd server."""
+    """The etcd server. Of several programs named `etcd`, one that fits the member's data is chosen, and that of the
+    extra `local` last."""
     python: Argv | None = None
     """The Python that runs the router's script. By default the Python of `vllm`, or `python3` if yrnode's own
     environment has the sample proxy's packages or the Python of `vllm` is not known."""

@@ -281,7 +281,7 @@ def list_etcd_endpoints(cluster: Cluster) -> tuple[str, ...]:
     return cluster.etcd.external or tuple(get_etcd_client_urls(cluster).values())
 
 
-def build_etcdctl_command(cluster: Cluster) -> str:
+def build_etcdctl_command(cluster: Cluster, program: str = "etcdctl") -> str:
     """Build the beginning of an etcdctl command for an operator. With users, etcdctl asks for the password of
     root."""
     tls = cluster.etcd.tls
@@ -291,7 +291,7 @@ def build_etcdctl_command(cluster: Cluster) -> str:
         words += [f"--{flag}={path}" for flag, path in files.items() if path]
     if cluster.etcd.auth is not None:
         words.append("--user=root")
-    return shlex.join(["etcdctl", *words])
+    return shlex.join([program, *words])
 
 
 def get_worker_address(cluster: Cluster, node: str) -> str:

@@ -68,6 +68,7 @@ class SavedMembership(Extensible):
     cluster_id: Id = 0
     member_id: Id = 0
     etcd_data_id: Name = ""
+    etcd_version: Name = ""
 
 
 @dataclass(frozen=True)

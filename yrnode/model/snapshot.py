@@ -306,6 +306,8 @@ class NodeView:
     """Set while etcd keeps rejecting a single write. Only shown, because only a retry can find its end."""
     writes_accepted_since: float = 0.0
     """The end of the last of these rejections."""
+    lossy_etcd_members: Mapping[str, str] = field(default_factory=dict)
+    """If etcd has several members: the versions that can lose data, by node. Only shown."""
 
     # EtcdFinder
     etcd_search: EtcdSearch = field(default_factory=EtcdSearch)

@@ -34,6 +34,7 @@ CLUSTER_KEY = "yrnode-cluster"
 TIMEOUT_S = 1.0
 CHANGE_TIMEOUT_S = 5.0
 _MAX_REPLY_BYTES = 256 * 1024
+_MAX_VERSIONS_BYTES = 512
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,14 @@ class PeerPortReply:
     def is_established(self) -> bool:
         """Whether this cluster has ever had a quorum, which members need to publish their client URLs."""
         return any(member.started for member in self.members)
+
+
+@dataclass(frozen=True)
+class EtcdVersions:
+    """The versions of a member and of its cluster. Both are empty if the member has not answered."""
+
+    member: str = ""
+    cluster: str = ""
 
 
 class EtcdMemberClient:
@@ -102,13 +111,12 @@ class EtcdMemberClient:
             return None
         return codec.decode_if_valid(kind, kv)
 
-    async def read_version(self, url: str) -> str:
-        """Read the version of the member at this client URL. Empty if it does not answer, or requires a role."""
-        request = Request("maintenance/status", {}, lambda r: str(r["version"]))
+    async def read_versions(self, url: str) -> EtcdVersions:
+        """Read those of the member at this client URL. Needs no user and no quorum."""
         try:
-            return await self._transport.call_endpoint(url, request)
-        except StoreError:
-            return ""
+            return await run_with_timeout(self._read_versions(url), TIMEOUT_S)
+        except (aiohttp.ClientError, asyncio.TimeoutError, OSError, *wire.MALFORMED):
+            return EtcdVersions()
 
     async def add_learner(self, url: str, peer_url: str) -> int:
         """Add a member without a vote through the member at `url`. Return the new member's ID."""
@@ -144,11 +152,19 @@ class EtcdMemberClient:
             return None
         return kv.value.decode("utf-8", "replace") if kv else "", result
 
-    async def _read_peer_port(self, url: str) -> PeerPortReply | None:
+    def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
             tls = self._credentials.client_context()
             self._session = open_session(aiohttp.TCPConnector(limit=0, ssl=tls or True, force_close=True), tls=tls)
-        async with self._session.get(f"{url}/members", allow_redirects=False) as response:
+        return self._session
+
+    async def _read_versions(self, url: str) -> EtcdVersions:
+        async with self._get_session().get(f"{url}/version", allow_redirects=False) as response:
+            reply = parse_json(await read_at_most(response, _MAX_VERSIONS_BYTES))
+            return EtcdVersions(str(reply["etcdserver"]), str(reply["etcdcluster"]))
+
+    async def _read_peer_port(self, url: str) -> PeerPortReply | None:
+        async with self._get_session().get(f"{url}/members", allow_redirects=False) as response:
             reply = parse_json(await read_at_most(response, _MAX_REPLY_BYTES))
             if isinstance(reply, dict):
                 notice = MembershipNotice(reply[NOTICE_KEY])

@@ -56,6 +56,7 @@ def test_once_verifies_the_stack_and_removes_it() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
+@pytest.mark.heavy
 def test_two_demos_run_at_the_same_time() -> None:
     with ThreadPoolExecutor() as pool:
         demos = [pool.submit(run_once, seconds=200) for _ in range(2)]
@@ -63,6 +64,7 @@ def test_two_demos_run_at_the_same_time() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.heavy
 def test_once_with_two_nodes() -> None:
     before = list_demo_directories()
     result = run_once("--nodes", "2", seconds=150)

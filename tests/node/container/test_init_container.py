@@ -15,7 +15,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import BIN, RunningNode, cluster_text
+from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.node import BIN, RunningNode
+from tests.support.waiting import scale
 from yrnode.node.container.contract import BLOCKED_SIGNALS
 from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
@@ -96,7 +98,7 @@ class Container(RunningNode):
 
     def wait_end(self, seconds: float = 60.0) -> int:
         assert self.process is not None
-        return self.process.wait(seconds)
+        return self.process.wait(scale(seconds))
 
 
 def inside(pid: int) -> int:
@@ -110,7 +112,7 @@ def inside(pid: int) -> int:
 
 @pytest.fixture(scope="module")
 def started() -> Iterator[Container]:
-    node = Container(cluster_text(ranks=1))
+    node = Container(node_file(ranks=1, cache=True))
     node.more = ("--watchdog", f"{_WATCHDOG_S}s")
     try:
         node.start()
@@ -205,7 +207,7 @@ def sleepers(node: Container) -> list[ProcessInfo]:
 def test_engines_keep_running_while_the_daemon_refuses_to_start(node: Container) -> None:
     before, good = kept(node), node.config.read_text()
     pids = {pid for pid, _ in (v for v in before.values() if isinstance(v, tuple))}
-    node.config.write_text(good.replace("cluster: ", "cluster: other-"))
+    node.config.write_text(str(ClusterFile.parse(good).changed({"cluster": "other"})))
     try:
         node.send_daemon(signal.SIGKILL)
         node.wait("two refusals", lambda: node.text().count("belongs to cluster") >= 2, 60)
@@ -241,8 +243,7 @@ def order_of_stops(node: Container) -> list[str]:
 
 
 def test_an_error_in_the_cluster_file_ends_a_new_container() -> None:
-    text = cluster_text(ranks=1)
-    node = Container(text + "\nno_such_key: 1\n")
+    node = Container(node_file(ranks=1, no_such_key=1))
     try:
         node.start()
         assert node.wait_end(20) == 2
@@ -253,7 +254,7 @@ def test_an_error_in_the_cluster_file_ends_a_new_container() -> None:
 
 
 def test_a_stop_during_the_start_leaves_no_process() -> None:
-    node = Container(cluster_text(ranks=1))
+    node = Container(node_file(ranks=1))
     try:
         node.start()
         node.wait("daemon", node.children, 30)
@@ -267,7 +268,7 @@ def test_a_stop_during_the_start_leaves_no_process() -> None:
 @pytest.mark.slow
 def test_a_daemon_that_is_killed_during_a_stop_is_followed_by_one_that_completes_it() -> None:
     """The worker takes longer to stop while etcd is stopped, so that the daemon can be killed meanwhile."""
-    node = Container(cluster_text(ranks=1))
+    node = Container(node_file(ranks=1, cache=True))
     try:
         node.start()
         node.wait_ready()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
-from tests.support.etcd import ETCD_35
+from tests.support.etcd import WHEEL_ETCD
 from tests.support.waiting import wait_until
 from yrnode.process import process_table
 from yrnode.programs.base.preflight.command import CommandResult, run_command, run_commands
@@ -96,7 +96,7 @@ def test_versions_of_etcd_that_lose_data(version: str, members: int, verdict: st
 
 
 def test_the_versions_of_installed_programs(tmp_path: Path) -> None:
-    text = CLUSTER.replace("bin: {", f"bin: {{etcd: {ETCD_35}, ")
+    text = CLUSTER.replace("bin: {", f"bin: {{etcd: {WHEEL_ETCD}, ")
     (etcd,) = preflight_version.check_etcd_version(create_context(tmp_path, text))
     (dscli,) = check_dscli_version(create_context(tmp_path, text))
     assert (etcd.severity, dscli.severity) == ("warning", "good")

@@ -67,7 +67,8 @@ def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
     disks = [str(path) for path in (node.state_dir, node.run_dir, node.log_dir, "/dev/shm", "/tmp", "/")]  # noqa: S108
     commands = {**_COMMANDS, "host/disks": ("df", "-k", *disks), "host/inodes": ("df", "-i", *disks)}
     if node.cluster is not None:
-        for name, program in (("etcd", node.cluster.bin.etcd), ("dscli", node.cluster.bin.dscli)):
+        etcd = next((spec.program for spec in node.specs if spec.kind == "etcd"), node.cluster.bin.etcd)
+        for name, program in (("etcd", etcd), ("dscli", node.cluster.bin.dscli)):
             commands[f"versions/{name}"] = (*find_program(program, os.environ), "--version")
     directories = {"state": node.state_dir, "state/groups": node.state_dir / "groups", "run": node.run_dir}
     state_files = {

@@ -15,6 +15,7 @@ from pydantic_core import to_json
 
 from yrnode import __version__
 from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
+from yrnode.config.programs import ETCD_WHEEL
 from yrnode.extras.deploy.bundles import YRNODE, Bundle, Bundles
 from yrnode.extras.deploy.connection import AgentConnection, get_last_line
 from yrnode.extras.deploy.container import Container, copy_with_libraries, find_container
@@ -24,6 +25,14 @@ from yrnode.extras.deploy.wheels import Platform
 from yrnode.model.errors import CommandFailed
 
 T = TypeVar("T")
+_FIND_PROGRAM = f"""
+IFS=:
+for directory in $PATH; do
+    file=$directory/$1
+    if [ -f "$file" ] && [ -x "$file" ] && ! grep -qs {ETCD_WHEEL} "$file"; then echo "$file"; break; fi
+done
+"""
+"""The etcd of the wheel does not count, so an image that has it gets the host's too."""
 MOUNTED_PROGRAMS = ("etcd", "keepalived", "nft")
 """They are taken from the host if the image lacks them."""
 _DESCRIBE_PYTHON = 'YRNODE_PYTHON=$1; python=$(find_python); version_of "$python"; uname -m; echo "$python"'
@@ -115,9 +124,10 @@ class StagedMachine:
         self.connection.call(agent.write, directory / "bin" / bundle.name, 0o755, data=program)
 
     def _copy_host_programs(self) -> None:
-        script = 'for name; do command -v "$name" >/dev/null || echo "$name"; done'
-        for name in self.shell.run_setup(script, *MOUNTED_PROGRAMS).split():
-            program = self.connection.call(agent.which, name)
+        for name in MOUNTED_PROGRAMS:
+            if self.shell.run_setup(_FIND_PROGRAM, name).strip():
+                continue
+            program = self.host.run("sh", "-c", _FIND_PROGRAM, "sh", name).strip()
             is_needed = program and name not in self.homes and not self.host.list_existing(PROGRAMS_DIR / name)
             if is_needed and (directory := self._reserve(name, self.host.run("sha256sum", program))):
                 copy_with_libraries(self.host, program, directory)

@@ -19,6 +19,7 @@ from yrnode.compat.migration.etcd import migrate_etcd
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
+from yrnode.config.programs import name_etcdctl
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background, traffic_watch
@@ -29,6 +30,7 @@ from yrnode.node.coordination.address_monitor import start_address_checks
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
+from yrnode.node.coordination.etcd_versions import watch_versions
 from yrnode.node.coordination.group_coordinator import GroupCoordinator, choose_rpc_port
 from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers, list_ready_servers
@@ -88,6 +90,7 @@ from yrnode.store.connect import connect, load_credentials
 from yrnode.store.credentials import Credentials
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.etcd import Store
+from yrnode.store.etcd_member import EtcdMemberClient
 from yrnode.store.http_responses import open_session
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.revisions import RevisionStore
@@ -227,19 +230,24 @@ def _start_cluster_monitors(node: _Node, finder: etcd_finder.EtcdFinder) -> Etcd
     datasystem = node.cluster.datasystem
     prefixes = [keys.root, keys.revisions, keys.acceptances]
     prefixes += DatasystemKeys(datasystem.cluster_name).roots if datasystem.enabled else ()
+    etcdctl = name_etcdctl()
     monitor = EtcdMonitor(
         node.store,
         keys.etcd_data_id,
-        lambda: layout.build_etcdctl_command(node.get_running_cluster()),
+        lambda: layout.build_etcdctl_command(node.get_running_cluster(), etcdctl),
         node.state,
         node.events,
         prefixes,
         partial(migrate_etcd, node.store, keys),
     )
+    members = node.add_part(EtcdMemberClient(node.credentials))
     prober = node_prober.NodeProber(node.state, node.get_running_cluster)
     start_probes = partial(background.start_periodic_task, period_s=node_prober.PERIOD_S, is_needed=prober.is_needed)
     node.add_tasks(
         background.start_task("etcd availability", monitor.run),
+        background.start_task(
+            "etcd versions", partial(watch_versions, node.state, members, node.get_running_cluster)
+        ),
         silent_workers.start_revoking(node.store, node.state, node.get_running_cluster),
         background.start_periodic_task("etcd endpoints", finder.follow_cluster, etcd_finder.PERIOD_S),
         background.start_periodic_task("etcd alarms", monitor.check_alarms, ALARM_PERIOD_S),

@@ -38,7 +38,7 @@ async def list_version_warnings(old: Cluster, new: Cluster) -> list[str]:
     urls = get_etcd_client_urls(old)
     client = EtcdMemberClient(await asyncio.to_thread(load_credentials, old))
     try:
-        versions = await asyncio.gather(*map(client.read_version, urls.values()))
+        versions = [found.member for found in await asyncio.gather(*map(client.read_versions, urls.values()))]
     finally:
         await client.close()
     risk = f"several members of it can lose committed data when they are killed; use one after {LAST_LOSSY}"

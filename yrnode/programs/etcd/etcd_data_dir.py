@@ -11,19 +11,22 @@ from functools import partial
 from pathlib import Path
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.etcd_member import EtcdDataState
+from yrnode.model.etcd_member import EtcdDataState, SavedMembership
 from yrnode.model.spec import ComponentSpec
+from yrnode.process import json_file
 from yrnode.process.cleanup import inventory
 from yrnode.process.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.process.directories import list_foreign_entries
 from yrnode.process.instance_output import read_end
 from yrnode.process.paths import create_file, open_regular, rename_aside
+from yrnode.programs.etcd.etcd_database import DATABASE
 from yrnode.programs.etcd.etcd_wal import is_wal_unused
+from yrnode.store import codec
 
+MEMBERSHIP_FILE = "etcd-member.json"
 OWNER_FILE = "yrnode.json"
 _MAX_OWNER_BYTES = 4096
 _MEMBER = "member"
-_DATABASE = "member/snap/db"
 ETCD_DATA = "etcd data"
 
 
@@ -83,7 +86,7 @@ def find_member_removal(log: Path) -> str:
 def find_lock_holder(data_dir: Path) -> str:
     """Whether another etcd uses the data."""
     try:
-        with open_regular(data_dir / _DATABASE) as f:
+        with open_regular(data_dir / DATABASE) as f:
             fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return f"etcd data in {data_dir} is locked by another etcd; end that one first"
@@ -98,7 +101,7 @@ def find_unwritable_files(data_dir: Path) -> str:
     try:
         if not member.exists():
             return ""
-        for path in (data_dir, member, member / "snap", member / "wal", data_dir / _DATABASE):
+        for path in (data_dir, member, member / "snap", member / "wal", data_dir / DATABASE):
             mode = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
             if path.exists() and not os.access(path, mode, effective_ids=True):
                 if os.statvfs(path).f_flag & os.ST_RDONLY:
@@ -119,6 +122,15 @@ def get_data_state(data_dir: Path) -> EtcdDataState:
     # Not glob: it treats a directory that cannot be read as an empty one.
     is_complete = wal.exists() and any(path.suffix == ".wal" for path in wal.iterdir())
     return EtcdDataState.COMPLETE if is_complete else EtcdDataState.INCOMPLETE
+
+
+def load_membership(state_dir: Path) -> SavedMembership | None:
+    try:
+        data = json_file.read_json(state_dir / MEMBERSHIP_FILE)
+        return codec.load_record(SavedMembership, data) if data else None
+    except (json_file.UnreadableFile, codec.InvalidValueError):
+        # Even an unreadable file shows that there was a member.
+        return SavedMembership()
 
 
 def set_data_aside(data_dir: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import platform
 import re
 import signal
 from collections.abc import Iterator
@@ -22,12 +21,13 @@ from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.base.spec import environment, proxy_variables
 from yrnode.programs.base.spec.account import build_login_variables, find_account_or_default
 from yrnode.programs.base.spec.host import Host
+from yrnode.programs.etcd import program_choice
+from yrnode.programs.etcd.preflight_version import build_platform_variables
 from yrnode.store.keys import ClusterKeys
 
 DEFAULT_USER = "yrnode-etcd"
 """The user that the packages create for it."""
 QUOTA_BYTES = 8 * 1024**3
-UNSUPPORTED = "ETCD_UNSUPPORTED_ARCH"
 _CONFIGURATION_ERRORS = re.compile(
     "conflicting environment variable|flag provided but not defined|error verifying flags|on unsupported platform"
 )
@@ -52,7 +52,7 @@ _MEMBERSHIP_ERRORS = re.compile(
 def build_spec(host: Host) -> ComponentSpec:
     cluster = host.cluster
     etcd = host.cluster.etcd
-    argv = environment.find_program(cluster.bin.etcd, host.caller_env)
+    argv = program_choice.find_etcd(host)
     peer_urls = get_etcd_peer_urls(cluster)
     client_url = get_etcd_client_urls(cluster)[host.node]
     peer_url = peer_urls[host.node]
@@ -86,10 +86,8 @@ def build_spec(host: Host) -> ComponentSpec:
     env = {
         **environment.filter_environment(host.caller_env),
         **build_login_variables(account, host.get_working_dir(ETCD_COMPONENT)),
+        **build_platform_variables(),
     }
-    if platform.machine() == "aarch64":
-        # Required by etcd 3.4 on this platform, ignored by later versions.
-        env[UNSUPPORTED] = "arm64"
     return ComponentSpec(
         ETCD_COMPONENT,
         "etcd",
@@ -107,6 +105,7 @@ def build_spec(host: Host) -> ComponentSpec:
         replicas=len(peer_urls),
         url=client_url,
         program_length=len(argv),
+        program_choices=program_choice.list_choices(host),
         account=account,
         private_key=etcd.tls.key if etcd.tls and account else None,
     )

@@ -1,4 +1,4 @@
-"""etcd's checks of the host. The slow ones are imported when they run."""
+"""etcd's checks of the host."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process.cleanup import orphans
 from yrnode.programs.base.preflight.finding import Checks, Finding, PreflightContext, Stage
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.etcd import etcd_data_dir, preflight_certificates, preflight_version
+from yrnode.programs.etcd import etcd_data_dir, preflight_certificates, preflight_upgrade, preflight_version
 
 DATA = "etcd data"
 ACCESS = "etcd access"
@@ -27,8 +27,6 @@ def list_checks(stage: Stage) -> Checks:
                 preflight_certificates.NAME: preflight_certificates.check_certificates,
             }
         case Stage.REVISION:
-            from yrnode.programs.etcd import preflight_upgrade
-
             return {preflight_upgrade.NAME: preflight_upgrade.check_etcd_upgrade}
         case Stage.WATCH:
             return {preflight_certificates.NAME: preflight_certificates.check_certificates}

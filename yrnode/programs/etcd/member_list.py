@@ -10,6 +10,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_peer_urls
 from yrnode.model.cause import Cause
 from yrnode.model.etcd_member import ActiveEtcdCluster, EtcdMemberOperation, EtcdMemberStep, PeerUrls
+from yrnode.programs.etcd.etcd_database import UNDECIDED
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import StoreError, StoreUnavailable
 from yrnode.store.etcd_member import EtcdMemberClient
@@ -49,6 +50,12 @@ class MemberList:
             *(self.client.get_active_cluster(node, url, keys.etcd_data_id) for node, url in urls.items())
         )
         return max(filter(None, found), key=lambda active: bool(active.etcd_data_id), default=None)
+
+    async def read_cluster_version(self) -> str:
+        """Empty if no member reports one."""
+        urls = get_etcd_client_urls(self.get_cluster()).values()
+        answers = await asyncio.gather(*map(self.client.read_versions, urls))
+        return next((answer.cluster for answer in answers if answer.cluster not in UNDECIDED), "")
 
     async def list_responding_members(self, active: ActiveEtcdCluster) -> frozenset[int]:
         """Return the IDs of those that run although `etcd.nodes` does not have them."""

@@ -39,7 +39,7 @@ from yrnode.process import json_file
 from yrnode.process.instance import Instance
 from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
-from yrnode.programs.etcd import etcd_data_dir, etcd_wal
+from yrnode.programs.etcd import etcd_data_dir, etcd_wal, program_choice
 from yrnode.programs.etcd.member_list import EtcdContext, MemberList
 from yrnode.store import codec
 from yrnode.store.connect import connect
@@ -50,7 +50,6 @@ from yrnode.timing import Backoff
 
 log = logging.getLogger("yrnode.node")
 
-MEMBERSHIP_FILE = "etcd-member.json"
 MIN_DELAY_S = 0.5
 MAX_DELAY_S = 5.0
 MAX_RUNNING_DELAY_S = 2.0
@@ -59,6 +58,7 @@ HANDOVER_S = 15.0
 MAX_CHANGES = 20
 """Changes of the membership during one start. If other nodes undo them again and again, an operator has to help."""
 LOCAL_TIMEOUT_S = 2.0
+JOIN_FLAG = "--initial-cluster-state=existing"
 
 STARTS = (EtcdMemberOperation.START, EtcdMemberOperation.CREATE_CLUSTER, EtcdMemberOperation.JOIN_CLUSTER)
 EVENTS = {
@@ -88,8 +88,9 @@ class EtcdMembership(LifecycleHooks):
         self._node = node
         self._node_state = context.node_state
         self._client_url = get_etcd_client_url(cluster, node)
+        self._directories = directories
         self._data_dir = directories.etcd_data_dir
-        self._file = directories.state_dir / MEMBERSHIP_FILE
+        self._file = directories.state_dir / etcd_data_dir.MEMBERSHIP_FILE
         self._data_id_key = ClusterKeys(cluster.cluster).etcd_data_id
         self._saved_for: tuple[str, str] | None = None
         self._announcer = MembershipAnnouncer(cluster.cluster, address, port, credentials.server_context())
@@ -118,6 +119,7 @@ class EtcdMembership(LifecycleHooks):
             StartCondition(self._claim_data_dir),
             StartCondition(self._prepare_newcomer),
             StartCondition(self._prepare_member, MAX_DELAY_S),
+            StartCondition(self._choose_program),
         ]
 
     async def _find_successor(self) -> Cause | None:
@@ -187,6 +189,19 @@ class EtcdMembership(LifecycleHooks):
             await self._announcer.stop_announcing()
         return None
 
+    async def _choose_program(self) -> None:
+        """The data may have changed since the spec was built. A member that joins gets those of its cluster."""
+        spec = self._view.spec
+        if not spec.program_choices:
+            return
+        is_joining = JOIN_FLAG in self.argument_values.values()
+        version = await self._members.read_cluster_version() if is_joining else ""
+        choose = program_choice.choose_program
+        program = await asyncio.to_thread(choose, spec.program_choices, spec.env, self._directories, version)
+        self.argument_values = {**self.argument_values, spec.argv[0]: program}
+        if program != (first := spec.program_choices[0]):
+            log.warning("etcd: starting %s, because the version of %s does not fit this member", program, first)
+
     async def _prepare_single_member(self) -> None:
         """Without data it gets a token of its own, from which etcd derives the IDs that it then keeps in its data.
 
@@ -215,7 +230,7 @@ class EtcdMembership(LifecycleHooks):
             else:
                 self._unreachable_since.pop(node, None)
         # Read again each time: an operator may have removed the file.
-        saved = await asyncio.to_thread(self._load_membership)
+        saved = await asyncio.to_thread(etcd_data_dir.load_membership, self._directories.state_dir)
         identity = await asyncio.to_thread(etcd_wal.read_wal_identity, self._data_dir / "member/wal")
         is_current = self._etcd.has_current_nodes()
         advice = (
@@ -255,7 +270,7 @@ class EtcdMembership(LifecycleHooks):
             configured = next(argument for argument in arguments if argument.startswith("--initial-cluster="))
             self.argument_values = {
                 configured: f"--initial-cluster={policy.format_initial_cluster(view, step.members)}",
-                "--initial-cluster-state=new": "--initial-cluster-state=existing",
+                "--initial-cluster-state=new": JOIN_FLAG,
             }
         if step.operation is not EtcdMemberOperation.START:
             self._emit_event(EVENTS[step.operation], step.cause)
@@ -334,26 +349,19 @@ class EtcdMembership(LifecycleHooks):
         if self._view.state is not ComponentState.READY or self._saved_for == current:
             return
         membership = await self._member_client.get_membership(self._client_url, self._data_id_key)
+        version = (await self._member_client.read_versions(self._client_url)).member
         if membership is None or not membership.etcd_data_id:
             return
-        saved = await asyncio.to_thread(self._load_membership)
-        membership = replace(membership, unknown_fields=saved.unknown_fields if saved else ())
+        saved = await asyncio.to_thread(etcd_data_dir.load_membership, self._directories.state_dir)
+        membership = replace(membership, etcd_version=version, unknown_fields=saved.unknown_fields if saved else ())
         if membership != saved:
             try:
                 await asyncio.to_thread(json_file.write_json, self._file, codec.dump_record(membership))
             except OSError as e:
                 log.warning("cannot write %s: %s", e.filename, e.strerror)
                 return
-        if membership.etcd_data_id == current[1]:
+        if version and membership.etcd_data_id == current[1]:
             self._saved_for = current
-
-    def _load_membership(self) -> SavedMembership | None:
-        try:
-            data = json_file.read_json(self._file)
-            return codec.load_record(SavedMembership, data) if data else None
-        except (json_file.UnreadableFile, codec.InvalidValueError):
-            # Even an unreadable file shows that there was a member.
-            return SavedMembership()
 
     async def close(self) -> None:
         for task in (self._preparation, self._completion):

@@ -1,4 +1,4 @@
-"""Check that the etcd of `bin.etcd` can take the place of this node's running member."""
+"""Check that the etcd of `bin.etcd` can take the place of this node's member."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from urllib.parse import urlsplit
 
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.spec import ComponentSpec
 from yrnode.process.cleanup import orphans
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.versions import parse_version
+from yrnode.programs.etcd.etcd_database import read_data_version
 from yrnode.programs.etcd.preflight_version import VERSION_LINE
 from yrnode.store.connect import load_credentials
 
@@ -25,18 +27,19 @@ _MAX_ANSWER_BYTES = 4096
 
 
 def check_etcd_upgrade(context: PreflightContext) -> list[Finding]:
-    """Without a running member there is nothing to compare. Another check reports a program without a version."""
+    """Another check reports a program without a version."""
     spec = next((spec for spec in context.specs if spec.name == ETCD_COMPONENT), None)
     owner = context.host.owner
     prefix = orphans.build_mark_prefix(owner.name, ETCD_COMPONENT)
-    if spec is None or not orphans.find_own_processes(prefix, owner.state_dir):
+    if spec is None:
         return []
+    if not orphans.find_own_processes(prefix, owner.state_dir):
+        return _check_stopped_member(spec)
     try:
         running, cluster = _read_running_versions(context, spec.url)
     except (OSError, http.client.HTTPException, UsageError, ValueError, LookupError, TypeError):
         return []
-    found = VERSION_LINE.search(run_command([*spec.program, "--version"], spec.env).output)
-    return evaluate_etcd_upgrade(running, cluster, found[1]) if found else []
+    return evaluate_etcd_upgrade(running, cluster, _read_new_version(spec))
 
 
 def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]:
@@ -67,6 +70,30 @@ def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]
         required = f"{major}.{minor}.{patch} or later"
         return [Finding.blocker(NAME, message, f"{required} before this step", f"roll out {required} first")]
     return []
+
+
+def can_open_data(version: str, data_version: str) -> bool:
+    """etcd supports the data of its own minor version and of the one before. True if a version is not known."""
+    key = parse_version(version)
+    data_key = parse_version(data_version)
+    if key is None or data_key is None:
+        return True
+    major, minor = data_key[0][:2]
+    return key[0][:2] in ((major, minor), (major, minor + 1))
+
+
+def _check_stopped_member(spec: ComponentSpec) -> list[Finding]:
+    data_version = read_data_version(spec.data_dir) if spec.data_dir else ""
+    if not data_version or can_open_data(version := _read_new_version(spec), data_version):
+        return []
+    minor = data_version.removesuffix(".0")
+    message = f"bin.etcd is {version}, and the data in {spec.data_dir} are those of {minor}"
+    return [Finding.blocker(NAME, message, "an etcd that accepts the data", f"install the latest etcd {minor}")]
+
+
+def _read_new_version(spec: ComponentSpec) -> str:
+    found = VERSION_LINE.search(run_command([*spec.program, "--version"], spec.env).output)
+    return found[1] if found else ""
 
 
 def _read_running_versions(context: PreflightContext, url: str) -> tuple[str, str]:

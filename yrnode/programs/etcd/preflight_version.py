@@ -1,7 +1,8 @@
-"""Check that etcd is installed, and that its version does not lose data."""
+"""Check that the version of etcd does not lose data."""
 
 from __future__ import annotations
 
+import platform
 import re
 
 from yrnode.config.layout import list_etcd_nodes
@@ -9,7 +10,6 @@ from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.base.preflight.finding import Executable, Finding, PreflightContext
 from yrnode.programs.base.preflight.program_versions import check_version, create_unknown
 from yrnode.programs.base.preflight.versions import is_at_least, parse_version
-from yrnode.programs.base.spec.host import Host
 
 NAME = "etcd version"
 # If they are killed under load, some members can lose committed transactions (etcd-io/etcd #13766).
@@ -18,14 +18,15 @@ LAST_LOSSY = "3.5.2"
 VERSION_LINE = re.compile(r"etcd Version:\s*(\S+)")
 
 
-def list_executables(host: Host) -> list[Executable]:
-    is_member = host.node in list_etcd_nodes(host.cluster)
-    return [Executable("bin.etcd", host.cluster.bin.etcd, host.caller_env)] if is_member else []
+def build_platform_variables() -> dict[str, str]:
+    """Required by etcd 3.4 on this platform, ignored by later versions."""
+    return {"ETCD_UNSUPPORTED_ARCH": "arm64"} if platform.machine() == "aarch64" else {}
 
 
 def check_etcd_version(context: PreflightContext) -> list[Finding]:
     members = len(list_etcd_nodes(context.host.cluster))
-    return check_version(NAME, list_executables(context.host), lambda result: evaluate_etcd_version(result, members))
+    executables = [Executable("bin.etcd", spec.program, spec.env) for spec in context.select_specs("etcd")]
+    return check_version(NAME, executables, lambda result: evaluate_etcd_version(result, members))
 
 
 def can_lose_data(version: str) -> bool:
@@ -40,6 +41,6 @@ def evaluate_etcd_version(result: CommandResult, members: int) -> Finding:
     needed = f"any but {FIRST_LOSSY} to {LAST_LOSSY}"
     if can_lose_data(version):
         message = f"{version}, which can lose committed data"
-        advice = "install a later etcd, or name it as bin.etcd"
+        advice = "install a later etcd 3.5, or name it as bin.etcd"
         return (Finding.blocker if members > 1 else Finding.warning)(NAME, message, needed, advice)
     return Finding.ok(NAME, version, needed)

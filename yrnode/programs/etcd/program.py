@@ -7,7 +7,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.etcd import etcd_data_dir, etcd_spec, host_checks, preflight_version
+from yrnode.programs.etcd import etcd_data_dir, etcd_spec, host_checks, program_choice
 from yrnode.programs.etcd.member_checks import EtcdAlarmCheck, EtcdQuorumCheck, EtcdReadCheck, EtcdWriteCheck
 from yrnode.programs.etcd.membership import EtcdMembership
 from yrnode.programs.etcd.rollout import ROLLOUT
@@ -38,7 +38,7 @@ PROGRAM = Program(
     rollout=ROLLOUT,
     explain_exit=etcd_spec.explain_exit,
     checks=CHECKS,
-    list_executables=preflight_version.list_executables,
+    list_executables=program_choice.list_executables,
     list_host_checks=host_checks.list_checks,
     describe_ignored_variables=host_checks.describe_ignored_variables,
     find_leftovers=etcd_data_dir.find_unusable_data,

@@ -93,6 +93,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     programs = {
         key: (str(request.programs[v[0]]), *v[1:]) for key, v in cluster.bin if v and v[0] in request.programs
     }
+    unused_copies = _check_unused_copies(cluster, request)
     cluster = _replace_paths(
         cluster.model_copy(update={"bin": cluster.bin.model_copy(update=programs)}), request.files
     )
@@ -101,6 +102,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     findings = check_node(context, lambda _: [], is_quick=request.is_quick or daemon is not None)
     # A daemon's host is not checked for a start, but the file may name other programs and weights than it runs.
     findings += [*check_programs(list_executables(context.host)), *model_files.check_model_access(context)]
+    findings += unused_copies
     models = {group.model for group in cluster.groups.values() if os.path.isabs(group.model)}
     return Inspection(
         findings=list(dict.fromkeys(findings)),
@@ -111,6 +113,16 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         working_dir=daemon.cwd() if daemon and os.path.isdir(daemon.cwd()) else "/",
         revision=revision,
     )
+
+
+def _check_unused_copies(cluster: Cluster, request: InspectionRequest) -> list[Finding]:
+    """A path under `bin`, which `init` may have written, hides the copy of a program."""
+    found = []
+    for key, argv in cluster.bin:
+        if argv and "/" in argv[0] and (name := os.path.basename(argv[0])) in request.programs:
+            message = f"the copy of {name} is not used, because bin.{key} is {argv[0]}"
+            found.append(Finding.warning("copied programs", message, "", f"to use it, remove bin.{key}"))
+    return found
 
 
 def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path) -> UsedRevision | None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import getpass
 import ipaddress
 import os
-import shutil
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +12,8 @@ from pathlib import Path
 import psutil
 
 from yrnode.config.cluster import Programs
+from yrnode.config.paths import PROGRAMS_DIR
+from yrnode.config.programs import search_path
 from yrnode.extras.deploy.on_host.environment import read_environment
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight.command import run_command
@@ -88,5 +89,10 @@ def _find_login_programs(user: str, service_path: str) -> dict[str, str]:
     output = run_command([*switch, "bash", "-lic", 'echo "PATH=$PATH"'], None, TOOL_TIMEOUT_S).output
     directories = [*output.rpartition("PATH=")[2].partition("\n")[0].split(":"), *os.get_exec_path()]
     login_path = ":".join(filter(os.path.isabs, directories))
-    names = {key: argv[0] for key, argv in Programs() if argv and not shutil.which(argv[0], path=service_path)}
-    return {key: path for key, name in names.items() if (path := shutil.which(name, path=login_path))}
+    own_path = f"{PROGRAMS_DIR}:{service_path}"
+    found = {}
+    for key, argv in Programs():
+        programs = search_path(argv[0], f"{own_path}:{login_path}") if argv else []
+        if programs and programs[0] not in search_path(argv[0], own_path):
+            found[key] = programs[0]
+    return found

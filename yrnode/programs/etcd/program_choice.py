@@ -1,0 +1,101 @@
+"""Choose among the programs named etcd that a host has, by their versions and by the member's data."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.layout import NodeDirectories, list_etcd_nodes
+from yrnode.config.programs import list_programs
+from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.base.preflight.finding import Executable, Severity
+from yrnode.programs.base.preflight.versions import parse_version
+from yrnode.programs.base.spec.environment import filter_environment, find_program
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.etcd.etcd_data_dir import load_membership
+from yrnode.programs.etcd.etcd_database import DATABASE, read_data_version
+from yrnode.programs.etcd.preflight_upgrade import can_open_data, evaluate_etcd_upgrade
+from yrnode.programs.etcd.preflight_version import VERSION_LINE, build_platform_variables, can_lose_data
+
+_known_versions: dict[tuple[str, int, int], str] = {}
+"""By the path of a program, its inode and the time of its last change."""
+
+
+class Drawbacks(NamedTuple):
+    """What speaks against a program, the worst first."""
+
+    cannot_open_data: bool = False
+    has_no_version: bool = False
+    returns_to_lossy_version: bool = False
+    is_unsupported_upgrade: bool = False
+    can_lose_data: bool = False
+
+
+def list_executables(host: Host) -> list[Executable]:
+    is_member = host.node in list_etcd_nodes(host.cluster)
+    return [Executable("bin.etcd", find_etcd(host), host.caller_env)] if is_member else []
+
+
+def list_choices(host: Host) -> tuple[str, ...]:
+    """Empty if the host has no second etcd, or if `bin.etcd` names another program or a path."""
+    found = list_programs("etcd", host.caller_env.get("PATH")) if host.cluster.bin.etcd[0] == "etcd" else []
+    return tuple(found) if len(found) > 1 else ()
+
+
+def find_etcd(host: Host) -> tuple[str, ...]:
+    """Return `bin.etcd` with the path of the program that would start now."""
+    argv = host.cluster.bin.etcd
+    if choices := list_choices(host):
+        return (choose_program(choices, host.caller_env, host.directories), *argv[1:])
+    return find_program(argv, host.caller_env)
+
+
+def choose_program(
+    choices: Sequence[str], env: Mapping[str, str], directories: NodeDirectories, cluster_version: str = ""
+) -> str:
+    """Return the first one with the least drawbacks. `cluster_version`: of the cluster that the member joins."""
+    saved = load_membership(directories.state_dir)
+    last_version = saved.etcd_version if saved else ""
+    data_version = cluster_version
+    if os.path.exists(directories.etcd_data_dir / DATABASE):
+        # A restored snapshot may have no version.
+        data_version = read_data_version(directories.etcd_data_dir) or last_version
+    found = {}
+    for program in choices:
+        found[program] = find_drawbacks(_read_program_version(program, env), data_version, last_version)
+        if not any(found[program]):
+            break
+    return min(found, key=found.__getitem__)
+
+
+def find_drawbacks(version: str, data_version: str, last_version: str) -> Drawbacks:
+    """`last_version`: with which the member was last ready. Each version is empty if it is not known."""
+    if parse_version(version) is None:
+        return Drawbacks(has_no_version=True)
+    is_lossy = can_lose_data(version)
+    if not data_version:
+        return Drawbacks(can_lose_data=is_lossy)
+    findings = evaluate_etcd_upgrade(last_version or data_version, data_version, version)
+    return Drawbacks(
+        cannot_open_data=not can_open_data(version, data_version),
+        returns_to_lossy_version=is_lossy and bool(last_version) and not can_lose_data(last_version),
+        is_unsupported_upgrade=any(finding.severity is Severity.BLOCKER for finding in findings),
+        can_lose_data=is_lossy,
+    )
+
+
+def _read_program_version(program: str, env: Mapping[str, str]) -> str:
+    """Empty if it reports none. Root does not run a program that every user can change."""
+    try:
+        status = os.stat(program)
+    except OSError:
+        return ""
+    key = program, status.st_ino, status.st_ctime_ns
+    if key not in _known_versions and not find_world_writable_files(Path(program)):
+        variables = {**filter_environment(env), **build_platform_variables(), "PYTHONDONTWRITEBYTECODE": "1"}
+        if found := VERSION_LINE.search(run_command([program, "--version"], variables).output):
+            _known_versions[key] = found[1]
+    return _known_versions.get(key, "")
