@@ -275,7 +275,7 @@ def format_deprecated_commands() -> str:
     rows += [(old, new, f"option of {', '.join(names)}") for old, (new, names) in deprecated.OPTIONS.items()]
     rows += [(old, new, "drill") for old, new in deprecated.DRILLS.items()]
     rows += [(old, new, "fake vLLM") for old, new in deprecated.FAKE_VLLM.items()]
-    rows += [(f"yrnode[{extra}]", "yrnode", "extra for pip; it installs nothing") for extra in ("systemd", "import")]
+    rows.append(("yrnode[import]", "yrnode", "extra for pip; it installs nothing"))
     return _format_replacements(rows)
 
 

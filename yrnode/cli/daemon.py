@@ -55,6 +55,7 @@ from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store.connect import check_client_settings
 from yrnode.store.credentials import Credentials
+from yrnode.telemetry import systemd_library
 from yrnode.telemetry.log import configure_logging
 from yrnode.telemetry.systemd_notify import SystemdNotifier, get_watchdog_s, send_notification
 
@@ -78,6 +79,7 @@ def run_daemon(
     `unit`: the systemd unit of this process, if any. `early_signals`: SIGTERMs that have arrived already. UsageError
     before anything has started.
     """
+    systemd_library.LIBRARY.load()
     local = find_local_config(args.config, args.node, _wait_for_mount)
     secrets = KnownSecrets()
     own = get_node_directories(local.cluster, local.renderer.node)

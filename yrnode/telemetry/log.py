@@ -17,6 +17,7 @@ from datetime import datetime, timezone
 from yrnode.model.limits import truncate_text
 from yrnode.model.redaction import Redactor
 from yrnode.setbacks import DROPS
+from yrnode.telemetry.systemd_library import JOURNAL_SOCKET, LIBRARY
 from yrnode.threads import Lane, ThreadPool
 
 JOURNAL_FIELDS = "journal_fields"
@@ -28,7 +29,6 @@ WRITE_TIMEOUT_MS = 100
 MAX_PENDING_LINES = 2000
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 _PRIORITIES = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
-JOURNAL_SOCKET = "/run/systemd/journal/socket"
 
 
 def configure_logging(journal_socket: str = JOURNAL_SOCKET, redact: Callable[[str], str] | None = None) -> None:
@@ -55,7 +55,7 @@ def escape_control_characters(text: str) -> str:
 
 
 class Journal:
-    """Sends records with fields to systemd's journal, by its native protocol.
+    """Sends records with fields to systemd's journal, through systemd-python or by the native protocol.
 
     Never blocks. Records are dropped while the journal is not available or does not read.
     """
@@ -66,6 +66,8 @@ class Journal:
 
     def send(self, fields: Mapping[str, str]) -> bool:
         """Return whether the record was sent. Names consist of capital letters, digits and underscores."""
+        if LIBRARY.send_record(self._path, fields):
+            return True
         try:
             if self._socket is None:
                 kind = socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK

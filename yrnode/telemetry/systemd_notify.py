@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import socket
 
+from yrnode.telemetry.systemd_library import LIBRARY
+
 MAX_STATUS_LENGTH = 300
 """Characters of STATUS=, which `systemctl status` shows on one line."""
 
@@ -16,10 +18,13 @@ def send_notification(**fields: str) -> bool:
         return False
     if address[0] == "@":
         address = "\0" + address[1:]
-    message = "\n".join(f"{name}={' '.join(value.split())}" for name, value in fields.items())
+    text = "\n".join(f"{name}={' '.join(value.split())}" for name, value in fields.items())
+    message = text.encode("utf-8", "replace")
+    if LIBRARY.send_notification(address, message):
+        return True
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK) as s:
-            s.sendto(message.encode("utf-8", "replace"), address)
+            s.sendto(message, address)
     except OSError:
         return False
     return True
