@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from tests.incidents.machines import NODES, ROUTER_PORT, Machines
+from tests.support.etcd import ETCDCTL
 from tests.support.keys import reset_failures
-from tests.support.node import BIN
 from tests.support.waiting import wait_until
 
 Json = dict[str, Any]
@@ -173,7 +173,8 @@ class ObservedMachines(Machines):
             if program == "yrnode":
                 self.run(name, *words)
             else:
-                subprocess.run([*self[name].namespace.prefix, BIN / program, *words], check=True, timeout=60)
+                assert program == "etcdctl"
+                subprocess.run([*self[name].namespace.prefix, ETCDCTL, *words], check=True, timeout=60)
 
     def expect_recovery(self, *restarted: str) -> None:
         """Wait until requests are served. No other component may have restarted, and the history of each node may

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from tests.support.cluster_file import Changes, ClusterFile
 from tests.support.node import RunningNode
-
-
-def remove_datasystem(text: str) -> str:
-    return re.sub(r"datasystem: .*", "datasystem: false", text).replace("    kv_connector: {ascend_store: {}}", "")
 
 
 def run_command(node: RunningNode, *words: str, code: int = 0, timeout: float = 180) -> str:

@@ -11,6 +11,7 @@ import pytest
 from tests.support import etcd_nodes, rank_client, vllm
 from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
 from tests.support.cluster_file import REMOVED, address
+from tests.support.etcd import ETCD
 from tests.support.node import BIN
 from tests.support.revisions import run_command
 
@@ -27,10 +28,10 @@ def test_three_members_of_etcd_change() -> None:
         c.run_steps(wrong_flag_stops_at_the_first_member, upgrade_one_member_at_a_time, apply_fixed_keys_locally)
 
 
-def wrap_program(c: ChangingCluster, name: str) -> Path:
+def wrap_program(c: ChangingCluster, original: Path) -> Path:
     """Another path for the program. Its processes have UPGRADED in their environment."""
-    program = c.dir / name
-    command = f"os.execve('{BIN / name}', sys.argv, dict(os.environ, UPGRADED='1'))"
+    program = c.dir / original.name
+    command = f"os.execve('{original}', sys.argv, dict(os.environ, UPGRADED='1'))"
     # The first line of dscli also names the Python that has the SDK.
     program.write_text(f"#!{sys.executable}\nimport os, sys\n{command}\n")
     program.chmod(0o755)
@@ -51,7 +52,7 @@ def wrong_flag_stops_at_the_first_member(c: ChangingCluster) -> None:
 
 def upgrade_one_member_at_a_time(c: ChangingCluster) -> None:
     ranks, seen = c.pids("rank"), {node: len(node.events()) for node in c.list_running()}
-    c.change({"etcd.args": {"snapshot-count": 150}, "bin.etcd": wrap_program(c, "etcd")})
+    c.change({"etcd.args": {"snapshot-count": 150}, "bin.etcd": wrap_program(c, ETCD)})
     c.apply("--rollout", on="n1")
     assert all(map(is_upgraded, c.pids("etcd").values()))
     events = sorted(
@@ -99,7 +100,7 @@ def test_cache_changes() -> None:
 
 def upgrade_datasystem(c: ChangingCluster) -> None:
     ranks = c.pids("rank")
-    c.change({"bin.dscli": wrap_program(c, "dscli")})
+    c.change({"bin.dscli": wrap_program(c, BIN / "dscli")})
     assert re.search("bin.dscli .* needs a rollout of cache", c.apply("--rollout"))
     assert all(map(is_upgraded, c.pids("worker").values()))
     assert c.pids("rank") == ranks
