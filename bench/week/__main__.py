@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -45,7 +46,7 @@ def build_plan(site: Site) -> Plan:
         ("cut a node off for 30 s", faults.cut_node_from_peers),
     ]
     machines = {
-        "router": faults.power_off_address_holder,
+        "router": faults.power_off_router,
         "etcd member": faults.power_off_etcd_member,
         "rank": faults.power_off_rank,
     }
@@ -76,17 +77,20 @@ def run_steps(site: Site, plan: Plan, week: Week) -> None:
     time.sleep(LAST_MESSAGE_S)
 
 
-def run_week(site: Site, only: str) -> Week:
+def run_week(site: Site, only: str, week: Week) -> None:
     plan = [(name, action) for name, action in build_plan(site) if re.search(only, name)]
     site.start()
     site.wait_for_full_strength()
     site.wait("the address", site.list_address_holders)
     with Client(site.outside, URL, MODEL, site.has_relay) as client:
-        week = Week(requests=client.requests, has_relay=site.has_relay)
+        week.requests = client.requests
         run_steps(site, plan, week)
     observation.read_messages(site, week)
     observation.read_availability(site, week)
-    return week
+
+
+def save_record(week: Week) -> None:
+    RESULTS.write_text(json.dumps(dataclasses.asdict(week), indent=1))
 
 
 def main() -> int:
@@ -97,11 +101,11 @@ def main() -> int:
     args = parser.parse_args()
     site = Site(args.relay)
     print(f"week: the logs are in {site.dir}", file=sys.stderr)
-    try:
-        week = run_week(site, args.only)
-    finally:
-        site.stop()
-    RESULTS.write_text(json.dumps(dataclasses.asdict(week), indent=1))
+    week = Week(has_relay=args.relay)
+    with ExitStack() as at_end:
+        at_end.callback(site.stop)
+        at_end.callback(save_record, week)
+        run_week(site, args.only, week)
     print(format_report(week))
     has_missed = any(evaluation.list_missed_targets(week))
     if not has_missed and not args.keep:

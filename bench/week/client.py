@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from contextvars import ContextVar
 from itertools import pairwise
+from typing import Any
 
 import aiohttp
+from aiohttp.connector import Connection
 
 from bench.week.record import Outcome, Request
 from tests.support.netns import Namespace
@@ -21,6 +24,18 @@ STREAMED_TOKENS = 40
 OTHER_TOKENS = 8
 PROMPTS = 50
 """They repeat, so that the ranks also read from the external cache."""
+_PORT = ContextVar("port", default=0)
+
+
+class _PortRecorder(aiohttp.TCPConnector):
+    """Records the local port for the task of each request, because a request without an answer does not show it."""
+
+    async def connect(self, *args: Any, **kwargs: Any) -> Connection:
+        connection = await super().connect(*args, **kwargs)
+        if connection.transport is not None:
+            _, port = connection.transport.get_extra_info("sockname")
+            _PORT.set(port)
+        return connection
 
 
 class Client:
@@ -48,7 +63,7 @@ class Client:
             asyncio.run(self._send_requests())
 
     async def _send_requests(self) -> None:
-        connector = aiohttp.TCPConnector(limit=0, force_close=not self._waits)
+        connector = _PortRecorder(limit=0, force_close=not self._waits)
         timeout = aiohttp.ClientTimeout(WAITING_TIMEOUT_S if self._waits else TIMEOUT_S)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as http:
             began = time.monotonic()
@@ -82,4 +97,4 @@ class Client:
                 error = ""
         except (aiohttp.ClientError, asyncio.TimeoutError, ValueError) as e:
             error = repr(e)
-        self.requests.append(Request(sent_at, time.time(), outcome, error, pause_s))
+        self.requests.append(Request(sent_at, time.time(), outcome, error, pause_s, _PORT.get()))

@@ -21,9 +21,24 @@ def is_excused(request: Request, step: Step) -> bool:
     return fault_at is not None and request.ended_at >= fault_at and request.sent_at <= fault_at + step.excused_s
 
 
+def has_lost_relay(request: Request, step: Step) -> bool:
+    """Whether the request was in flight on the step's dead relay, or was sent on an idle connection to it."""
+    if step.fault_at is None or request.port not in step.dead_ports:
+        return False
+    return request.ended_at >= step.fault_at and request.sent_at < step.ended_at
+
+
+def record_connection_share(step: Step, ports: set[int]) -> None:
+    """The loss of a relay shows nothing unless it had at least half of `ports`, the client's connections."""
+    count = len(ports.intersection(step.dead_ports))
+    has_enough = count > 0 and count >= len(ports) / 2
+    findings = step.notes if has_enough else step.problems
+    findings.append(f"the relay had {count} of the client's {len(ports)} connections")
+
+
 def find_step(request: Request, steps: Sequence[Step]) -> Step:
     """Return the step that excuses a lost request, or else the one during which it was sent."""
-    excusing = (step for step in steps if is_excused(request, step))
+    excusing = (step for step in steps if is_excused(request, step) or has_lost_relay(request, step))
     begun = (step for step in reversed(steps) if step.began_at <= request.sent_at)
     return next(itertools.chain(excusing, begun), steps[0])
 
@@ -72,10 +87,10 @@ def count_copies(messages: Sequence[Headline]) -> Iterator[tuple[Headline, int]]
 
 
 def list_missed_targets(week: Week) -> Iterator[str]:
+    may_be_lost = has_lost_relay if week.has_relay else is_excused
     for step in week.steps:
         yield from (f"{step.name}: {problem}" for problem in step.problems)
-        may_lose = step.ends_relay or not week.has_relay
-        if lost := [r for r in list_lost_requests(week, step) if not (may_lose and is_excused(r, step))]:
+        if lost := [r for r in list_lost_requests(week, step) if not may_be_lost(r, step)]:
             after_s = lost[0].sent_at - (step.fault_at or step.began_at)
             yield f"{step.name}: {len(lost)} more requests lost; the first after {after_s:.1f} s: {lost[0].error}"
     own = compute_availability(week.requests)

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+from bench.week import evaluation
 from bench.week.record import Step
-from bench.week.site import OUTSIDE_ADDRESS, SPARE_AFTER_S, Site, get_address
+from bench.week.site import OUTSIDE_ADDRESS, SPARE_AFTER_S, Site, get_address, list_client_ports
 from tests.support.node import BIN
 
 REMOVAL_S = 3.0
@@ -89,8 +90,18 @@ class Faults:
         site.wait_for_full_strength()
         step.problems += [f"{name} was restarted" for name, pid in site.pids("rank/").items() if ranks[name] != pid]
 
-    def power_off_address_holder(self, step: Step) -> None:
-        self._power_off(step, self.site.find_address_holder())
+    def power_off_router(self, step: Step) -> None:
+        """Power off the one that has the traffic. Open connections stay with their relay when the address moves."""
+        site = self.site
+        holder = site.find_address_holder()
+        if not site.has_relay:
+            self._power_off(step, holder)
+            return
+        node = max(site.list_nodes("relay"), key=lambda name: len(list_client_ports(site.switch.nodes[name])))
+        ports = list_client_ports(site.outside)
+        self._power_off(step, node)
+        step.notes.append(f"the address was on {holder}")
+        evaluation.record_connection_share(step, ports)
 
     def power_off_etcd_member(self, step: Step) -> None:
         routers = self.site.list_nodes("router")
@@ -105,7 +116,10 @@ class Faults:
         step.notes.append(f"{node} with {', '.join(roles)}")
         step.fault_at = time.time()
         step.excused_s = REMOVAL_S
-        step.ends_relay = "relay" in roles
+        if "relay" in roles:
+            # After the cut, no connection can be added to the list.
+            self.site.switch.cut(node)
+            step.dead_ports = tuple(list_client_ports(self.site.switch.nodes[node]))
         self.site.power_off(node)
         time.sleep(OFF_BEFORE_KILL_S)
         self.lost_at = step.fault_at

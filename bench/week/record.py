@@ -20,6 +20,8 @@ class Request:
     error: str = ""
     pause_s: float = 0.0
     """The longest one between two events of a stream."""
+    port: int = 0
+    """The client's port, which identifies the connection. 0 if it has got none."""
 
     @property
     def is_lost(self) -> bool:
@@ -52,7 +54,8 @@ class Step:
     excused_s: float = 0.0
     away: tuple[str, ...] = ()
     has_partition: bool = False
-    ends_relay: bool = False
+    dead_ports: tuple[int, ...] = ()
+    """The client's connections to the relay that this step has powered off."""
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 

@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from typing import Any
 
-import yaml
-
 from tests.incidents.machines import Machine
 from tests.support import netns
 from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import ClusterFile, fake_group
 from tests.support.several_routers import find_programs
 from tests.support.webhook_receiver import WebhookReceiver
 
 NODES = ("n1", "n2", "n3", "n4", "n5")
 SERVICE_ADDRESS = "10.77.0.100"
 OUTSIDE_ADDRESS = "10.77.0.200"
-URL = f"http://{SERVICE_ADDRESS}:8000"
+PORT = 8000
+URL = f"http://{SERVICE_ADDRESS}:{PORT}"
 MODEL = "demo"
 LOAD_S = 10
 SPARE_AFTER_S = 60
@@ -34,18 +35,19 @@ def get_address(node: str) -> str:
     return netns.address(NODES.index(node))
 
 
-def _build_settings(notify: dict[str, Any]) -> dict[str, Any]:
+def list_client_ports(host: netns.Namespace) -> set[int]:
+    """The client's open connections to the service that this host has one end of, each by the client's port."""
+    argv = [*host.prefix, "ss", "-Htn", "state", "established", f"( sport = :{PORT} or dport = :{PORT} )"]
+    sockets = subprocess.check_output(argv, text=True, timeout=30)
+    return {int(port) for port in re.findall(rf"{re.escape(OUTSIDE_ADDRESS)}:(\d+)", sockets)}
+
+
+def _build_settings(notify: dict[str, Any]) -> ClusterFile:
     """All timeouts have their defaults, except those of the spare and the one that `yrnode check` advises."""
 
     def build_group(*nodes: str) -> dict[str, Any]:
         args = {"served-model-name": MODEL, "max-num-seqs": 32, "fake-load-time": LOAD_S, "fake-token-time": 0.03}
-        return {
-            "ranks": dict.fromkeys(nodes, 1),
-            "port": 6600,
-            "model": "first-weights",
-            "args": args,
-            "kv_connector": {"ascend_store": {}},
-        }
+        return fake_group(dict.fromkeys(nodes, 1), 6600, cache=True, args=args, model="first-weights")
 
     programs = {
         "vllm": [sys.executable, "-m", "yrnode.fake_vllm"],
@@ -53,7 +55,7 @@ def _build_settings(notify: dict[str, Any]) -> dict[str, Any]:
         **find_programs(),
     }
     directories = {node: {f"{key}_dir": f"./{node}/{key}" for key in ("state", "run", "log")} for node in NODES}
-    return {
+    keys = {
         "cluster": "week",
         "nodes": {node: {"address": get_address(node), **directories[node]} for node in NODES},
         "bin": programs,
@@ -69,6 +71,7 @@ def _build_settings(notify: dict[str, Any]) -> dict[str, Any]:
         "spares": {"nodes": ["n5"], "after": f"{SPARE_AFTER_S}s", "at_most_every": "1m"},
         "notify": notify,
     }
+    return ClusterFile(keys)
 
 
 class Site(RunningCluster):
@@ -82,7 +85,7 @@ class Site(RunningCluster):
             self.receiver = WebhookReceiver(OUTSIDE_ADDRESS)
         self.settings = _build_settings(self.receiver.build_settings())
         self.settings["router"]["relay"] = has_relay
-        super().__init__(yaml.safe_dump(self.settings, sort_keys=False), NODES, Machine)
+        super().__init__(self.settings, NODES, Machine)
         self["n1"].config.chmod(0o600)
 
     def __getitem__(self, name: str) -> Machine:
@@ -130,7 +133,7 @@ class Site(RunningCluster):
         """Apply and roll out `settings`."""
         file = self.dir / "edited.yaml"
         file.touch(0o600)
-        file.write_text(yaml.safe_dump(self.settings, sort_keys=False))
+        file.write_text(str(self.settings))
         return self.run(node, "apply", str(file), "--rollout", "--yes", exit_code=exit_code)
 
     def wait(self, what: str, condition: Callable[[], Any], seconds: float = 240.0) -> Any:

@@ -40,6 +40,37 @@ def test_a_long_request_of_the_previous_step_counts_for_the_fault_that_has_ended
     assert list_missed(week) == []
 
 
+@pytest.mark.parametrize(
+    ("sent_at", "ended_at", "port", "is_missed"),
+    [
+        pytest.param(109, 229, 40001, False, id="a stream of the dead relay"),
+        pytest.param(118, 119, 40001, False, id="an idle connection to it"),
+        pytest.param(109, 111, 40002, True, id="a stream of the other relay"),
+        pytest.param(111, 112, 0, True, id="a new connection"),
+        pytest.param(105, 106, 40001, True, id="before the power-off"),
+        pytest.param(210, 211, 40001, True, id="a later connection from the same port"),
+    ],
+)
+def test_behind_a_relay_only_the_connections_of_a_dead_one_may_lose_requests(sent_at, ended_at, port, is_missed):
+    week = create_week()
+    week.has_relay = True
+    week.steps[1].dead_ports = (40001,)
+    week.requests.append(Request(sent_at, ended_at, Outcome.CUT, port=port))
+    assert bool(list_missed(week)) == is_missed
+    assert "requests: 1 of 802 lost" in format_report(week)
+
+
+@pytest.mark.parametrize(
+    ("dead", "total", "is_missed"), [(6, 6, False), (3, 6, False), (3, 7, True), (0, 6, True), (0, 0, True)]
+)
+def test_the_dead_relay_must_have_had_half_of_the_connections(dead, total, is_missed):
+    week = create_week()
+    week.steps[1].dead_ports = tuple(range(dead))
+    evaluation.record_connection_share(week.steps[1], set(range(total)))
+    assert bool(list_missed(week)) == is_missed
+    assert f"the relay had {dead} of the client's {total} connections" in format_report(week)
+
+
 def test_single_failures_are_no_outage():
     week = create_week((20, 20.75), (110, 113), (199, 201))
     assert evaluation.list_outages(week.requests) == [(110, 113), (199, 200)]
