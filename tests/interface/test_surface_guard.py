@@ -10,7 +10,7 @@ import pytest
 from tests.interface.present_surface import PRESENT, describe_present
 from tests.interface.surface_lines import SURFACES, list_breaks, list_missing, read_surface
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_2_0
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_2_0, VERSIONS
 from yrnode.model.event import EventType
 
 RENAMED_REASONS = "check clock damaged gone hang member memory proven residue store worker"
@@ -43,9 +43,7 @@ def present():
     return describe_present()
 
 
-@pytest.mark.parametrize(
-    "release", sorted({FORMAT_1, FORMAT_2, VERSION_0_2_0, *(file.stem for file in SURFACES.iterdir())})
-)
+@pytest.mark.parametrize("release", sorted({FORMAT_1, *VERSIONS, *(file.stem for file in SURFACES.iterdir())}))
 def test_nothing_breaks(release, present):
     breaks = list_breaks(read_surface(SURFACES / f"{release}.txt"), present)
     known = KNOWN_BREAKS.get(release, set())

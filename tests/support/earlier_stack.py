@@ -9,6 +9,7 @@ import shutil
 import sys
 from pathlib import Path
 
+from tests.support.cluster_file import fake_group, node_file
 from tests.support.etcd import encoded, post
 from tests.support.node import RunningNode
 from tests.support.pages import ROOT
@@ -20,31 +21,22 @@ CLUSTER = "saved"
 PAUSE_REASON = "maintenance of the switch"
 
 
-def build_cluster_text(commit, first_port):
-    module = "yrnode.demo.engine" if commit == FORMAT_1 else "yrnode.fake_vllm"
-    client, peer, worker, api, serve, spare = range(first_port, first_port + 6)
-    return f"""\
-cluster: {CLUSTER}
-nodes: {{n0: {{address: 127.0.0.1}}}}
-bin: {{vllm: [python, -m, {module}]}}
-etcd: {{nodes: [n0], client_port: {client}, peer_port: {peer}}}
-datasystem: {{port: {worker}, shared_memory: 256MB, node_timeout: 5s, node_dead_timeout: 10s}}
-groups:
-  serve: {{ranks: {{n0: 1}}, port: {serve}, model: demo, kv_connector: {{ascend_store: {{}}}}}}
-  spare: {{ranks: {{n0: 1}}, devices: {{n0: [7]}}, port: {spare}, model: demo}}
-api: {{listen: "127.0.0.1:{api}"}}
-state_dir: ./state
-run_dir: ./run
-log_dir: ./log
-"""
+def build_fake_command(commit):
+    return ["python", "-m", "yrnode.demo.engine" if commit == FORMAT_1 else "yrnode.fake_vllm"]
+
+
+def build_cluster_file(commit):
+    file = node_file(1, cache=True, cluster=CLUSTER, bin={"vllm": build_fake_command(commit)})
+    return file.changed({"groups.spare": fake_group({"n0": 1}, allocate_ports(1), devices={"n0": [7]})})
 
 
 class EarlierNode(RunningNode):
     """One node with the groups `serve` and `spare`."""
 
     def __init__(self, commit):
-        self.etcd_port = allocate_ports(6)
-        super().__init__(build_cluster_text(commit, self.etcd_port))
+        file = build_cluster_file(commit)
+        super().__init__(file)
+        self.etcd_port = file["etcd"]["client_port"]
         self.commit = commit
         self.program = build_release(commit) / "yrnode"
 
@@ -82,13 +74,14 @@ def save_test_data(commit):
     try:
         node.create_history()
         files = {Path("etcd.json"): json.dumps(node.read_etcd(), indent=1) + "\n"}
+        files[Path("cluster.yaml")] = node.config.read_text()
         node.stop()
         for pattern in ("*.json", "*.jsonl", "groups/*", "revisions/*"):
             files |= {path.relative_to(node.dir): path.read_text() for path in node.home.glob(pattern)}
     finally:
         node.close()
     shutil.rmtree(DATA / commit, ignore_errors=True)
-    for name, text in {**files, Path("cluster.yaml"): build_cluster_text(commit, node.etcd_port)}.items():
+    for name, text in files.items():
         path = DATA / commit / name
         path.parent.mkdir(parents=True, exist_ok=True)
         neutral = text.replace(str(node.dir), "/srv/yrnode").replace(str(node.program.parent), "/opt/yrnode/bin")

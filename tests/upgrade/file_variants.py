@@ -161,6 +161,24 @@ SECOND_LAYOUTS = (
     ({**PAIR, **STORE, **ROUTER}, {"router.kind": ("layerwise-proxy",), "router.prefill": ("[p]",), **PAIR_CHOICES}),
 )
 """With what 0.2.0 has added, or reads otherwise."""
+RELAYS = (
+    "true",
+    "{max_wait: 5m, max_waiting: 9, max_bytes: 2GB, max_body: 1MB, max_resuming: 4}",
+    "{hold_headers: 2s, refuse_for: 5m, processes: 2, router_port: 8100}",
+)
+THIRD_CHOICES = {
+    "nodes.a.ssh": ("admin@a.example",),
+    "groups.p.kv_connector.ascend_store.client": ("{request_timeout_ms: 9000}",),
+    "services.s": ("{nodes: [a], argv: [/bin/prog, FALSE, 1.10]}",),
+}
+LAYERWISE = {f"groups.{name}.kv_connector.mooncake.connector": "MooncakeLayerwiseConnector" for name in ("p", "d")}
+THIRD_LAYOUTS = (
+    (STORE, THIRD_CHOICES),
+    (REPLICAS, {"router.relay": RELAYS}),
+    ({**PAIR, **ROUTER, "router.relay": "true"}, {}),
+    ({**PAIR, **ROUTER, **LAYERWISE, "router.kind": "layerwise-proxy"}, {}),
+)
+"""The same for 0.3.0."""
 
 
 def format_file(settings):

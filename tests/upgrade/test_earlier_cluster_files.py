@@ -12,13 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSIONS, build_release
+from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSIONS, build_release
 from tests.upgrade.file_variants import (
     BASE,
     LAYOUTS,
     PAIR,
     ROUTER,
     SECOND_LAYOUTS,
+    THIRD_LAYOUTS,
     format_file,
     list_combinations,
     list_variants,
@@ -30,7 +31,11 @@ from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 pytestmark = pytest.mark.timeout(400)
 
 FIRST_MODULE = "vllm_ascend.distributed.mooncake_connector"
-VARIANTS = {FORMAT_2: list_variants(LAYOUTS), VERSION_0_2_0: list_variants(SECOND_LAYOUTS) + list_combinations(40)}
+VARIANTS = {
+    FORMAT_2: list_variants(LAYOUTS),
+    VERSION_0_2_0: list_variants(SECOND_LAYOUTS) + list_combinations(40),
+    VERSION_0_3_0: list_variants(THIRD_LAYOUTS),
+}
 each_release = pytest.mark.parametrize("release", VERSIONS)
 
 
@@ -47,7 +52,7 @@ def get_source(release):
 
 def compare_files(release, file):
     source = get_source(release)
-    pages = "".join(page.read_text() for page in sorted(source.glob("docs/*.md")))
+    pages = "".join(page.read_text() for page in sorted(source.glob("docs/**/*.md")))
     published = [example.read_text() for example in sorted(source.glob("config/*.yaml"))]
     published += re.findall(r"^```yaml\n(cluster:.*?)^```", pages, re.MULTILINE | re.DOTALL)
     revisions = [{"text": text} for text in published + VARIANTS[release]]
@@ -114,7 +119,7 @@ def test_all_files_are_still_accepted(files, release):
 
 
 def test_the_files_have_all_keys_of_the_releases(files):
-    page = get_source(VERSION_0_2_0) / "docs" / "cluster-file.md"
+    page = get_source(VERSION_0_3_0) / "docs" / "reference" / "cluster-file.md"
     keys = set(re.findall(r"^\| `(\w+)` \|", page.read_text(), re.MULTILINE))
     keys -= {"etcd", "worker", "rank", "router", "service"}
     texts = "".join(text for found in files.values() for text, _, _ in found)
@@ -144,6 +149,9 @@ def test_commands_and_environments_stay_the_same(files, release):
                 assert (ADDED_FLAG in found["argv"]) == name.startswith("rank/")
                 found = {**found, "argv": [word for word in found["argv"] if word != ADDED_FLAG]}
                 expected = apply_changes(text, name, expected, address)
+            if "--disable-retries" in command["argv"]:
+                # Since 0.4.0, a vllm-router behind a relay has no circuit breaker.
+                expected["argv"] = [*expected["argv"], "--disable-circuit-breaker"]
             assert found == expected, f"{name} of\n{text}"
 
 

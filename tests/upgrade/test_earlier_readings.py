@@ -11,10 +11,10 @@ import subprocess
 import psutil
 import pytest
 
-from tests.support.cluster import cluster_of
+from tests.support.cluster_file import cluster_file
 from tests.support.node import BIN
 from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_2_0, build_release
-from tests.support.revisions import apply_edit, get_target, remove_datasystem, run_command
+from tests.support.revisions import apply_edit, edit_file, get_target, run_command
 from tests.upgrade.upgraded_node import start_old_cluster
 from yrnode.config.load import read_cluster_file
 from yrnode.config.vllm_switches import ON_BY_DEFAULT
@@ -180,17 +180,18 @@ def restart_by_fault(cluster):
 
 @pytest.mark.long
 def test_a_revision_keeps_its_reading_in_a_running_cluster():
-    text = remove_datasystem(cluster_of(2, args=", enable-prefix-caching: false, seed: 1"))
-    with start_old_cluster(text, 2) as cluster:
+    file = cluster_file(2, args={"enable-prefix-caching": False, "seed": 1})
+    with start_old_cluster(file, 2) as cluster:
         first, second = cluster["n0"], cluster["n1"]
         pids = cluster.pids()
-        line = text[: text.index("seed")].count("\n") + 1
+        text = first.config.read_text()
+        line = text[: text.index("enable-prefix-caching")].count("\n") + 1
 
         first.upgrade()
         # The other node would start its rank without the flag.
         assert f"cluster.yaml:{line}: groups.serve.{KEPT}" in apply_edit(first, "groups:", "groups: # edited")
-        assert "needs yrnode 0.2.0 on all nodes" in apply_edit(first, "seed", "--seed", code=2)
-        first.config.write_text(first.config.read_text().replace("--seed", "seed"))
+        assert "needs yrnode 0.2.0 on all nodes" in apply_edit(first, "seed:", "--seed:", code=2)
+        edit_file(first, "--seed:", "seed:")
         second.upgrade()
         cluster.wait("the version", lambda: first.status()["versions"]["reached"] != "0.1.0")
 

@@ -11,13 +11,13 @@ import urllib.request
 
 import pytest
 
-from tests.support.cluster import cluster_of, free_everywhere
+from tests.support.cluster_file import STORE, cluster_file, fake_group, free_everywhere
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
 from tests.support.node import BIN
 from tests.support.rank_client import ask, url
-from tests.support.releases import FORMAT_2, VERSION_0_2_0
-from tests.support.revisions import apply_edit, get_target, read_command_line, run_command
+from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0
+from tests.support.revisions import apply_changes, apply_edit, get_target, read_command_line, run_command
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.steady_client import SteadyClient
 from tests.upgrade.upgraded_node import from_each_release, list_lost_events, start_old_cluster
@@ -31,29 +31,33 @@ COMMANDS = (
     *("status", "cache", "render --all", "probe live", "probe ready", "incidents", "starts", "config history"),
     *("config diff", "stop serve --yes --dry-run", "apply --dry-run", "rollout --dry-run"),
 )
-TWO_GROUPS = """
-  serve: {{ranks: {{n0: 2}}, port: {0}, model: demo, args: {{seed: 1}}, kv_connector: {{ascend_store: {{}}}}}}
-  spare: {{ranks: {{n0: 1}}, port: {1}, model: demo, devices: {{n0: [7]}}}}"""
-PAIR = """
-  p: {{ranks: {{n0: 1}}, port: {0}, model: demo, role: producer, peer: d, args: {{block-size: 32}},
-      kv_connector: {{ascend_store: {{}}, mooncake: {{kv_port: {2}}}}}}}
-  d: {{ranks: {{n0: 1}}, port: {1}, model: demo, role: consumer, peer: p, devices: {{n0: [1]}},
-      kv_connector: {{ascend_store: {{}}, mooncake: {{kv_port: {3}}}}}}}"""
+FIRST_MODULE = "vllm_ascend.distributed.mooncake_connector"
 EDITS = {
     FORMAT_2: (
         # Today, this change would also restart the cache.
-        ("block-size: 32", "block-size: 16"),
+        {"groups.p.args.block-size": 16},
         # These are the defaults of 750b868, and no longer those of today.
-        ("kv_port", "module_path: vllm_ascend.distributed.mooncake_connector, kv_port"),
-        ("bin: {", "bin: {python: python3, "),
+        {f"groups.{name}.kv_connector.mooncake.module_path": FIRST_MODULE for name in ("p", "d")},
+        {"bin.python": "python3"},
     ),
     # 750b868 reads this otherwise.
-    VERSION_0_2_0: (("block-size: 32", "block-size: 32, enable-chunked-prefill: no"),),
+    VERSION_0_2_0: ({"groups.p.args.enable-chunked-prefill": "no"},),
+    VERSION_0_3_0: ({"groups.p.args.max-num-seqs": 16},),
 }
 """They restart only `p`."""
 PROMPT_WORDS = 2000
 """Far more than the checks of a rank send."""
 PROMPT = " ".join(f"word{number}" for number in range(PROMPT_WORDS))
+
+
+def build_prefill_and_decode():
+    first = free_everywhere(1, 9)
+    prefill = fake_group({"n0": 1}, first + 4, role="producer", peer="d", args={"block-size": 32})
+    prefill["kv_connector"] = {**STORE, "mooncake": {"kv_port": first + 6}}
+    decode = fake_group({"n0": 1}, first + 5, role="consumer", peer="p", devices={"n0": [1]})
+    decode["kv_connector"] = {**STORE, "mooncake": {"kv_port": first + 7}}
+    router = {"node": "n0", "script": FAKE_PROXY, "port": first + 8, "prefill": "p", "decode": "d"}
+    return cluster_file(1, cache=True, first=first, groups={"p": prefill, "d": decode}, router=router)
 
 
 def list_lost_keys(old, new, path):
@@ -132,14 +136,17 @@ def count_external_hits(node, rank):
 @from_each_release(in_ci=FORMAT_2)
 def test_an_upgrade_under_load(release):
     first = free_everywhere(1, 7)
-    text = cluster_of(1, groups=TWO_GROUPS.format(first + 4, first + 6), first=first)
-    with start_old_cluster(text, release=release) as cluster:
+    groups = {
+        "serve": fake_group({"n0": 2}, first + 4, cache=True, args={"seed": 1}),
+        "spare": fake_group({"n0": 1}, first + 6, devices={"n0": [7]}),
+    }
+    with start_old_cluster(cluster_file(1, cache=True, first=first, groups=groups), release=release) as cluster:
         node = cluster["n0"]
         old_event_types = wait_for_restart(node, RANK, *kill_rank(node, RANK))
         node.wait("end of the incident", lambda: not node.status()["incidents"])
         run_command(node, "stop", "spare")
         node.wait("stop", lambda: node.component("rank/spare/0")["state"] == "stopped")
-        apply_edit(node, "seed: 1", "seed: 2")
+        apply_changes(node, {"groups.serve.args.seed": 2})
         run_command(node, "pause", "serve", "--reason", PAUSE_REASON)
         old_codes, old_values = read_answers(node)
         revisions = read_revisions(node)
@@ -180,15 +187,12 @@ def test_an_upgrade_under_load(release):
 
 
 @pytest.mark.core
-@from_each_release(in_ci=VERSION_0_2_0)
+@from_each_release(in_ci=VERSION_0_3_0)
 def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache(release):
-    first = free_everywhere(1, 9)
-    router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 8}, prefill: p, decode: d}}"
-    text = cluster_of(1, groups=PAIR.format(*range(first + 4, first + 8)), more=router, first=first)
-    with start_old_cluster(text, release=release) as cluster:
+    with start_old_cluster(build_prefill_and_decode(), release=release) as cluster:
         node = cluster["n0"]
-        for old, new in EDITS[release]:
-            apply_edit(node, old, new, "--rollout")
+        for changes in EDITS[release]:
+            apply_changes(node, changes, "--rollout")
         node.wait_ready()
         node.wait_members(p="in", d="in")
         assert [get_target(node, name)["revision"] for name in ("p", "d", "cache", "router")] == [2, 1, 1, 1]
@@ -215,5 +219,5 @@ def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache(re
         assert read_identities(node)["worker"] == identities["worker"]
 
         # A new revision is compared as by this version, for which the module is a setting like any other.
-        apply_edit(node, "bin: {", "# edited\nbin: {")
+        apply_edit(node, "groups:", "groups: # edited")
         assert [get_target(node, name)["pending"] for name in ("p", "cache")] == [release == FORMAT_2, False]

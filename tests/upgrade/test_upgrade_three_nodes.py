@@ -10,24 +10,25 @@ import signal
 import psutil
 import pytest
 
-from tests.support.cluster import cluster_of
+from tests.support.cluster_file import cluster_file
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
-from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSIONS
-from tests.support.revisions import apply_edit, edit_file, run_command
+from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSIONS
+from tests.support.revisions import apply_changes, run_command
 from tests.upgrade.upgraded_node import from_each_release, list_lost_events, start_old_cluster
 from yrnode import __version__
 from yrnode.compat.deprecated.names import COMPONENT_VARIABLES
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(900)]
 
 PAUSE_REASON = "paused-by-the-new-version"
 NEW_SETTINGS = {
-    FORMAT_2: ("0.2.0", "groups:", "checks: {rank.canary: {mode: off}}\ngroups:"),
-    VERSION_0_2_0: ("0.3.0", "ascend_store: {}", "ascend_store: {client: {request_timeout_ms: 9000}}"),
+    FORMAT_2: ("0.2.0", {("checks", "rank.canary", "mode"): "off"}),
+    VERSION_0_2_0: ("0.3.0", {"groups.serve.kv_connector.ascend_store.client.request_timeout_ms": 9000}),
+    VERSION_0_3_0: (None, {"groups.serve.args.seed": 1}),
 }
-"""By a release: the version that accepts it first, and an edit that the release rejects."""
-ADDED = {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}, VERSION_0_2_0: set()}
+"""By a release: the version that accepts it first, and an edit that the release rejects. 0.3.0 has all settings."""
+ADDED = {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}, VERSION_0_2_0: set(), VERSION_0_3_0: set()}
 """What ranks get since each release."""
 
 
@@ -90,10 +91,10 @@ def check_mixed_state(cluster, release, upgraded, old_command):
     assert read_versions(cluster) == list_stored_versions(release)
 
 
-@from_each_release(in_ci=VERSION_0_2_0)
+@from_each_release(in_ci=VERSION_0_3_0)
 def test_an_upgrade_with_a_way_back(release):
-    text = cluster_of(3, more="restarts: {group_max_delay: 1s, limit: 20}")
-    with start_old_cluster(text, 3, release) as cluster:
+    file = cluster_file(3, cache=True, restarts={"group_max_delay": "1s", "limit": 20})
+    with start_old_cluster(file, 3, release) as cluster:
         old_command = read_command(cluster)
         others = cluster.pids("worker") | cluster.pids("etcd")
         returning = cluster["n1"]
@@ -113,10 +114,12 @@ def test_an_upgrade_with_a_way_back(release):
 
         cluster["n2"].upgrade()
         check_mixed_state(cluster, release, ["n0", "n2"], old_command)
-        needed, old, new = NEW_SETTINGS[release]
-        rejection = apply_edit(cluster["n2"], old, new, code=2)
-        assert f"needs yrnode {needed} on all nodes; it does not run on node n1" in rejection
-        edit_file(cluster["n2"], new, old)
+        needed, changes = NEW_SETTINGS[release]
+        if needed:
+            text = cluster["n2"].config.read_text()
+            rejection = apply_changes(cluster["n2"], changes, code=2)
+            assert f"needs yrnode {needed} on all nodes; it does not run on node n1" in rejection
+            cluster["n2"].config.write_text(text)
         events = returning.events()
         returning.upgrade()
         assert list_lost_events(events, returning) == []
@@ -124,7 +127,7 @@ def test_an_upgrade_with_a_way_back(release):
         cluster.wait("the version", lambda: all(n.status()["versions"]["reached"] == __version__ for n in nodes))
         assert read_versions(cluster) == [*list_stored_versions(release), __version__]
         assert "no change" in run_command(cluster["n2"], "apply", "--rollout")
-        assert "accepted by 3 of 3 nodes" in apply_edit(cluster["n2"], old, new)
+        assert "accepted by 3 of 3 nodes" in apply_changes(cluster["n2"], changes)
         assert read_command(cluster) == old_command
         assert kill_rank(cluster, "n1") == old_command | ADDED[release]
 

@@ -10,10 +10,12 @@ import subprocess
 
 import pytest
 
-from tests.support.cluster import cluster, cluster_of
-from tests.support.earlier_stack import PAUSE_REASON, EarlierNode
+from tests.support.cluster import cluster
+from tests.support.cluster_file import cluster_file
+from tests.support.earlier_stack import PAUSE_REASON, EarlierNode, build_fake_command
 from tests.support.node import RunningNode
 from tests.support.releases import FORMAT_1, FORMAT_2, build_release
+from tests.support.revisions import change_file
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -122,7 +124,7 @@ def test_750b868_runs_on_format_1_and_on_a_marked_directory_and_no_pause_comes_b
     with contextlib.closing(node), ending_processes(node):
         node.create_history()
         node.stop()
-        node.config.write_text(node.config.read_text().replace("demo.engine", "fake_vllm"))
+        change_file(node, {"bin.vllm": build_fake_command(FORMAT_2)})
         between = build_release(FORMAT_2) / "yrnode"
         for node.program in (between, RunningNode.program, between):
             node.start()
@@ -134,9 +136,10 @@ def test_750b868_runs_on_format_1_and_on_a_marked_directory_and_no_pause_comes_b
         assert (node.home / "format.json").exists()
 
 
+@pytest.mark.heavy
 def test_two_nodes_are_upgraded_in_turn_and_one_has_an_empty_disk():
-    text = cluster_of(2).replace("fake_vllm", "demo.engine")
-    with cluster(text, 2, start=False) as nodes, ending_processes(nodes["n0"], nodes["n1"]):
+    file = cluster_file(2, cache=True, bin={"vllm": build_fake_command(FORMAT_1)})
+    with cluster(file, 2, start=False) as nodes, ending_processes(nodes["n0"], nodes["n1"]):
         first, second = nodes["n0"], nodes["n1"]
         first.program = second.program = build_release(FORMAT_1) / "yrnode"
         nodes.start()
