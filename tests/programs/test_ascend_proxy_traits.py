@@ -19,7 +19,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from tests.ci.parts import RELEASES
+from tests.support.ascend_releases import RELEASES
 from tests.support.ascend import PROXY, build_env, find_installation
 from tests.support.etcd import free_ports
 from tests.support.waiting import until
@@ -28,8 +28,9 @@ from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.programs.router.router_api import RouterError
 
 FAKE = [sys.executable, Path(__file__).parents[1] / "support" / "ascend_proxy.py"]
+FAKES = ["fake", pytest.param("fake-0.18.0", marks=pytest.mark.long)]
 REAL = [
-    pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.ci, pytest.mark.timeout(300)])
+    pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.foreign, pytest.mark.ci, pytest.mark.timeout(300)])
     for release in RELEASES
 ]
 HOST = "127.0.0.2"
@@ -37,6 +38,8 @@ DONE = {"choices": [{"text": "x", "finish_reason": "length"}], "usage": {"comple
 
 
 def build_command(kind):
+    if kind == "fake-leaking":
+        return [sys.executable, FAKE[1].with_name("leaking_proxy.py")]
     if kind.startswith("fake"):
         return FAKE if kind == "fake" else [*FAKE, "--fake-v018"]
     installation = find_installation(kind)
@@ -48,7 +51,7 @@ class ProxyWithServers:
 
     def __init__(self, http: aiohttp.ClientSession, kind: str, directory: Path) -> None:
         self.is_old = kind.endswith("0.18.0")
-        self.loses_count = kind.startswith(("0.23", "0.26"))
+        self.loses_count = kind.startswith(("0.23", "0.26", "fake-leaking"))
         port, *ports = free_ports(5)
         self.http, self.url = http, f"http://{HOST}:{port}"
         self.client = AscendProxy(http, self.url)
@@ -128,7 +131,7 @@ class ProxyWithServers:
             await runner.cleanup()
 
 
-@pytest.fixture(params=["fake", pytest.param("fake-0.18.0", marks=pytest.mark.ascend), *REAL])
+@pytest.fixture(params=[*FAKES, *REAL])
 async def lab(request, tmp_path) -> AsyncIterator[ProxyWithServers]:
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http:
         found = ProxyWithServers(http, request.param, tmp_path)
@@ -188,6 +191,7 @@ async def test_a_backend_returns_after_a_poll_without_an_answer(lab: ProxyWithSe
         await lab.wait_for_backends({r.url for r in lab.routes})
 
 
+@pytest.mark.parametrize("lab", [*FAKES, pytest.param("fake-leaking", marks=pytest.mark.long), *REAL], indirect=True)
 async def test_a_request_whose_client_has_left_keeps_only_some_releases_busy(lab: ProxyWithServers) -> None:
     await lab.client.remove_backend(lab.dead_p, 2.0)
     lab.release.clear()

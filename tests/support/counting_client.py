@@ -1,6 +1,8 @@
 """A client that streams answers one after another, and measures them itself."""
 
 import bisect
+import contextlib
+import http.client
 import json
 import statistics
 import time
@@ -26,6 +28,15 @@ def stream_answer(endpoint, tokens):
         first_token_s = time.monotonic() - sent_at
         assert b"[DONE]" in answer.read()
     return first_token_s
+
+
+@contextlib.contextmanager
+def open_request(base, **body):
+    """Request a completion. The client leaves after the block, without reading the answer."""
+    data = json.dumps({"model": "demo", "ignore_eos": True, **body})
+    with contextlib.closing(http.client.HTTPConnection(base.removeprefix("http://"), timeout=120)) as connection:
+        connection.request("POST", "/v1/completions", data, {"Content-Type": "application/json"})
+        yield
 
 
 def read_traffic(node):
