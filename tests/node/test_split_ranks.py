@@ -79,10 +79,12 @@ def build_services(port):
     }
 
 
+@pytest.mark.heavy
 def test_a_fault_of_a_service_of_the_group_or_of_its_node_restarts_all_parts_once():
     group = build_split_group(2)
     group["args"]["distributed-executor-backend"] = "ray"
-    file = cluster_file(2, groups={"serve": group}, services=build_services(free_everywhere(2)))
+    # n1 has no rank with a port, so only the port of its worker shows that its processes are gone.
+    file = cluster_file(2, cache=True, groups={"serve": group}, services=build_services(free_everywhere(2)))
     with cluster(file, 2, ready=True) as nodes:
         parts = [("n1", "service/serve/member"), ("n0", "service/serve/head"), ("n0", "rank/serve/0")]
         for node, name in parts:
