@@ -37,7 +37,7 @@ _DATA_ERRORS = re.compile(
     "Was the raft log corrupted, truncated, or lost|"
     # The database is damaged. With "fault", one of its memory-mapped pages cannot be read.
     "failed to open database|invalid database|freelist|freepages|already freed|invalid type: unknown|"
-    "fatal error: fault|"
+    "Page expected to be|has unexpected type/flags|invalid page type|file size too small|fatal error: fault|"
     # The write-ahead log is damaged.
     "crc mismatch|proto: |wal: |failed to read WAL|unexpected EOF"
 )
