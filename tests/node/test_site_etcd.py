@@ -43,7 +43,7 @@ def test_three_members_run_the_etcd_of_the_site(monkeypatch):
 
 def test_several_members_of_the_wheel_are_shown_until_the_advice_is_followed(monkeypatch):
     monkeypatch.setenv("PATH", build_path())
-    file = build_file(["n0"])
+    file = cluster_file(3)
     with cluster(file, 3, start=False) as c:
         first = c["n0"]
         first.start()
