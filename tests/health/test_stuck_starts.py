@@ -13,6 +13,8 @@ from tests.support.revisions import change_file
 
 STUCK_AFTER_S = 30
 WINDOWS = {
+    "yrnode.programs.vllm.checks.canary.FIRST_CANARY_TIMEOUT_S": 7.5,
+    "yrnode.programs.vllm.checks.canary.MAX_RETRY_DELAY_S": 7.5,
     "yrnode.policy.ranks.stuck_starts.SHOWN_AFTER_S": 7.5,
     "yrnode.policy.ranks.stuck_starts.STUCK_AFTER_S": STUCK_AFTER_S,
     "yrnode.explain.incidents.group_incident.OVERDUE_MARGIN_S": 15,
