@@ -7,9 +7,12 @@ import pytest
 
 from tests.support.cluster_file import node_file
 from tests.support.etcd import ETCD_34, ETCD_35, WHEEL_ETCD, find_executable, start_etcd
+from tests.support.node import yrnode
+from tests.support.revisions import run_command
 from tests.support.waiting import wait_until
 from yrnode.config import programs
 from yrnode.config.load import load_cluster
+from yrnode.extras.deploy.on_host.inspection import use_copies
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.etcd.etcd_database import DATABASE, read_data_version
 from yrnode.programs.etcd.etcd_spec import build_spec
@@ -121,7 +124,7 @@ def test_real_data_decide_and_the_check_names_a_program_that_cannot_open_them(tm
         assert choose(tmp_path, ETCD_34.parent) == str(WHEEL_ETCD)
         assert check_etcd_upgrade(create_context(tmp_path, ETCD_34.parent)) == []
         (finding,) = check_etcd_upgrade(create_context(tmp_path, program=ETCD_34))
-        assert (finding.severity, finding.advice) == ("blocker", "install the latest etcd 3.5")
+        assert (finding.severity, finding.advice.partition(";")[0]) == ("blocker", "install the latest etcd 3.5")
         etcd.argv[0] = str(ETCD_34)
         with pytest.raises(AssertionError, match="downgrade"):
             etcd.start()
@@ -155,3 +158,35 @@ def test_large_and_damaged_databases(tmp_path, content, version):
     (tmp_path / DATABASE).parent.mkdir(parents=True)
     (tmp_path / DATABASE).write_bytes(content)
     assert read_data_version(tmp_path) == version
+
+
+@pytest.mark.parametrize(("version", "chosen"), [("3.6.17", "copy"), ("3.4.23", "site")])
+def test_deploy_checks_the_program_that_the_daemon_will_choose(tmp_path, monkeypatch, version, chosen):
+    database = tmp_path / "data" / DATABASE
+    database.parent.mkdir(parents=True)
+    database.write_bytes(build_database(3))
+    write_program(tmp_path / "site/etcd", "echo etcd Version: 3.6.1")
+    write_program(tmp_path / "copy/etcd", f"echo etcd Version: {version}")
+    monkeypatch.setenv("PATH", str(tmp_path / "site"))
+    cluster = use_copies(create_context(tmp_path).host.cluster, {"etcd": tmp_path / "copy/etcd"})
+    assert build_spec(create_host(cluster, "n0", dict(os.environ))).argv[0] == str(tmp_path / chosen / "etcd")
+
+
+@pytest.mark.long
+def test_no_program_is_started_on_data_that_none_can_open():
+    with yrnode(node_file(1).changed({"etcd.data_dir": "./data"}), ready=True) as node:
+        wait_until(lambda: read_data_version(node.dir / "data") == "3.5.0")
+        assert node.stop() == 0
+        database = node.dir / "data" / DATABASE
+        original = database.read_bytes()
+        later = original.replace(b"clusterVersion3.5.0", b"clusterVersion3.9.0")
+        database.write_bytes(later)
+        node.start()
+        node.wait("the cause", lambda: "has data of etcd 3.9" in node.get("/status")[1])
+        print(node.cli("status").stdout)
+        assert not node.component("etcd")["pid"]
+        assert database.read_bytes() == later
+
+        database.write_bytes(original)
+        run_command(node, "restart", "etcd")
+        node.wait_ready()

@@ -171,7 +171,7 @@ class ComponentSpec:
     program_length: int = 1
     """For a rank and etcd: how many words of `argv` are those of `bin`."""
     program_choices: tuple[str, ...] = ()
-    """For etcd, if the host has several: the programs among which each start chooses."""
+    """For etcd, if it is searched by its name: the programs among which each start chooses."""
     stack_dir: Path | None = None
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
     resumption: Mapping[str, str] = field(default_factory=dict)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_etcd_client_urls
 from yrnode.node.state import NodeState
-from yrnode.programs.etcd.preflight_version import LAST_LOSSY, can_lose_data
+from yrnode.programs.etcd.preflight_version import can_lose_data
 from yrnode.store.etcd_member import EtcdMemberClient
 
 log = logging.getLogger("yrnode.node")
@@ -30,8 +30,8 @@ async def watch_versions(state: NodeState, client: EtcdMemberClient, get_cluster
         versions = {node: answer.member or versions.get(node, "") for node, answer in answers}
         lossy = {node: version for node, version in versions.items() if can_lose_data(version)}
         for node in sorted(lossy.keys() - state.lossy_etcd_members.keys()):
-            message = "etcd on %s is %s, which can lose committed data; install one after %s"
-            log.warning(message, node, lossy[node], LAST_LOSSY)
+            message = "etcd on %s is %s, which can lose committed data; install the latest 3.5"
+            log.warning(message, node, lossy[node])
         state.lossy_etcd_members = lossy
         is_settled = versions and all(versions.values()) and not lossy
         await asyncio.sleep(SETTLED_PERIOD_S if is_settled else PERIOD_S)

@@ -189,18 +189,21 @@ class EtcdMembership(LifecycleHooks):
             await self._announcer.stop_announcing()
         return None
 
-    async def _choose_program(self) -> None:
+    async def _choose_program(self) -> Cause | None:
         """The data may have changed since the spec was built. A member that joins gets those of its cluster."""
         spec = self._view.spec
         if not spec.program_choices:
-            return
+            return None
         is_joining = JOIN_FLAG in self.argument_values.values()
         version = await self._members.read_cluster_version() if is_joining else ""
         choose = program_choice.choose_program
         program = await asyncio.to_thread(choose, spec.program_choices, spec.env, self._directories, version)
         self.argument_values = {**self.argument_values, spec.argv[0]: program}
         if program != (first := spec.program_choices[0]):
-            log.warning("etcd: starting %s, because the version of %s does not fit this member", program, first)
+            log.warning(
+                "etcd: starting %s, because %s does not report a version that fits this member", program, first
+            )
+        return await asyncio.to_thread(program_choice.check_data, program, spec.env, self._data_dir)
 
     async def _prepare_single_member(self) -> None:
         """Without data it gets a token of its own, from which etcd derives the IDs that it then keeps in its data.

@@ -88,7 +88,8 @@ def _check_stopped_member(spec: ComponentSpec) -> list[Finding]:
         return []
     minor = data_version.removesuffix(".0")
     message = f"bin.etcd is {version}, and the data in {spec.data_dir} are those of {minor}"
-    return [Finding.blocker(NAME, message, "an etcd that accepts the data", f"install the latest etcd {minor}")]
+    advice = f"install the latest etcd {minor}; only if the node has left etcd.nodes since, move these data away"
+    return [Finding.blocker(NAME, message, "an etcd that accepts the data", advice)]
 
 
 def _read_new_version(spec: ComponentSpec) -> str:

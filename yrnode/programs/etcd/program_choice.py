@@ -10,6 +10,8 @@ from typing import NamedTuple
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import NodeDirectories, list_etcd_nodes
 from yrnode.config.programs import list_programs
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.base.preflight.finding import Executable, Severity
 from yrnode.programs.base.preflight.versions import parse_version
@@ -20,6 +22,8 @@ from yrnode.programs.etcd.etcd_database import DATABASE, read_data_version
 from yrnode.programs.etcd.preflight_upgrade import can_open_data, evaluate_etcd_upgrade
 from yrnode.programs.etcd.preflight_version import VERSION_LINE, build_platform_variables, can_lose_data
 
+VERSION_TIMEOUT_S = 15.0
+"""Generous, because a program that is only slow after a boot must not lose its place to a worse one."""
 _known_versions: dict[tuple[str, int, int], str] = {}
 """By the path of a program, its inode and the time of its last change."""
 
@@ -40,15 +44,15 @@ def list_executables(host: Host) -> list[Executable]:
 
 
 def list_choices(host: Host) -> tuple[str, ...]:
-    """Empty if the host has no second etcd, or if `bin.etcd` names another program or a path."""
-    found = list_programs("etcd", host.caller_env.get("PATH")) if host.cluster.bin.etcd[0] == "etcd" else []
-    return tuple(found) if len(found) > 1 else ()
+    """Empty if `bin.etcd` names another program or a path."""
+    return tuple(list_programs("etcd", host.caller_env.get("PATH"))) if host.cluster.bin.etcd[0] == "etcd" else ()
 
 
 def find_etcd(host: Host) -> tuple[str, ...]:
     """Return `bin.etcd` with the path of the program that would start now."""
     argv = host.cluster.bin.etcd
-    if choices := list_choices(host):
+    choices = list_choices(host)
+    if len(choices) > 1:
         return (choose_program(choices, host.caller_env, host.directories), *argv[1:])
     return find_program(argv, host.caller_env)
 
@@ -69,6 +73,17 @@ def choose_program(
         if not any(found[program]):
             break
     return min(found, key=found.__getitem__)
+
+
+def check_data(program: str, env: Mapping[str, str], data_dir: Path) -> Cause | None:
+    """Return a cause if the program is known not to support the data, which it then must not touch."""
+    data_version = read_data_version(data_dir)
+    if not data_version or can_open_data(version := _read_program_version(program, env), data_version):
+        return None
+    minor = data_version.removesuffix(".0")
+    message = f"has data of etcd {minor}, which {program} ({version}) cannot open"
+    advice = f"name the latest etcd {minor} as bin.etcd, or install it at that path and run: yrnode restart etcd"
+    return Cause(Reason.CONFIGURATION, message, advice, ETCD_COMPONENT)
 
 
 def find_drawbacks(version: str, data_version: str, last_version: str) -> Drawbacks:
@@ -96,6 +111,6 @@ def _read_program_version(program: str, env: Mapping[str, str]) -> str:
     key = program, status.st_ino, status.st_ctime_ns
     if key not in _known_versions and not find_world_writable_files(Path(program)):
         variables = {**filter_environment(env), **build_platform_variables(), "PYTHONDONTWRITEBYTECODE": "1"}
-        if found := VERSION_LINE.search(run_command([program, "--version"], variables).output):
+        if found := VERSION_LINE.search(run_command([program, "--version"], variables, VERSION_TIMEOUT_S).output):
             _known_versions[key] = found[1]
     return _known_versions.get(key, "")

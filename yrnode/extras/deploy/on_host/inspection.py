@@ -17,7 +17,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
-from yrnode.config.paths import DEFAULT_FILE, find_file
+from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR, find_file
 from yrnode.extras.deploy.on_host.agent import find_daemon
 from yrnode.extras.deploy.on_host.environment import read_environment
 from yrnode.extras.host_check import check_node, create_context
@@ -90,13 +90,8 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     os.environ.clear()
     os.environ.update(env)
     revision = None if request.is_draft else _read_revision(cluster, request, state_dir)
-    programs = {
-        key: (str(request.programs[v[0]]), *v[1:]) for key, v in cluster.bin if v and v[0] in request.programs
-    }
     unused_copies = _check_unused_copies(cluster, request)
-    cluster = _replace_paths(
-        cluster.model_copy(update={"bin": cluster.bin.model_copy(update=programs)}), request.files
-    )
+    cluster = _replace_paths(use_copies(cluster, request.programs), request.files)
     context = create_context(cluster, node)
     # On a running node, `apply` lets vLLM check what has changed.
     findings = check_node(context, lambda _: [], is_quick=request.is_quick or daemon is not None)
@@ -113,6 +108,16 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         working_dir=daemon.cwd() if daemon and os.path.isdir(daemon.cwd()) else "/",
         revision=revision,
     )
+
+
+def use_copies(cluster: Cluster, copies: dict[str, Path]) -> Cluster:
+    """Let the checks find the programs that are not installed yet, as the daemon will."""
+    programs = {key: (str(copies[argv[0]]), *argv[1:]) for key, argv in cluster.bin if argv and argv[0] in copies}
+    if "etcd" in copies and not (PROGRAMS_DIR / "etcd").exists():
+        # A first copy only adds a choice: a member keeps its etcd if the copy does not fit its data.
+        os.environ["PATH"] = os.pathsep.join([str(copies["etcd"].parent), *os.get_exec_path()])
+        programs.pop("etcd", None)
+    return cluster.model_copy(update={"bin": cluster.bin.model_copy(update=programs)})
 
 
 def _check_unused_copies(cluster: Cluster, request: InspectionRequest) -> list[Finding]:
