@@ -140,11 +140,12 @@ def test_a_stop_of_another_node_or_of_all_leaves_the_workers(serving: RunningClu
     serving.wait("n2 stopped", lambda: serving["n0"].status()["groups"]["serve"]["phases"].get("n2") == "stopped")
     refused = serving["n0"].cli("fence", "n2", "--confirm-off")
     assert (refused.returncode, "n2" in refused.stderr) == (1, True)
+    assert serving["n1"].cli("start", "n2", "--yes").returncode == 0
+    serving.wait("serving", lambda: serving.is_serving() and serving.get_running_generation() > n, 90)
     assert serving["n0"].cli("stop", "all", "--yes").returncode == 0
     serving.wait("stopped ranks", lambda: not any(serving.pids("rank").values()))
-    for target in ("all", "n2"):
-        assert serving["n1"].cli("start", target, "--yes").returncode == 0
-    wait_for_generation(serving, n + 1)
+    assert serving["n1"].cli("start", "all", "--yes").returncode == 0
+    serving.wait("all ranks", lambda: all(serving.pids("rank").values()) and serving.is_serving(), 90)
     check_others_unchanged(before, serving.pids())
 
 
