@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
+from tests.support.known_faults import expect, known_fault
 from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import FAKE, relayed
 from tests.support.routed_node import VLLM_ROUTER
@@ -18,7 +19,8 @@ FLAG = "--disable-circuit-breaker"
 RELAY = {"router.relay": True}
 RESTART = ["yrnode restart router"]
 REQUEST = {"model": "tiny", "prompt": "an ordinary prompt", "max_tokens": 10}
-BAD_REQUESTS = 24
+BAD_REQUESTS = [{**REQUEST, "prompt": f"{ERROR_MARK} {number}"} for number in range(24)]
+REPLICAS = {"blue": FAKE, "green": FAKE}
 
 
 @pytest.mark.parametrize(
@@ -63,16 +65,30 @@ def test_the_status_names_each_running_router_of_an_earlier_version():
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not VLLM_ROUTER, reason="YRNODE_VLLM_ROUTER is not set")
 async def test_bad_requests_get_their_errors_and_restart_nothing():
-    with relayed({"blue": FAKE, "green": FAKE}, {"kind": "vllm-router"}) as node:
+    """Each replica gets both kinds of request. The next test has replicas that get only bad ones."""
+    with relayed(REPLICAS, {"kind": "vllm-router", "args": {"policy": "round_robin"}}) as node:
         node.wait_for_state()
         url, pids = node.url, node.pids()
         async with open_client() as http:
             whole = await read_stream(http, url, REQUEST)
             assert not whole.error
-            bodies = [{**REQUEST, "prompt": f"{ERROR_MARK} {number}"} for number in range(BAD_REQUESTS)]
-            bad = asyncio.gather(*(read_stream(http, url, body) for body in bodies))
+            bad = asyncio.gather(*(read_stream(http, url, body) for body in BAD_REQUESTS))
             while not bad.done():
                 assert await read_stream(http, url, REQUEST) == whole
                 assert node.status()["service"]["state"] == "serving"
                 assert node.pids() == pids
-        assert [ERROR_MARK in answer.error["message"] for answer in bad.result()] == [True] * BAD_REQUESTS
+        assert [ERROR_MARK in answer.error["message"] for answer in bad.result()] == [True] * len(BAD_REQUESTS)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(not VLLM_ROUTER, reason="YRNODE_VLLM_ROUTER is not set")
+@known_fault("the relay repeats bad requests for 25 s, so a replica that gets no others counts as broken")
+async def test_bad_requests_alone_make_no_replica_unhealthy():
+    with relayed(REPLICAS, {"kind": "vllm-router", "args": {"policy": "round_robin"}}) as node:
+        node.wait_for_state()
+        async with open_client() as http:
+            answers = await asyncio.gather(*(read_stream(http, node.url, body) for body in BAD_REQUESTS))
+        assert all(answer.error for answer in answers)
+        blamed = [event["message"] for event in node.find_events("unhealthy")]
+        expect(not blamed, blamed)
