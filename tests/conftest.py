@@ -1,4 +1,4 @@
-"""Settings and fixtures of all tests. In CI a skipped test is a failure: it would hide a part that was not set up."""
+"""Settings and fixtures of all tests."""
 
 from __future__ import annotations
 
@@ -6,13 +6,20 @@ import contextlib
 import gc
 import os
 import subprocess
+import sys
+from collections import ChainMap
 
 import aiohttp
 import pytest
 from aiohttp import web
 from hypothesis import HealthCheck, settings
 
-from tests.ci.parts import KINDS
+from tests.ci.suites import KINDS
+from tests.support.waiting import scale
+from tests.support.windows import use_windows
+
+# As the Makefile does, so that a single test gets the same etcd.
+os.environ["PATH"] += f"{os.pathsep}{sys.prefix}/etcd/usr/bin"
 
 # No deadline per example, because the duration depends on the load from parallel tests.
 settings.register_profile("yrnode", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
@@ -21,6 +28,7 @@ settings.load_profile("yrnode")
 
 # Otherwise one of these would still run after all other workers have finished.
 LONGEST_FIRST = ("simulation/", "node/revisions/", "node/", "store/", "extras/fake_vllm/", "systemd/", "extras/demo/")
+FAST_TIMEOUT_S = 120
 LONG_TIMEOUT_S = 600
 """For a test that is not fast. Each of its waits has a deadline, and the limit of fast tests is below their sum."""
 
@@ -81,18 +89,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     items.sort(key=get_position)
     for item in items:
-        if any(map(item.get_closest_marker, KINDS)) and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
+        item.add_marker(pytest.mark.timeout(scale(get_timeout(item))), append=False)
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    skipped = terminalreporter.stats.get("skipped", [])
-    if os.environ.get("CI") and skipped:
-        for report in skipped:
-            terminalreporter.write_line(f"skipped in CI: {report.nodeid}: {report.longrepr}")
+def get_timeout(item: pytest.Item) -> float:
+    if mark := item.get_closest_marker("timeout"):
+        return mark.args[0]
+    return LONG_TIMEOUT_S if any(map(item.get_closest_marker, KINDS)) else FAST_TIMEOUT_S
 
 
-def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
-    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
-    if os.environ.get("CI") and exitstatus == 0 and reporter is not None and reporter.stats.get("skipped"):
-        session.exitstatus = 1
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """A fixture would be too late for a stack that a module shares. The mark nearest to the test wins."""
+    use_windows(ChainMap(*(mark.args[0] for mark in item.iter_markers("windows"))))

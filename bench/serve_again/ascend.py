@@ -13,8 +13,8 @@ from pathlib import Path
 from bench.result import Row
 from bench.serve_again.lab import Measurements
 from bench.serve_again.restarts import compare_starts
-from tests.ci.parts import RELEASES
 from tests.support import ascend
+from tests.support.ascend_releases import RELEASES
 from tests.support.cluster_file import ClusterFile, node_file
 
 ALL = "serve-again-ascend"

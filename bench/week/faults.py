@@ -13,7 +13,7 @@ from typing import Any
 from bench.week import evaluation
 from bench.week.record import Step
 from bench.week.site import OUTSIDE_ADDRESS, SPARE_AFTER_S, Site, get_address, list_client_ports
-from tests.support.node import BIN
+from tests.support.etcd import ETCDCTL
 
 REMOVAL_S = 3.0
 """Traffic leaves a dead part within this time."""
@@ -188,7 +188,7 @@ class Faults:
         own = ("--cacert", certs / "ca.crt", "--cert", certs / "node.crt", "--key", certs / "node.key")
         for scheme, options in (("http", ()), ("https", ("--insecure-skip-tls-verify",)), ("https", own)):
             put = ("--endpoints", f"{scheme}://{address}:2379", *options, "put", "/week", "1")
-            argv = [*self.site.outside.prefix, BIN / "etcdctl", *put]
+            argv = [*self.site.outside.prefix, ETCDCTL, *put]
             is_accepted = subprocess.run(argv, capture_output=True, timeout=60, check=False).returncode == 0
             if is_accepted != (options is own):
                 step.problems.append(

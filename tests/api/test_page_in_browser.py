@@ -19,7 +19,8 @@ from tests.api.timelines import create_day
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.policy.incident_snapshots import cluster
 from tests.policy.replica_snapshots import add_replica
-from tests.support.node import cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import yrnode
 from tests.support.pages import ROOT
 from tests.support.rank_client import core
 from yrnode.api import event_streams
@@ -35,7 +36,6 @@ from yrnode.model.snapshot import StartTimes
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.core,
     pytest.mark.skipif(CHROMIUM is None, reason="needs chromium in PATH (apt-get install chromium)"),
 ]
 PICTURES = os.environ.get("YRNODE_TEST_PICTURES")
@@ -82,8 +82,11 @@ def state_of(name, *states):
 
 
 async def test_a_failure_and_the_recovery_are_shown_without_a_reload():
-    checks = "checks: {rank.progress: {period: 200ms, stall_timeout: 12s}, rank.canary: {period: 1s, timeout: 1s}}"
-    with yrnode(cluster_text(more=checks)) as node:
+    checks = {
+        "rank.progress": {"period": "200ms", "stall_timeout": "12s"},
+        "rank.canary": {"period": "1s", "timeout": "1s"},
+    }
+    with yrnode(node_file(cache=True, checks=checks)) as node:
         async with chromium() as tab:
             await tab.size(1280, 1000)
             await asyncio.to_thread(node.wait, "an answer", lambda: node.get("/livez")[0] == 200)

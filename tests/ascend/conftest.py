@@ -5,8 +5,8 @@ The mark `releases` names those that have what it tests.
 
 import pytest
 
-from tests.ci.parts import RELEASES, WITH_STORE
 from tests.support.ascend import create_lab
+from tests.support.ascend_releases import RELEASES, WITH_STORE
 
 
 def pytest_generate_tests(metafunc):

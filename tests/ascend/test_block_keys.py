@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.ci.parts import WITH_STORE
+from tests.support.ascend_releases import WITH_STORE
 from yrnode.extras.fake_vllm.external_cache import build_key
 
 pytestmark = [pytest.mark.ascend, pytest.mark.foreign]

@@ -57,7 +57,6 @@ def probe_file(lab, file, directory):
     return {result["rank"].split("/")[1]: re.sub(pattern, "", result["error"] or "") for result in results}
 
 
-@pytest.mark.ci
 def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
     groups = {
         "external": {"ranks": {"n0": 2}},
@@ -109,7 +108,6 @@ def test_the_printed_cure_makes_the_store_usable(lab, tmp_path):
         assert found["vllm-ascend"]["severity"] == "good"
 
 
-@pytest.mark.ci
 def test_an_example_is_accepted_by_its_releases_and_gets_the_cause_of_any_other(lab, tmp_path):
     examples = [example for example in EXAMPLES if example.name.startswith("glm5-")]
     ranks = {(path, node.specs[0].group): node.specs[0] for path in examples for node in list_nodes(lab, path)}

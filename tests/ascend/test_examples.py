@@ -49,7 +49,6 @@ def test_the_connectors_of_every_rank_start_after_the_cure(cured_lab, tmp_path):
             assert any(note.startswith("Mooncake announces 10.0.0.") for note in result["notes"])
 
 
-@pytest.mark.ci_store
 def test_the_store_of_a_guide_finds_a_key_in_a_real_worker(cured_lab, tmp_path):
     (result,) = probe_examples(cured_lab, tmp_path, level=2, ranks=["rank/prefill/0"], examples=[GUIDE])
     assert "YuanrongBackend finds a stored key" in result["notes"]

@@ -31,7 +31,6 @@ def list_programs(lab):
     return {"vllm": str(lab.vllm), "python": str(lab.python)}
 
 
-@pytest.mark.ci
 async def test_a_cut_after_any_event_changes_nothing(lab):
     with relayed({"serve": reciting(lab)}, programs=list_programs(lab)) as node:
         node.wait_for_state()

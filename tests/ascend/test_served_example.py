@@ -17,8 +17,15 @@ from tests.support.ascend import ROOT
 from tests.support.ascend_cluster import READY_S, print_logs, running
 from tests.support.node import BIN
 from tests.support.rank_client import check
+from tests.support.windows import LEASE
 
-pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(2400)]
+pytestmark = [
+    pytest.mark.ascend,
+    pytest.mark.one_release,
+    pytest.mark.timeout(2400),
+    # Three real ranks take all CPU time while they start.
+    pytest.mark.windows({LEASE: 15}),
+]
 EXAMPLE = ROOT / "config" / "glm5-w8a8-a2-pd-8node-v2.yaml"
 CONNECTOR = "MooncakeConnectorV2"
 FAULT = "injected fault at prompt"
@@ -89,7 +96,6 @@ def cluster(lab, tmp_path_factory):
         print_logs(cluster)
 
 
-@pytest.mark.core
 def test_it_serves_passes_verify_and_heals_without_a_prompt_on_decode(cluster):
     assert Path(f"/proc/{cluster['p0'].pids()['etcd']}/exe").resolve() == Path(find_etcd_of_path()).resolve()
     assert is_answering(cluster)

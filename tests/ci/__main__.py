@@ -1,85 +1,53 @@
-"""Print the parts of CI, run one, or run all. The Makefile installs what each needs."""
+"""Run a suite of tests. Further arguments go to pytest. The Makefile installs what each suite needs."""
 
 import argparse
-import json
 import subprocess
 import sys
-import tempfile
 import time
-from collections import Counter
+from pathlib import Path
 
-from tests.ci.parts import CORE, PARTS, ROTATION, RUNS
-from tests.ci.results import read_results
-from tests.support.pages import ROOT
+import pytest
 
-RESULTS = ROOT / ".test-all.jsonl"
+from tests.ci.results import read_results, summarize_results
+from tests.ci.suites import SUITES
 
-
-def choose_part():
-    commits = subprocess.check_output(["git", "rev-list", "--count", "HEAD"], cwd=ROOT)
-    return ROTATION[int(commits) % len(ROTATION)]
+PASSED = pytest.ExitCode.OK
+NO_TESTS = pytest.ExitCode.NO_TESTS_COLLECTED
 
 
-def count_tests():
-    """Return the number of tests of each part. None stands for those outside all parts."""
-    with tempfile.NamedTemporaryFile("r") as file:
-        command = [sys.executable, "-m", "pytest", "--collect-only", "-qq", f"--ci-counts={file.name}", "-m", ""]
-        collection = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-        if collection.returncode:
-            sys.exit(collection.stdout + collection.stderr)
-        counts = Counter()
-        for index, count in json.load(file):
-            counts[None if index is None else RUNS[index].part] += count
-    return counts
-
-
-def print_plan(chosen):
-    counts = count_tests()
-    runs_in_ci = {**dict.fromkeys(ROTATION, "in turn"), chosen: "with this commit", CORE: "always"}
-    print(f"{'part':20} {'tests':>6}  CI runs it")
-    for part in PARTS:
-        print(f"{part:20} {counts[part]:6}  {runs_in_ci.get(part, 'not yet')}")
-    print(f"{'in no part':20} {counts[None]:6}")
-    return not counts[None]
-
-
-def run_tests(index, *options):
-    run = RUNS[index]
-    jobs = f"-n {run.jobs if run.jobs > 1 else 0} --dist loadfile --no-loadscope-reorder"
-    arguments = " ".join([f"-m '' --ci-run={index} {jobs} --durations=15", *options])
+def run_pytest(run, arguments):
+    command = [sys.executable, "-m", "pytest", "-m", run.marks, *run.arguments]
+    if run.jobs > 1:
+        # The tests of a file share their servers. tests/conftest.py puts the longest files first.
+        command += ["-n", str(run.jobs), "--dist=loadfile", "--no-loadscope-reorder"]
+    print(f"== {run.name}", flush=True)
     started = time.monotonic()
-    code = subprocess.call(["make", run.target, f"LABS={run.release}", f"ARGS={arguments}"], cwd=ROOT)
-    minutes = (time.monotonic() - started) / 60
-    print(f"{run.part}, {run.kind} tests: {'FAILED' if code else 'passed'} after {minutes:.1f} min", flush=True)
-    return code == 0
-
-
-def run_part(part):
-    """The fast tests are left to `make test`."""
-    passed = [run_tests(index) for index, run in enumerate(RUNS) if run.part == part and run.kind != "fast"]
-    return all(passed)
-
-
-def run_all():
-    passed = [run_tests(index, f"--ci-results={RESULTS.name}") for index in range(len(RUNS))]
-    results = read_results(RESULTS)
-    for reason, count in Counter(each.reason for each in results if each.outcome == "skipped").most_common():
-        print(f"{count:4} {reason}")
-    print(", ".join(f"{count} {outcome}" for outcome, count in Counter(each.outcome for each in results).items()))
-    if all(passed):
-        RESULTS.unlink()
-    return all(passed)
+    code = subprocess.call([*command, *arguments])
+    outcome = {PASSED: "passed", NO_TESTS: "nothing to run"}.get(code, "FAILED")
+    print(f"== {run.name}: {outcome} after {(time.monotonic() - started) / 60:.1f} min", flush=True)
+    return code
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="python -m tests.ci", description=__doc__)
-    parser.add_argument("action", choices=("plan", "part", "all"))
-    parser.add_argument("part", nargs="?", choices=PARTS, help="default: the part of this commit")
-    options = parser.parse_args()
-    if options.action == "all":
-        return run_all()
-    part = options.part or choose_part()
-    return print_plan(part) if options.action == "plan" else run_part(part)
+    parser = argparse.ArgumentParser(prog="python -m tests.ci", description=__doc__, allow_abbrev=False)
+    parser.add_argument("suite", choices=SUITES)
+    parser.add_argument("--results", type=Path, help="continue the run that this file records")
+    parser.add_argument("--jobs", type=int, help="run at most this many files at once")
+    options, arguments = parser.parse_known_args()
+    recording = [f"--results={options.results}"] if options.results else []
+    runs = [run._replace(jobs=min(run.jobs, options.jobs or run.jobs)) for run in SUITES[options.suite]]
+    codes = {run_pytest(run, arguments + recording) for run in runs}
+    codes.discard(NO_TESTS)
+    if not options.results:
+        return codes == {PASSED}
+
+    results = read_results(options.results)
+    print(*summarize_results(results), sep="\n")
+    has_passed = bool(results) and codes <= {PASSED}
+    # Arguments may have selected only some tests, and the others still need the file.
+    if has_passed and not arguments:
+        options.results.unlink()
+    return has_passed
 
 
 if __name__ == "__main__":

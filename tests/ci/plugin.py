@@ -1,71 +1,77 @@
-"""Options of pytest with which `python -m tests.ci` selects tests and keeps their results."""
+"""What the suites need from pytest: derived marks, skips as failures, and results that outlast an interruption."""
 
-import json
-from collections import Counter
+import subprocess
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 
-from tests.ci.parts import NEWEST, RELEASES, RUNS, Traits, find_run
-from tests.ci.results import add_result, read_results
+from tests.ci.results import Result, add_result, read_results
+from tests.support.ascend_releases import RELEASES
 
-RUN_OF_TEST = pytest.StashKey[dict]()
-"""Of all collected tests, before any is deselected."""
+WORST_FIRST = ("failed", "xfailed", "skipped", "passed")
 
 
 def pytest_addoption(parser):
-    parser.addoption("--ci-run", type=int, help="only the tests of this entry of RUNS in tests/ci/parts.py")
-    parser.addoption("--ci-counts", type=Path, help="write the number of tests of each entry to this file")
-    parser.addoption("--ci-results", type=Path, help="keep results in this file, and leave out what has passed")
+    parser.addoption("--no-skips", action="store_true", help="fail if a test is skipped, as for a missing program")
+    parser.addoption("--results", type=Path, help="keep results in this file, and leave out what has passed")
 
 
 def pytest_configure(config):
-    if config.option.ci_results and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(ResultWriter(config.option.ci_results))
+    if config.option.results and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(ResultWriter(config.option.results))
 
 
 class ResultWriter:
     def __init__(self, file):
         self.file = file
-        self.reports = {}
+        self.commit = subprocess.getoutput("git describe --always --dirty 2>/dev/null") or "an unknown commit"
+        self.reports = defaultdict(list)
 
     def pytest_runtest_logreport(self, report):
         """A test counts once its fixtures have ended too."""
-        self.reports.setdefault(report.nodeid, []).append(report)
+        self.reports[report.nodeid].append(report)
         if report.when in ("setup", "call"):
             return
         reports = self.reports.pop(report.nodeid)
-        worst = min(reports, key=lambda each: ("failed", "skipped", "passed").index(each.outcome))
-        reason = worst.longrepr[-1] if isinstance(worst.longrepr, tuple | list) else ""
-        add_result(self.file, report.nodeid, worst.outcome, reason)
+        outcome, reason = min(map(read_outcome, reports), key=lambda each: WORST_FIRST.index(each[0]))
+        seconds = round(sum(each.duration for each in reports), 2)
+        add_result(self.file, Result(report.nodeid, outcome, reason, seconds, self.commit))
 
 
-def read_traits(item):
-    marks = frozenset(mark.name for mark in item.iter_markers())
-    named = (release for release in RELEASES if "ascend" in marks and release in item.name)
-    return Traits(item.nodeid.partition("::")[0].removeprefix("tests/"), marks, next(named, NEWEST))
+def read_outcome(report):
+    """Return the outcome, and the reason for a skip or an expected failure."""
+    if not report.skipped:
+        return report.outcome, ""
+    if hasattr(report, "wasxfail"):
+        return "xfailed", report.wasxfail
+    return "skipped", report.longrepr[-1].removeprefix("Skipped: ")
 
 
-def pytest_ignore_collect(collection_path, config):
-    """Each process of a run would otherwise import all tests."""
-    if config.option.ci_run is None or not collection_path.match("test_*.py"):
-        return None
-    path = str(collection_path.relative_to(config.rootpath / "tests"))
-    return None if RUNS[config.option.ci_run].has_file(path) else True
+def list_repetitions(items):
+    """The tests of the Ascend lab that also run on a newer release."""
+    by_test = defaultdict(list)
+    for release in RELEASES:
+        for item in items:
+            if release in item.name and item.get_closest_marker("ascend"):
+                by_test[item.nodeid.replace(release, "")].append(item)
+    return [item for oldest_first in by_test.values() for item in oldest_first[:-1]]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    runs = config.stash[RUN_OF_TEST] = {item.nodeid: find_run(read_traits(item)) for item in items}
-    if config.option.ci_counts:
-        config.option.ci_counts.write_text(json.dumps(list(Counter(runs.values()).items())))
-    if config.option.ci_run is not None:
-        items[:] = [item for item in items if runs[item.nodeid] == config.option.ci_run]
-    if config.option.ci_results:
-        passed = {each.test for each in read_results(config.option.ci_results) if each.outcome == "passed"}
-        items[:] = [item for item in items if item.nodeid not in passed]
+    for item in items:
+        if item.get_closest_marker("vllm") or item.get_closest_marker("ascend"):
+            item.add_marker("heavy")
+    for item in list_repetitions(items):
+        item.add_marker("foreign")
+    if config.option.results:
+        done = {each.test for each in read_results(config.option.results) if each.is_done}
+        items[:] = [item for item in items if item.nodeid not in done]
 
 
-def pytest_sessionfinish(session, exitstatus):
-    if session.config.option.ci_results and exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
-        session.exitstatus = pytest.ExitCode.OK
+def pytest_sessionfinish(session):
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    if session.config.option.no_skips and reporter and reporter.stats.get("skipped"):
+        reporter.write_line("\nFAILED: tests were skipped, and --no-skips forbids that", red=True)
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster_file import ClusterFile
+from tests.support.cluster_file import node_file
 from tests.support.etcd import WHEEL_ETCD, encoded, post
 from tests.support.keys import etcd_url
-from tests.support.node import RunningNode, cluster_text, yrnode
-from tests.support.revisions import edit_file
+from tests.support.node import RunningNode, yrnode
+from tests.support.revisions import change_file
 from yrnode.cli.check import format_findings
 from yrnode.process.lock import is_node_locked
 from yrnode.programs.base.preflight.finding import Finding
@@ -21,7 +21,7 @@ from yrnode.programs.base.preflight.finding import Finding
 
 @pytest.fixture
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1), start=False) as node:
+    with yrnode(node_file(1, cache=True), start=False) as node:
         yield node
 
 
@@ -39,7 +39,7 @@ def by_name(found: dict[str, Any]) -> dict[str, dict[str, str]]:
 
 
 def test_this_machine_can_run_the_fake_vllm(node: RunningNode) -> None:
-    node.config.write_text(str(ClusterFile.parse(node.config.read_text()).changed({"bin.etcd": WHEEL_ETCD})))
+    change_file(node, {"bin.etcd": WHEEL_ETCD})
     before = sorted(node.dir.rglob("*"))
     found = as_json(node, 0)
     assert {"file", "errors", "notes", "cluster", "nodes", "groups"} <= set(found)
@@ -66,8 +66,7 @@ def test_this_machine_can_run_the_fake_vllm(node: RunningNode) -> None:
 
 
 def test_a_blocker_is_exit_1_with_its_line(node: RunningNode) -> None:
-    edit_file(node, "shared_memory: 256MB", "shared_memory: 900TB")
-    edit_file(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], dscli: /nowhere/dscli")
+    change_file(node, {"datasystem.shared_memory": "900TB", "bin.dscli": "/nowhere/dscli"})
     found = as_json(node, 1)
     checks = by_name(found)
     assert [checks[name]["severity"] for name in ("memory", "programs")] == ["blocker", "blocker"]
@@ -82,7 +81,7 @@ def test_a_program_that_hangs_does_not_delay_the_check(node: RunningNode) -> Non
     slow = node.dir / "slow"
     slow.write_text("#!/bin/sh\nsleep 77\n")
     slow.chmod(0o755)
-    edit_file(node, "yrnode.fake_vllm]", f"yrnode.fake_vllm], dscli: {slow}")
+    change_file(node, {"bin.dscli": slow})
     checks = by_name(as_json(node, 0))
     assert checks["dscli version"]["message"] == "no answer within 5 s"
     assert checks["yr.datasystem"]["severity"] == "good"
@@ -108,7 +107,7 @@ def own_key(node: RunningNode) -> dict[str, Any]:
 
 
 def test_run_logs_each_warning_once(node: RunningNode) -> None:
-    edit_file(node, "model: demo", "model: demo\n    env: {PYTHONHASHSEED: random}")
+    change_file(node, {"groups.serve.env.PYTHONHASHSEED": "random"})
     assert by_name(as_json(node, 1))["hash seed"]["severity"] == "blocker"
     # It affects only the hit rate.
     node.start()

@@ -15,7 +15,9 @@ from typing import Any
 import pytest
 
 from tests.process.process_lab import marks_of
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
+from tests.support.revisions import read_file
 from tests.support.waiting import wait_until
 from yrnode.process import process_table
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
@@ -45,7 +47,7 @@ def exclude_foreign_memory(found: dict[str, Any]) -> list[dict[str, Any]]:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1), ready=True) as found:
+    with yrnode(node_file(1, cache=True), ready=True) as found:
         yield found
 
 
@@ -90,7 +92,7 @@ def test_leftovers_of_a_dead_node_are_removed_after_a_confirmation(node: Running
                             start_new_session=True, stdout=subprocess.PIPE)  # fmt: skip
     # A record that was set aside, and another program on a port.
     (node.dir / "run/worker.json.unreadable-1").write_text("{")
-    etcd_port = int(node.config.read_text().partition("client_port: ")[2].split(",")[0])
+    etcd_port = read_file(node)["etcd"]["client_port"]
     try:
         with socket.create_server(("127.0.0.1", etcd_port)):
             code, found = clean(node, "--dry-run")

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import BIN, RunningNode, yrnode
 from yrnode.cli.main import COMMANDS
 
 FOREIGN = """import os
@@ -92,8 +93,8 @@ def foreign(tmp_path_factory: pytest.TempPathFactory) -> Foreign:
 @pytest.fixture(scope="module")
 def node(foreign: Foreign) -> Iterator[RunningNode]:
     """`yrnode run --init`, started in that directory in the same way as from the packages."""
-    text = cluster_text(ranks=1).replace("[python, -m", "[python, -E, -m")
-    with yrnode(text, start=False) as made:
+    file = node_file(1, cache=True, bin={"vllm": ["python", "-E", "-m", "yrnode.fake_vllm"]})
+    with yrnode(file, start=False) as made:
         made.start(
             env={"PYTHONPATH": str(foreign.dir)}, prefix=("env", "-C", str(foreign.dir), str(BIN / "python"), "-I")
         )

@@ -9,19 +9,15 @@ import shlex
 import psutil
 import pytest
 
-from tests.support.node import cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import yrnode
 from yrnode.cli.render import NEW_AT_EACH_START
 
 RANK = "rank/serve/0"
 
 
-def create_text() -> str:
-    text = re.sub("datasystem: .*", "datasystem: false", cluster_text(ranks=1))
-    return re.sub("kv_connector: .*", "", text)
-
-
 def test_the_text_has_what_is_added_at_the_start_and_nothing_is_created() -> None:
-    with yrnode(create_text(), start=False) as node:
+    with yrnode(node_file(1), start=False) as node:
         lines = node.cli("render").stdout.splitlines()
         exports = dict(shlex.split(line)[1].split("=", 1) for line in lines if line.startswith("export "))
         assert exports["VLLM_CACHE_ROOT"].startswith(f"{node.home}/compiled/")
@@ -31,7 +27,7 @@ def test_the_text_has_what_is_added_at_the_start_and_nothing_is_created() -> Non
 
 @pytest.mark.long
 def test_a_running_rank_has_exactly_what_is_rendered() -> None:
-    with yrnode(create_text(), ready=True) as node:
+    with yrnode(node_file(1), ready=True) as node:
         process = psutil.Process(node.pids()[RANK])
         shown = next(
             c for c in json.loads(node.cli("render", "-o", "json").stdout)["components"] if c["name"] == RANK

@@ -9,26 +9,27 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cli.test_cli_collect import read_archive
-from tests.support.node import RunningNode, cluster_text, yrnode
-from tests.support.revisions import remove_datasystem, run_command
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
+from tests.support.revisions import change_file, edit_file, run_command
 
 pytestmark = pytest.mark.long
 SECRET = "hush-of-revision-1"
+RENAMED = {"nodes": {"n7": {"address": "127.0.0.1"}}, "etcd.nodes": ["n7"], "groups.serve.ranks": {"n7": 1}}
 EDITS = {
-    "current": ("", ""),
-    "invalid": ("groups:", "groups: ["),
-    "without this node": ("n0", "n7"),
-    "on another host": ("address: 127.0.0.1", "address: 192.0.2.7"),
-    "other directories": ("./run\nlog_dir: ./log", "./run2\nlog_dir: ./log2"),
+    "current": lambda node: None,
+    "invalid": lambda node: edit_file(node, "groups:", "groups: ["),
+    "without this node": lambda node: change_file(node, RENAMED),
+    "on another host": lambda node: change_file(node, {"nodes.n0.address": "192.0.2.7"}),
+    "other directories": lambda node: change_file(node, {"run_dir": "./run2", "log_dir": "./log2"}),
 }
 
 
 @pytest.fixture(scope="module")
 def pending_node() -> Iterator[RunningNode]:
     """Runs two ranks of revision 1. Revision 2 has one rank, another model name, and no API key."""
-    text = remove_datasystem(cluster_text(extra_args=f", api-key: {SECRET}"))
-    with yrnode(text, ready=True) as node:
-        node.config.write_text(text.replace("{n0: 2}", "{n0: 1}").replace(f"demo, api-key: {SECRET}", "other"))
+    with yrnode(node_file(args={"api-key": SECRET}), ready=True) as node:
+        change_file(node, {"groups.serve.ranks.n0": 1, "groups.serve.args": {"served-model-name": "other"}})
         run_command(node, "apply")
         with (node.dir / "log/rank-serve-1.log").open("a") as log:
             log.write(f"a line with {SECRET} in it\n")
@@ -50,7 +51,7 @@ def list_process_statuses(node: RunningNode) -> list[str]:
 
 @pytest.mark.parametrize("edit", EDITS)
 def test_commands_use_the_running_revision(node: RunningNode, edit: str) -> None:
-    node.config.write_text(node.config.read_text().replace(*EDITS[edit]))
+    EDITS[edit](node)
     assert list(json.loads(run_command(node, "verify", "-o", "json"))["ranks"]) == ["rank/serve/0", "rank/serve/1"]
     for command in ("status", "probe live", "cache --all", "resume"):
         run_command(node, *command.split())
@@ -59,14 +60,14 @@ def test_commands_use_the_running_revision(node: RunningNode, edit: str) -> None
 def test_check_and_render_mention_that_the_file_is_not_current(node: RunningNode) -> None:
     note = "differs from the current revision 2"
     assert note not in run_command(node, "render")
-    node.config.write_text(node.config.read_text().replace("name: other", "name: third"))
+    change_file(node, {"groups.serve.args.served-model-name": "third"})
     rendered = node.cli("render")
     assert ("third" in rendered.stdout, note in rendered.stderr) == (True, True)
     assert note in node.cli("check", timeout=100).stdout
 
 
 def test_a_node_that_the_file_lacks_gets_certificates_but_is_not_printed(node: RunningNode) -> None:
-    node.config.write_text(node.config.read_text().replace("n0", "n7").replace("etcd: {", "etcd: {tls: ./certs, "))
+    change_file(node, {**RENAMED, "etcd.tls": "./certs"})
     output = run_command(node, "certs")
     assert ("certificates for n7," in output, "apply --local" in output) == (True, True)
     assert ("ca/n0" in output, "nodes that this file lacks" in output) == (False, True)
@@ -77,7 +78,7 @@ def test_a_node_that_the_file_lacks_gets_certificates_but_is_not_printed(node: R
 def test_without_a_daemon_running_components_are_no_leftovers(node: RunningNode, edit: str) -> None:
     """From here on, no daemon runs."""
     node.kill()
-    node.config.write_text(node.config.read_text().replace(*EDITS[edit]))
+    EDITS[edit](node)
     assert list_process_statuses(node) == ["in use"] * 3
 
 
@@ -98,7 +99,7 @@ def test_secrets_of_earlier_revisions_are_redacted(node: RunningNode) -> None:
     node.wait_ready()
     assert node.stop() == 0
     assert "a line with *** in it" in run_command(node, "logs", "rank/serve/1", "-n", "10000")
-    node.config.write_text(node.config.read_text().replace(*EDITS["invalid"]))
+    EDITS["invalid"](node)
     run_command(node, "collect", str(node.dir / "a.tar.gz"))
     files = read_archive(node.dir / "a.tar.gz")
     assert [name for name, text in files.items() if SECRET in text] == []

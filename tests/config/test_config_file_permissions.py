@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster_file import REMOVED, ClusterFile, node_file
 from tests.support.commands import call_yrnode
-from tests.support.node import cluster_text
 from yrnode.cli import daemon
 from yrnode.config import file_permissions
 from yrnode.config.load import load_cluster
@@ -32,7 +32,7 @@ def directory() -> Iterator[Path]:
     where.chmod(0o755)
     script = where / "env.sh"
     script.write_text(f"touch {where}/executed\n")
-    (where / "cluster.yaml").write_text(cluster_text(more="env_from: [./env.sh]"))
+    (where / "cluster.yaml").write_text(str(node_file(env_from=["./env.sh"])))
     try:
         yield where
     finally:
@@ -71,7 +71,7 @@ def test_a_world_writable_file_prevents_only_a_first_start(
     directory: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     shutil.copy("/bin/true", directory / "etcd")
-    (directory / "cluster.yaml").write_text(cluster_text(bin_=", etcd: ./etcd", more="env_from: [./env.sh]"))
+    (directory / "cluster.yaml").write_text(str(node_file(env_from=["./env.sh"]).changed({"bin.etcd": "./etcd"})))
     expected = f"every user can write {directory}/{name}"
     assert not any(expected in line for lines in evaluate_start(directory) for line in lines)
     (directory / name).chmod(0o777)
@@ -133,8 +133,9 @@ def test_secrets_that_every_user_can_read_are_named(directory: Path) -> None:
     assert secret_files.check_secret_files(str(file), load_cluster(file)) == []
     (directory / "key").write_text("p")
     (directory / "env.sh").write_text("export HF_TOKEN=abcdefgh\n")
-    text = file.read_text().replace("etcd: {nodes: [n0],", "etcd: {tls: {ca: ./ca, cert: ./cert, key: ./key},")
-    file.write_text(f"{text}\nenv: {{VLLM_API_KEY: s3cret-key}}\n")
+    tls = {"ca": "./ca", "cert": "./cert", "key": "./key"}
+    changes = {"etcd.nodes": REMOVED, "etcd.tls": tls, "env.VLLM_API_KEY": "s3cret-key"}
+    file.write_text(str(ClusterFile.parse(file.read_text()).changed(changes)))
     found = secret_files.check_secret_files(str(file), load_cluster(file))
     names = [Path(f.advice.rpartition(" ")[2]).name for f in found]
     assert names == ["cluster.yaml", "env.sh", "key"]

@@ -14,8 +14,10 @@ import threading
 from collections import defaultdict
 from pathlib import Path
 
-from tests.support.cluster import RunningCluster, address, cluster_of, free_everywhere
+from tests.support.cluster import RunningCluster
+from tests.support.cluster_file import REMOVED, address, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode
+from tests.support.revisions import change_file
 from tests.support.routed_node import FAKE_PROXY
 
 SCRIPTS = Path(__file__).parents[1] / "extras/importer/scripts/a3"
@@ -54,23 +56,23 @@ class Scenario:
         """`lines`: the commands, flags and choices of that release."""
         has_spare = "command replace" in lines
         first = free_everywhere(3, 8)
-        rank = "kv_connector: {ascend_store: {}}, model: demo, args: {served-model-name: demo, seed: 1}"
-        groups = f"\n  p: {{{rank}, port: {first + 4}, ranks: {{n0: 1, n1: 1}}}}"
-        groups += f"\n  d: {{{rank}, port: {first + 6}, ranks: {{n0: 1}}, devices: {{n0: [1]}}}}"
-        router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 7}, prefill: p, decode: d}}"
-        text = cluster_of(2 + has_spare, groups=groups, more=router, first=first).replace(
-            "yrnode.fake_vllm", fake_vllm
-        )
-        text = text.replace("bin: {", "bin: {python: python, ")
+        groups = {
+            "p": fake_group({"n0": 1, "n1": 1}, first + 4, cache=True, args={"seed": 1}),
+            "d": fake_group({"n0": 1}, first + 6, cache=True, args={"seed": 1}, devices={"n0": [1]}),
+        }
+        router = {"node": "n0", "script": FAKE_PROXY, "port": first + 7, "prefill": "p", "decode": "d"}
+        programs = {"python": "python", "vllm": ["python", "-m", fake_vllm]}
+        file = cluster_file(2 + has_spare, cache=True, first=first, groups=groups, router=router, bin=programs)
         if "command notify" in lines:
             # The file is missing, so nothing is sent.
-            text += "notify: {nodes: [n0], receivers: {ops: {kind: json, url_file: ./missing}}}\n"
-        text += "spares: [n2]\n" if has_spare else ""
+            file["notify"] = {"nodes": ["n0"], "receivers": {"ops": {"kind": "json", "url_file": "./missing"}}}
+        if has_spare:
+            file["spares"] = ["n2"]
         kind = type("Node", (RunningNode,), {"program": bin_dir / "yrnode"})
-        self.cluster = RunningCluster(text, ("n0", "n1"), kind)
+        self.cluster = RunningCluster(file, ("n0", "n1"), kind)
         self.node = self.cluster["n0"]
         # It is never ready, so the waits of the cluster leave it out.
-        self._spare = kind(text, "n2", self.cluster.dir) if has_spare else None
+        self._spare = kind(file, "n2", self.cluster.dir) if has_spare else None
         self._rank_port = first + 4
         self.lines = lines
         self.answers = defaultdict(list)
@@ -92,7 +94,7 @@ class Scenario:
                 self._stop_and_start()
                 self._lose_node()
             self.node.stop(TIMEOUT_S)
-            self._edit("seed: 2", "seed: 3")
+            self._set_seed(3)
             self._run("apply --local", "apply --local")
         finally:
             if self._spare and self._spare.process:
@@ -107,9 +109,9 @@ class Scenario:
         self._run("import", f"import {' '.join(map(str, SCRIPTS.iterdir()))}")
         self._run("certs")
         self._run("error", "render --no-such-flag", codes=(2,))
-        self._edit("cluster: ", "unknown: ")
+        change_file(self.node, {"unknown": 1})
         self._run("check", codes=(2,))
-        self._edit("unknown: ", "cluster: ")
+        change_file(self.node, {"unknown": REMOVED})
 
     def _read_state(self):
         self._run("check", "check --quick" if "flag check --quick" in self.lines else "check")
@@ -193,7 +195,7 @@ class Scenario:
         return self.node.status().get("config", {}).get("spares", {}).get("nodes") == {"n2": ""}
 
     def _change_file(self):
-        self._edit("seed: 1", "seed: 2")
+        self._set_seed(2)
         if "command reload" in self.lines:
             self._run("reload")
             self._request("POST", "/control/reload", {})
@@ -236,8 +238,8 @@ class Scenario:
     def _is_peer_absent(self):
         return self.node.status().get("peers", {}).get("n1", {}).get("up") is False
 
-    def _edit(self, old, new):
-        self.node.config.write_text(self.node.config.read_text().replace(old, new))
+    def _set_seed(self, seed):
+        change_file(self.node, {"groups.p.args.seed": seed, "groups.d.args.seed": seed})
 
     def _execute(self, *words):
         argv = [self.node.program, *words]

@@ -10,8 +10,8 @@ import threading
 import pytest
 
 from tests.interface.real_answers import SocketConnection, fetch_document
-from tests.support.node import BIN, cluster_text, yrnode
-from tests.support.revisions import remove_datasystem
+from tests.support.cluster_file import node_file
+from tests.support.node import BIN, yrnode
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -53,7 +53,7 @@ DRY_RUNS = """
 
 @pytest.fixture(scope="module")
 def node():
-    with yrnode(remove_datasystem(cluster_text(1))) as found:
+    with yrnode(node_file(1)) as found:
         found.wait_ready(300)
         found.wait_for_etcd()
         fetch_document(SocketConnection(found.dir / "run/yrnode.sock"))

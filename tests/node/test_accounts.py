@@ -14,7 +14,7 @@ from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, split
 from yrnode.process import process_table
 
-pytestmark = [pytest.mark.long, pytest.mark.core]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

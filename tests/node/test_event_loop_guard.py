@@ -52,7 +52,6 @@ def wait_until_replaced(node: Node, name: str, pid: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.core
 @pytest.mark.timeout(480)
 def test_the_event_loop_uses_no_file_in_the_life_of_a_node(request: pytest.FixtureRequest) -> None:
     node = Node(split(cache=True).changed({"etcd.tls": "./certs"}), "n0")

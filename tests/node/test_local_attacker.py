@@ -16,7 +16,7 @@ from tests.support.keys import reset_failures
 from tests.support.node import RunningNode, yrnode
 from yrnode.process import process_table
 
-pytestmark = [pytest.mark.long, pytest.mark.core, needs_root]
+pytestmark = [pytest.mark.long, needs_root]
 
 
 @pytest.fixture(scope="module")

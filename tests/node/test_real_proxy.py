@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.ci.parts import RELEASES
 from tests.support.ascend import PROXY, find_installation
+from tests.support.ascend_releases import RELEASES
 from tests.support.rank_client import ask
 from tests.support.routed_node import running, split
 from yrnode.process.process_table import list_processes

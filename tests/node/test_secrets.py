@@ -13,7 +13,7 @@ from tests.support.etcd import ETCDCTL, free_port
 from tests.support.keys import etcd_url
 from tests.support.node import RunningNode, read_existing, yrnode
 
-pytestmark = [pytest.mark.long, pytest.mark.core]
+pytestmark = pytest.mark.long
 
 KEY, TOKEN, PASSWORD = "planted-key-51c8", "planted-token-9a07", "planted-password-33fe"
 LINK = "planted-link-70d2"

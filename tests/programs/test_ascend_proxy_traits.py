@@ -19,8 +19,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from tests.support.ascend_releases import RELEASES
 from tests.support.ascend import PROXY, build_env, find_installation
+from tests.support.ascend_releases import RELEASES
 from tests.support.etcd import free_ports
 from tests.support.waiting import until
 from yrnode.model.routing import Backend, Role
@@ -30,7 +30,7 @@ from yrnode.programs.router.router_api import RouterError
 FAKE = [sys.executable, Path(__file__).parents[1] / "support" / "ascend_proxy.py"]
 FAKES = ["fake", pytest.param("fake-0.18.0", marks=pytest.mark.long)]
 REAL = [
-    pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.foreign, pytest.mark.ci, pytest.mark.timeout(300)])
+    pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.foreign, pytest.mark.timeout(300)])
     for release in RELEASES
 ]
 HOST = "127.0.0.2"

@@ -13,8 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from tests.programs.conftest import ROOT, by_name
+from tests.support.cluster_file import node_file
 from tests.support.commands import call_yrnode
-from tests.support.node import cluster_text, yrnode
+from tests.support.node import yrnode
 from yrnode.cli import daemon
 from yrnode.cli.render import render_node
 from yrnode.config.diff import diff_clusters
@@ -90,13 +91,13 @@ def test_a_bad_service_gets_one_line(create_host, keys, expected):
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        ("argv: [sleep, 600], nodes: [n9]", "services.kv.nodes[0]: there is no node n9"),
-        ("argv: sleep 600, nodes: [n0]", "services.kv.argv: there is no program sleep 600"),
-        ("argv: [sleep, 600], nodes: [n0], user: no-such-user", "services.kv.user"),
+        ({"argv": ["sleep", 600], "nodes": ["n9"]}, "services.kv.nodes[0]: there is no node n9"),
+        ({"argv": "sleep 600", "nodes": ["n0"]}, "services.kv.argv: there is no program sleep 600"),
+        ({"argv": ["sleep", 600], "nodes": ["n0"], "user": "no-such-user"}, "services.kv.user"),
     ],
 )
 def test_run_rejects_a_service_before_it_starts_anything(keys, expected):
-    with yrnode(cluster_text(more=f"services: {{kv: {{{keys}}}}}"), start=False) as node:
+    with yrnode(node_file(services={"kv": keys}), start=False) as node:
         done = call_yrnode("run", "--config", node.config)
         assert not node.left()
     assert done.returncode == 2
@@ -159,10 +160,14 @@ def test_secrets_are_redacted_but_not_the_name_of_a_service(create_host):
 
 
 @pytest.mark.parametrize(
-    "keys", ["argv: [no-such-program], nodes: [n0]", "argv: [sleep, 600], nodes: [n0], user: no-such-user"]
+    "keys",
+    [
+        {"argv": ["no-such-program"], "nodes": ["n0"]},
+        {"argv": ["sleep", 600], "nodes": ["n0"], "user": "no-such-user"},
+    ],
 )
 def test_a_service_that_cannot_start_keeps_only_a_new_node_down(keys):
-    with yrnode(cluster_text(more=f"services: {{kv: {{{keys}}}}}"), start=False) as node:
+    with yrnode(node_file(services={"kv": keys}), start=False) as node:
         first = find_local_config(str(node.config), None)
         owner = InstanceOwner("c/n0", first.renderer.state_dir, first.renderer.state_dir)
         with pytest.raises(UsageError, match=r"services\.kv"):

@@ -34,7 +34,7 @@ def group(tmp_path_factory):
 @pytest.mark.parametrize(
     "speculation",
     [
-        pytest.param(False, marks=pytest.mark.ci),
+        False,
         {"method": "ngram", "num_speculative_tokens": 3, "prompt_lookup_max": 3},
     ],
     ids=["plain", "speculative"],

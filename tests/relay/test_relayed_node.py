@@ -59,7 +59,6 @@ async def losing_nothing(node):
     assert [answer for answer in answers if answer.error or answer.parts["finish"] != "length"] == []
 
 
-@pytest.mark.core
 async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
     with relayed({"serve": FAKE}, relay={"processes": 2}) as node:
         node.wait_for_state()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from itertools import count
@@ -70,8 +69,6 @@ def etcd_binary(request: pytest.FixtureRequest) -> Path:
     binary: Path = ETCDS[request.param]
     if not binary.exists():
         reason = f"etcd {request.param} is not installed: no {binary}"
-        if os.environ.get("CI") == "true":
-            pytest.fail(reason)
         pytest.skip(reason)
     return binary
 

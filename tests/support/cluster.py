@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import tempfile
 from collections.abc import Callable, Sequence
@@ -10,49 +9,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster_file import ClusterFile, address, free_everywhere, name_nodes
-from tests.support.node import SMALL_WORKER, RunningNode, manage
+from tests.support.cluster_file import ClusterFile, name_nodes
+from tests.support.node import RunningNode, manage
 from tests.support.waiting import wait_until
-
-
-def cluster_of(
-    nodes: int,
-    *,
-    ranks: int = 1,
-    more: str = "",
-    args: str = "",
-    groups: str = "",
-    at: Callable[[int], str] = address,
-    first: int = 0,
-) -> str:
-    """A cluster file for `nodes` nodes n0, n1, …: etcd on n0, a worker everywhere, `ranks` of one group on each.
-
-    `groups` replaces that group. `at`: each node's address. `first`: the first port, or 0 to choose a free one.
-    """
-    first = first or free_everywhere(nodes, 4 + ranks)
-    client, peer, worker, api, rank = range(first, first + 5)
-    own = "\n".join(
-        f'  n{i}: {{address: {at(i)}, api: {{listen: "{at(i)}:{api}"}}, '
-        f"state_dir: ./n{i}/state, run_dir: ./n{i}/run, log_dir: ./n{i}/log}}"
-        for i in range(nodes)
-    )
-    serve = f"""
-  serve:
-    ranks: {{{", ".join(f"n{i}: {ranks}" for i in range(nodes))}}}
-    port: {rank}
-    model: demo
-    args: {{served-model-name: demo{args}}}
-    kv_connector: {{ascend_store: {{}}}}"""
-    return f"""
-cluster: c{os.getpid()}
-nodes:
-{own}
-bin: {{vllm: [python, -m, yrnode.fake_vllm]}}
-etcd: {{nodes: [n0], client_port: {client}, peer_port: {peer}}}
-datasystem: {{port: {worker}, {SMALL_WORKER}}}
-groups:{groups or serve}
-{more}
-"""
 
 
 class RunningCluster:

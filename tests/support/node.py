@@ -22,27 +22,11 @@ from ruamel.yaml import YAMLError
 
 from tests.support import guarded_daemon
 from tests.support.cluster_file import ClusterFile
-from tests.support.etcd import free_ports
-from tests.support.ports import allocate_ports
 from tests.support.waiting import scale, wait_until
 from tests.support.windows import add_windows
 from yrnode.process import process_table
 
 BIN = Path(sys.executable).parent
-NO_PROBES = "\nchecks: {rank.answers: {mode: off}, rank.speed: {mode: off}}\n"
-"""For the end of a cluster file, if a test takes the requests or tokens of a rank for its own."""
-RARE_TESTS = """
-checks:
-  rank.canary: {period: 30m}
-  rank.cache: {period: 30m}
-  rank.answers: {mode: off}
-  rank.speed: {mode: off}
-"""
-"""The same, if the engines must be idle: those that step notice the exit of another one, and exit too."""
-NO_STREAMS = "sc_regular_socket_num: 0, sc_stream_socket_num: 0"
-"""vLLM does not use a worker's stream cache, whose threads take two thirds of its idle CPU time. The tests of the
-demo and of the manual leave it on."""
-SMALL_WORKER = f"shared_memory: 256MB, node_timeout: 5s, node_dead_timeout: 10s, args: {{{NO_STREAMS}}}"
 Stack = TypeVar("Stack", bound=Any)
 open_url = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 """Ignores the proxies of the environment."""
@@ -232,40 +216,6 @@ def read_existing(paths: Iterable[Path]) -> dict[str, str]:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             texts[str(path)] = path.read_text(errors="replace")
     return texts
-
-
-def cluster_text(ranks: int = 2, extra_args: str = "", more: str = "", bin_: str = "") -> str:
-    """The demo's cluster on free ports. `extra_args` is added to the group's args, `more` to the end of the file."""
-    etcd, peer, worker, api = free_ports(4)
-    rank = allocate_ports(max(ranks, 2))
-    return f"""
-cluster: t{os.getpid()}
-nodes: {{n0: {{address: 127.0.0.1}}}}
-bin: {{vllm: [python, -m, yrnode.fake_vllm]{bin_}}}
-etcd: {{nodes: [n0], client_port: {etcd}, peer_port: {peer}}}
-datasystem: {{port: {worker}, {SMALL_WORKER}}}
-groups:
-  serve:
-    ranks: {{n0: {ranks}}}
-    port: {rank}
-    model: demo
-    args: {{served-model-name: demo{extra_args}}}
-    kv_connector: {{ascend_store: {{}}}}
-api: {{listen: "127.0.0.1:{api}"}}
-state_dir: ./state
-run_dir: ./run
-log_dir: ./log
-{more}
-"""
-
-
-def remove_worker_flags(text: str) -> str:
-    return text.replace(f", args: {{{NO_STREAMS}}}", "")
-
-
-def add_worker_flags(text: str, flags: str) -> str:
-    assert NO_STREAMS in text
-    return text.replace(NO_STREAMS, f"{NO_STREAMS}, {flags}")
 
 
 @contextlib.contextmanager

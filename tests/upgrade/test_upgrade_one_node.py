@@ -133,7 +133,7 @@ def count_external_hits(node, rank):
         )
 
 
-@from_each_release(in_ci=FORMAT_2)
+@from_each_release
 def test_an_upgrade_under_load(release):
     first = free_everywhere(1, 7)
     groups = {
@@ -186,8 +186,7 @@ def test_an_upgrade_under_load(release):
         assert not node.left()
 
 
-@pytest.mark.core
-@from_each_release(in_ci=VERSION_0_3_0)
+@from_each_release
 def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache(release):
     with start_old_cluster(build_prefill_and_decode(), release=release) as cluster:
         node = cluster["n0"]

@@ -91,7 +91,7 @@ def check_mixed_state(cluster, release, upgraded, old_command):
     assert read_versions(cluster) == list_stored_versions(release)
 
 
-@from_each_release(in_ci=VERSION_0_3_0)
+@from_each_release
 def test_an_upgrade_with_a_way_back(release):
     file = cluster_file(3, cache=True, restarts={"group_max_delay": "1s", "limit": 20})
     with start_old_cluster(file, 3, release) as cluster:

@@ -14,17 +14,16 @@ from tests.support import routed_node
 from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import name_nodes
 from tests.support.node import BIN
-from tests.support.releases import FORMAT_2, VERSIONS, build_release
+from tests.support.releases import FORMAT_2, LAST_RELEASE, VERSIONS, build_release
 from yrnode.model.substitutes import SUBSTITUTES
 
 EVENT_KEYS = ("seq", "at", "target", "type", "reason", "message", "detail", "instance", "generation", "culprit")
 DAMAGE = re.compile(r".*(ignored|lost data|unreadable|Traceback|internal error|record restored).*")
 
 
-def from_each_release(in_ci):
-    """CI has time for one release in each test."""
-    releases = [pytest.param(release, marks=() if release == in_ci else pytest.mark.slow) for release in VERSIONS]
-    return pytest.mark.parametrize("release", releases)
+from_each_release = pytest.mark.parametrize(
+    "release", [pytest.param(each, marks=() if each == LAST_RELEASE else pytest.mark.slow) for each in VERSIONS]
+)
 
 
 class UpgradedNode(routed_node.Node):

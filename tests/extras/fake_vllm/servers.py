@@ -20,8 +20,8 @@ import tempfile
 import threading
 from pathlib import Path
 
-from tests.ci.parts import RELEASES
 from tests.support import ascend
+from tests.support.ascend_releases import RELEASES
 from tests.support.etcd import free_port
 from tests.support.waiting import wait_until
 

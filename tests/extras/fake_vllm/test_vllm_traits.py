@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.ci.parts import NEWEST, RELEASES
 from tests.extras.fake_vllm.servers import Background, stat, unique
+from tests.support.ascend_releases import NEWEST, RELEASES
 from tests.support.etcd import free_port
 from tests.support.exits import explain_exit
 from tests.support.waiting import wait_until
@@ -37,7 +37,7 @@ IN_LAB = [pytest.mark.ascend, pytest.mark.foreign, pytest.mark.timeout(900)]
 
 def pytest_generate_tests(metafunc):
     if "shared_engine" in metafunc.fixturenames:
-        releases = [pytest.param(release, marks=[*IN_LAB, pytest.mark.ci]) for release in RELEASES]
+        releases = [pytest.param(release, marks=IN_LAB) for release in RELEASES]
         metafunc.parametrize("shared_engine", ["fake", ON_CPU, *releases], indirect=True, scope="module")
     if "vllm_lab" in metafunc.fixturenames:
         metafunc.parametrize("vllm_lab", [FAKE, pytest.param(NEWEST, marks=IN_LAB)], indirect=True)
@@ -262,7 +262,6 @@ def test_without_statistics_and_load_tracking_it_shows_no_requests(vllm_lab):
 # starts that fail
 
 
-@pytest.mark.ci
 def test_an_unknown_flag_is_a_usage_error(vllm_lab):
     server = vllm_lab.start("--no-such-flag")
     assert server.gone(vllm_lab.patience) == 2
@@ -276,7 +275,6 @@ def test_a_model_path_that_does_not_exist(vllm_lab):
     assert "'/nonexistent/model'" in explain(server).detail
 
 
-@pytest.mark.ci
 def test_a_dense_model_cannot_have_external_data_parallelism(vllm_lab):
     flags = [
         "--data-parallel-size",
@@ -295,7 +293,6 @@ def test_a_dense_model_cannot_have_external_data_parallelism(vllm_lab):
     assert "Non-MoE models do not support external data parallel mode" in explain(server).detail
 
 
-@pytest.mark.ci
 def test_the_exception_of_a_loading_worker_is_the_cause(vllm_lab):
     fault = vllm_lab.faults / "load"
     fault.write_text("raise")
@@ -405,7 +402,6 @@ def test_after_the_death_of_an_engine_it_exits_with_0(vllm_lab, title):
     assert not server.leftovers() or "force killing remaining processes" in server.text()
 
 
-@pytest.mark.ci
 def test_the_exception_of_a_serving_engine_is_the_cause(vllm_lab):
     server = vllm_lab.start().ready()
     (vllm_lab.faults / "step").write_text("bad")

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.cluster_file import node_file
+from tests.support.node import RunningNode, yrnode
+from tests.support.revisions import change_file
 from tests.support.tmpfs import tmpfs
 from yrnode.model.check_result import CheckStatus
 from yrnode.programs.base.checks import disk
@@ -155,8 +157,8 @@ def test_a_daemon_that_starts_on_a_full_disk_adopts_running_components(node: Run
 
 @pytest.mark.long
 def test_a_first_start_on_a_full_disk_is_rejected() -> None:
-    with yrnode(cluster_text(ranks=1), start=False) as node, tmpfs("65m") as folder:
-        node.config.write_text(node.config.read_text().replace("./run", str(folder)))
+    with yrnode(node_file(1), start=False) as node, tmpfs("65m") as folder:
+        change_file(node, {"run_dir": folder})
         fill(folder)
         node.start()
         assert node.process is not None

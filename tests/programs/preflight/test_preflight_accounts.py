@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.accounts import opened, system_users
-from tests.support.node import BIN, RunningNode, cluster_text
+from tests.support.cluster_file import node_file
+from tests.support.node import BIN, RunningNode
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.programs.base.preflight import accounts
@@ -99,7 +100,7 @@ def test_the_first_path_that_is_denied(place: Path) -> None:
 
 def test_yrnode_refuses_to_start_without_the_capabilities() -> None:
     etcd, *_, ordinary = system_users()
-    node = RunningNode(cluster_text().replace("etcd: {", f"etcd: {{user: {etcd}, "))
+    node = RunningNode(node_file().changed({"etcd.user": etcd}))
     try:
         as_user = ["setpriv", f"--reuid={ordinary}", "--clear-groups", str(BIN / "yrnode"), "run", "--config"]
         words = [*opened(node), *as_user, str(node.config)]

@@ -1,0 +1,47 @@
+name: tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 18 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.event.pull_request.number || github.sha }}
+  cancel-in-progress: true
+
+jobs:
+  tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      # The tests unpack programs of Debian 12, create namespaces, and boot systemd.
+      image: python:3.11-bookworm
+      options: --privileged --init --shm-size 8g
+    env:
+      IS_CHANGE: ${{ github.event_name == 'push' || github.event_name == 'pull_request' }}
+    steps:
+      - name: Install the programs of a host
+        run: |
+          apt-get -qq update
+          apt-get -qq -y install dbus fuse3 groff iproute2 systemd
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v5
+        with:
+          # The tests of upgrades build earlier releases from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - if: env.IS_CHANGE == 'true'
+        run: .ci/run
+        timeout-minutes: 90
+      - if: env.IS_CHANGE == 'false'
+        uses: mamba-org/setup-micromamba@v2
+      - if: env.IS_CHANGE == 'false'
+        run: make test-all
+        env:
+          YRNODE_TEST_DEADLINE_FACTOR: 2

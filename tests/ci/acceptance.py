@@ -1,0 +1,66 @@
+"""The scenarios with real processes that CI runs for every change: by page of the manual, or by subject.
+
+Paths begin in tests/. Choose quick scenarios, because all of CI should take about 30 minutes on two cores.
+"""
+
+from tests.support.ascend_releases import NEWEST
+from tests.support.releases import LAST_RELEASE
+
+REAL_PREFILL_AND_DECODE = (
+    f"ascend/test_served_example.py::test_it_serves_passes_verify_and_heals_without_a_prompt_on_decode[{NEWEST}]"
+)
+SCENARIOS = {
+    "guides/certificates.md": (
+        "node/test_certs_cluster.py::test_only_clients_with_a_certificate_can_write",
+        "node/test_certs_cluster.py::test_replaced_certificates_are_used_without_a_new_daemon",
+    ),
+    "guides/changing.md": (
+        "node/revisions/test_apply_and_rollout.py::test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns",
+    ),
+    "guides/clients.md": (
+        "relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon",
+        "relay/test_router_breaker.py::test_bad_requests_get_their_errors_and_restart_nothing",
+    ),
+    "guides/containers.md": ("node/container/test_init_container.py::test_a_killed_daemon_restarts_alone",),
+    "guides/deploy.md": ("deploy/test_first_day.py::test_two_commands",),
+    "guides/etcd.md": (
+        "node/test_site_etcd.py::test_three_members_run_the_etcd_of_the_site",
+        "node/test_etcd_nodes.py::test_a_recovery_on_the_first_member_has_another_identity_and_keeps_it",
+        "incidents/test_etcd_rows.py::test_an_older_backup[short]",
+    ),
+    "guides/install.md": ("systemd/test_systemd_python.py",),
+    "guides/machine-died.md": ("node/revisions/test_replacements.py::test_a_spare_replaces_lost_and_running_nodes",),
+    "guides/migrating.md": (
+        "health/test_imported_kinds.py::test_the_master_starts_before_its_rank_and_again_after_an_exit",
+    ),
+    "guides/nodes.md": ("node/test_drain.py::test_pending_requests_are_finished_before_the_node_stops",),
+    "guides/notifications.md": (
+        "node/test_notifications.py::test_one_node_follows_apply_shows_failures_and_hides_secrets",
+    ),
+    "guides/prefill-decode.md": (REAL_PREFILL_AND_DECODE,),
+    "guides/recovery.md": (
+        "node/test_standby.py::test_standbys_from_start_to_shutdown",
+        "node/test_engine_recovery.py::test_0_32_retries_after_an_exception_and_restarts_after_a_death",
+    ),
+    "guides/replicas.md": (
+        "node/revisions/test_layout_changes.py::test_nodes_are_added_and_removed",
+        "node/test_router_replicas.py::test_vllm_router_loses_no_request_while_the_groups_restart_in_turn",
+    ),
+    "guides/routers.md": ("incidents/test_router_rows.py",),
+    "guides/services.md": (
+        "node/revisions/test_service_changes.py::test_a_service_is_added_changed_moved_and_removed",
+    ),
+    "guides/slow.md": ("node/test_replica_findings.py::test_a_slow_replica_is_named",),
+    "guides/upgrading.md": (
+        "upgrade/test_upgrade_one_node.py::"
+        f"test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache[{LAST_RELEASE}]",
+    ),
+    "reference/failures.md": (
+        "incidents/test_rank_rows.py::test_a_killed_rank[short]",
+        "incidents/test_rank_rows.py::test_a_frozen_rank[short]",
+    ),
+    "security": ("node/test_accounts.py", "node/test_local_attacker.py", "node/test_secrets.py"),
+    "the browser": ("api/test_page_in_browser.py",),
+    "the event loop": ("node/test_event_loop_guard.py::test_the_event_loop_uses_no_file_in_the_life_of_a_node",),
+    "the real vllm-ascend": (REAL_PREFILL_AND_DECODE,),
+}
