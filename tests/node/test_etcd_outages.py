@@ -106,8 +106,9 @@ def test_an_unreachable_etcd(lab: NodeBehindProxy, seconds: float) -> None:
     check_nothing_restarts(lab, lab.proxy.cut, seconds, lab.proxy.open)
 
 
-def test_a_half_open_connection(lab: NodeBehindProxy) -> None:
-    check_nothing_restarts(lab, lab.proxy.hold, 7, lab.proxy.release)
+@pytest.mark.parametrize("seconds", [7, pytest.param(45, marks=pytest.mark.slow, id="beyond every threshold")])
+def test_a_half_open_connection(lab: NodeBehindProxy, seconds: float) -> None:
+    check_nothing_restarts(lab, lab.proxy.hold, seconds, lab.proxy.release)
 
 
 def test_a_slow_etcd(lab: NodeBehindProxy) -> None:
