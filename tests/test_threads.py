@@ -7,32 +7,33 @@ import threading
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.threads import Lane, ThreadPool
 
 
 def test_blocked_calls_do_not_use_up_the_pool():
     pool, thawed = ThreadPool(), threading.Event()
     blocked = [pool.submit(thawed.wait) for _ in range(50)]
-    assert pool.submit(int, "7").result(20) == 7
+    assert pool.submit(int, "7").result(scale(20)) == 7
     thawed.set()
-    assert all(call.result(20) for call in blocked)
+    assert all(call.result(scale(20)) for call in blocked)
 
 
 def test_a_blocked_call_does_not_keep_the_process():
     script = "import time; from yrnode.threads import POOL; POOL.submit(time.sleep, 600)"
-    subprocess.run([sys.executable, "-c", script], timeout=30, check=True)
+    subprocess.run([sys.executable, "-c", script], timeout=scale(30), check=True)
 
 
 async def test_behind_a_blocked_call_only_the_latest_runs_even_if_its_caller_gave_up():
     lane, began, thawed, written = Lane(), threading.Event(), threading.Event(), []
     lane.submit(lambda: (began.set(), thawed.wait()))
-    assert began.wait(20)
+    assert began.wait(scale(20))
     replaced = lane.submit(written.append, 1)
     with pytest.raises(asyncio.TimeoutError):
         await asyncio.wait_for(lane.run(written.append, 2), 0.05)
     assert written == []
     thawed.set()
-    replaced.result(20)
+    replaced.result(scale(20))
     assert written == [2]
 
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.api.fake_node_handle import FakeNodeHandle
+from tests.support.waiting import scale
 from yrnode.api.server import ApiServer
 
 
@@ -31,19 +32,19 @@ class ApiThread:
 
     def start(self) -> None:
         self._thread.start()
-        assert self._started.wait(30)
+        assert self._started.wait(scale(30))
 
     def close(self) -> None:
         if self._thread.is_alive():
             self.loop.call_soon_threadsafe(self._end.set)
-            self._thread.join(30)
+            self._thread.join(scale(30))
         assert not self._thread.is_alive()
 
     def count_tasks(self) -> int:
         async def count() -> int:
             return len(asyncio.all_tasks())
 
-        return asyncio.run_coroutine_threadsafe(count(), self.loop).result(30)
+        return asyncio.run_coroutine_threadsafe(count(), self.loop).result(scale(30))
 
     async def _serve(self) -> None:
         self.loop, self._end = asyncio.get_running_loop(), asyncio.Event()

@@ -17,7 +17,7 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 
 CHROMIUM = shutil.which("chromium")
 _FLAGS = (
@@ -57,7 +57,7 @@ class Tab:
         answer = self._answers[number] = asyncio.get_running_loop().create_future()
         message = {"id": number, "method": method, "params": params}
         await self._socket.send_json({**message, "sessionId": self._session} if self._session else message)
-        return await asyncio.wait_for(answer, 30)
+        return await asyncio.wait_for(answer, scale(30))
 
     async def run(self, script: str) -> Any:
         """Return the value of an expression in the page."""

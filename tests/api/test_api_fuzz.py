@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.api.api_thread import ask, code, count_objects, get, served
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.api.rejected_requests import MAX_SINGLE_EVENTS, WINDOW_S
 
 PATHS = (
@@ -155,7 +155,7 @@ def test_thousands_of_random_requests_leak_nothing(tmp_path):
         finally:
             end.set()
             for t in slow:
-                t.join(30)
+                t.join(scale(30))
         wait_until(lambda: api.count_tasks() <= 6, 20.0)
         assert process.num_fds() <= fds
         assert count_objects() - objects < 10 * long_fuzz.max_examples, "a request has dozens of objects"

@@ -20,7 +20,7 @@ import aiohttp
 import pytest
 
 from tests.api.fake_node_handle import START, run_api, snapshot, view
-from tests.support.waiting import until, wait_until
+from tests.support.waiting import scale, until, wait_until
 from yrnode.api import event_streams
 from yrnode.api.event_streams import MAX_STREAMS_PER_CLIENT
 from yrnode.api.hostnames import HostNames
@@ -103,9 +103,9 @@ async def test_events_with_wait_returns_the_next_event(node, tcp):
     asking = asyncio.create_task(get(tcp, "/events?since=1&wait=30"))
     await until(lambda: node.events.readers)
     emit(node, "new")
-    _, events = await asyncio.wait_for(asking, 30)
+    _, events = await asyncio.wait_for(asking, scale(30))
     assert [e["target"] for e in events] == ["new"]
-    assert (await asyncio.wait_for(get(tcp, "/events?since=2&wait=1"), 30))[1] == []
+    assert (await asyncio.wait_for(get(tcp, "/events?since=2&wait=1"), scale(30)))[1] == []
     await until(lambda: not node.events.readers)
 
 
@@ -135,7 +135,7 @@ async def test_streams_of_one_client_are_bounded_and_end_with_the_server(node, a
             async with tcp.get("/events", headers=headers) as other:
                 assert other.status == 200
         # aiohttp would wait a minute for the streams.
-        await asyncio.wait_for(api.close(), 30)
+        await asyncio.wait_for(api.close(), scale(30))
         with contextlib.suppress(aiohttp.ClientError):
             assert await streams[0].content.read() == b""
     assert not node.events.readers
@@ -299,7 +299,7 @@ async def test_a_connection_without_a_complete_request_is_closed(node, tmp_path,
     async with run_api(node, tmp_path / "y.sock") as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(sent)
-        assert await asyncio.wait_for(reader.read(), 5) == b""
+        assert await asyncio.wait_for(reader.read(), scale(5)) == b""
         writer.close()
 
 
@@ -307,7 +307,7 @@ async def test_a_stream_without_events_sends_heartbeats(tcp, monkeypatch):
     monkeypatch.setattr("yrnode.api.event_streams.HEARTBEAT_S", 0.5)
     monkeypatch.setattr("yrnode.telemetry.events.IDLE_PERIOD_S", 0.1)
     async with tcp.get("/events", headers={"Accept": "text/event-stream"}) as r:
-        assert (await asyncio.wait_for(r.content.readline(), 5)).startswith(b": ")
+        assert (await asyncio.wait_for(r.content.readline(), scale(5))).startswith(b": ")
 
 
 _AS_NOBODY = """
@@ -331,7 +331,7 @@ async def as_nobody(path):
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-c", _AS_NOBODY, str(path), stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
-    out, err = await asyncio.wait_for(child.communicate(), 20)
+    out, err = await asyncio.wait_for(child.communicate(), scale(20))
     assert child.returncode == 0, err
     return out.decode().split("\n=====\n")
 
@@ -492,7 +492,9 @@ async def test_ipv6(node, tmp_path):
 
 
 async def sse(response):
-    number = (await asyncio.wait_for(response.content.readline(), 30)).decode().strip().removeprefix("id: ")
-    data = json.loads((await asyncio.wait_for(response.content.readline(), 30)).decode().removeprefix("data: "))
+    number = (await asyncio.wait_for(response.content.readline(), scale(30))).decode().strip().removeprefix("id: ")
+    data = json.loads(
+        (await asyncio.wait_for(response.content.readline(), scale(30))).decode().removeprefix("data: ")
+    )
     assert await response.content.readline() == b"\n"
     return number, data["target"]

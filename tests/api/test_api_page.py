@@ -16,6 +16,7 @@ import pytest
 from tests.api.fake_node_handle import OK, snapshot, view
 from tests.api.incident_states import KILLED, PORT_IN_USE, create_restart, emit_incident
 from tests.support.pages import ROOT
+from tests.support.waiting import scale
 from yrnode.api import cache_stats, web_page
 from yrnode.api.config_notices import NOTICES
 from yrnode.api.routes import get_current_status
@@ -244,7 +245,7 @@ def test_a_series_has_no_rates_without_requests():
 @pytest.mark.slow
 def test_the_wheel_contains_the_page(tmp_path):
     words = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", str(tmp_path), str(ROOT)]
-    subprocess.run(words, check=True, timeout=110)
+    subprocess.run(words, check=True, timeout=scale(110))
     (wheel,) = tmp_path.glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
     assert {f"yrnode/api/web/{p.name}" for p in WEB.iterdir()} <= names

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from tests.api.api_thread import answer, ask, code, connect, count_objects, get
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.api import rejected_requests, request_limits
 from yrnode.api.request_limits import MAX_CONNECTIONS, RequestLimits
 from yrnode.model.cause import Cause, Reason
@@ -247,7 +247,7 @@ def emit(api, i):
         done.set()
 
     api.loop.call_soon_threadsafe(now)
-    assert done.wait(5)
+    assert done.wait(scale(5))
 
 
 def test_the_operator_is_served_while_the_port_is_flooded(api, many_files):
@@ -268,4 +268,4 @@ def test_the_operator_is_served_while_the_port_is_flooded(api, many_files):
     finally:
         end.set()
         for t in threads:
-            t.join(30)
+            t.join(scale(30))

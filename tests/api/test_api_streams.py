@@ -11,7 +11,7 @@ import pytest
 
 from tests.api.fake_node_handle import START, snapshot, view
 from tests.api.incident_states import PORT_IN_USE, create_restart
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.api import event_streams
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -22,7 +22,7 @@ async def message(response):
     """The next one: its fields."""
     found = {}
     while True:
-        line = (await asyncio.wait_for(response.content.readline(), 30)).decode().rstrip("\n")
+        line = (await asyncio.wait_for(response.content.readline(), scale(30))).decode().rstrip("\n")
         if not line:
             return found
         name, _, value = line.partition(": ")
@@ -100,7 +100,7 @@ async def test_many_streams_share_their_messages(node, tcp, monkeypatch):
             node.events.emit(f"e{i}", EventType.READY, START)
             await asyncio.sleep(0.01)
         node.state = snapshot(view("worker", Tier.CACHE, ComponentState.FAILED))
-        await asyncio.wait_for(asyncio.gather(*readers), 60)
+        await asyncio.wait_for(asyncio.gather(*readers), scale(60))
         seconds = time.monotonic() - began
     # status at most 4 a second and hit rates one in five seconds, for all of them together
     assert len(made) <= 5 * seconds + 10

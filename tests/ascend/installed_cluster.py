@@ -9,6 +9,7 @@ import time
 from tests.support import netns
 from tests.support.ascend import RANK_ENV, ROOT
 from tests.support.ascend_cluster import READY_S, LabNode
+from tests.support.waiting import scale
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
 INSTALLATION = ROOT / ".venv" / "quickstart"
@@ -24,7 +25,7 @@ def install_checkout():
     assert (INSTALLATION / ".installed").exists(), f"run: make {INSTALLATION.relative_to(ROOT)}/.installed"
     python = INSTALLATION / "bin" / "python"
     install = [python, "-m", "pip", "install", "-q", "--no-deps", "--no-index", "--no-build-isolation", ROOT]
-    subprocess.run(install, check=True, timeout=300)
+    subprocess.run(install, check=True, timeout=scale(300))
     assert subprocess.run([python, "-c", "import httpx"], capture_output=True, check=False).returncode == 1
 
 

@@ -11,6 +11,7 @@ from tests.support import netns
 from tests.support.ascend import EXAMPLES, WITHOUT_BACKEND, create_lab, list_named_releases, render
 from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
 from tests.support.cluster_file import STORE
+from tests.support.waiting import scale
 from yrnode.config.load import load_cluster
 from yrnode.model.versions import parse_version
 from yrnode.programs import specs
@@ -101,7 +102,7 @@ def test_the_printed_cure_makes_the_store_usable(lab, tmp_path):
         assert "0001-Implement-yuanrong-backend.patch" in found["vllm-ascend"]["advice"]
     elif command := found["vllm-ascend"].get("command"):
         for _ in range(2):
-            subprocess.run(["sh", "-c", command], check=True, timeout=60)
+            subprocess.run(["sh", "-c", command], check=True, timeout=scale(60))
         code, found, errors = run_check(file, "--quick")
         assert code == 0, errors
     else:

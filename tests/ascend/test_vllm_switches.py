@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from tests.support.ascend import build_env
+from tests.support.waiting import scale
 from yrnode.config import vllm_switches
 from yrnode.programs.vllm.spec import block_settings
 
@@ -26,7 +27,12 @@ print(json.dumps({name: {"values": a.nargs, "default": str(a.default)} for name,
 @pytest.fixture(scope="module")
 def flags(lab):
     done = subprocess.run(
-        [lab.python, "-c", DESCRIBE_PARSER], capture_output=True, text=True, env=build_env(), timeout=900, check=False
+        [lab.python, "-c", DESCRIBE_PARSER],
+        capture_output=True,
+        text=True,
+        env=build_env(),
+        timeout=scale(900),
+        check=False,
     )
     assert done.returncode == 0, done.stderr[-3000:]
     return {name: flag for name, flag in json.loads(done.stdout.splitlines()[-1]).items() if name != "help"}

@@ -12,6 +12,7 @@ from typing import Any
 
 from tests.api.fake_node_handle import R0, snapshot, view
 from tests.support.commands import call_yrnode
+from tests.support.waiting import scale
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import KnownNames
 from yrnode.model.group import GroupRecord, GroupState
@@ -37,7 +38,7 @@ def create_restarting_snapshot() -> Snapshot:
 
 async def run_command(*args: object) -> tuple[int, str, str]:
     """Exit code, stdout and stderr, without the time that an interpreter takes to start."""
-    done = await asyncio.wait_for(asyncio.to_thread(call_yrnode, *args), 30)
+    done = await asyncio.wait_for(asyncio.to_thread(call_yrnode, *args), scale(30))
     return done.returncode, done.stdout, done.stderr
 
 
@@ -50,7 +51,7 @@ async def start_process(*args: object, **options: Any) -> asyncio.subprocess.Pro
 
 async def run_process(*args: object, **options: Any) -> tuple[int | None, str, str]:
     process = await start_process(*args, **options)
-    out, err = await asyncio.wait_for(process.communicate(), 60)
+    out, err = await asyncio.wait_for(process.communicate(), scale(60))
     return process.returncode, out.decode(), err.decode()
 
 
@@ -68,4 +69,4 @@ async def follow_process(*args: object, **options: Any) -> AsyncIterator[asyncio
 
 async def read_line(process: asyncio.subprocess.Process) -> str:
     assert process.stdout is not None
-    return (await asyncio.wait_for(process.stdout.readline(), 30)).decode().rstrip("\n")
+    return (await asyncio.wait_for(process.stdout.readline(), scale(30))).decode().rstrip("\n")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.cli.certs import _build_copy_command
 from yrnode.cli.main import main
 
@@ -30,7 +31,7 @@ def file(tmp_path: Path) -> Path:
 
 def verify(certificate: Path, ca: Path, *words: str) -> bool:
     command = ["openssl", "verify", "-x509_strict", "-CAfile", str(ca), *words, str(certificate)]
-    return subprocess.run(command, capture_output=True, timeout=30, check=False).returncode == 0
+    return subprocess.run(command, capture_output=True, timeout=scale(30), check=False).returncode == 0
 
 
 def test_a_ca_and_files_for_each_node(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -154,5 +155,5 @@ def test_the_printed_command_copies_to_a_path_with_quotes(tmp_path):
     source.mkdir(parents=True)
     (source / "node.key").touch(0o600)
     command = _build_copy_command(source, "203.0.113.2", destination)
-    subprocess.run(["sh", "-c", f'ssh() {{ sh -c "$2"; }}; {command}'], check=True, timeout=60)
+    subprocess.run(["sh", "-c", f'ssh() {{ sh -c "$2"; }}; {command}'], check=True, timeout=scale(60))
     assert (destination / "node.key").stat().st_mode & 0o777 == 0o600

@@ -18,7 +18,7 @@ from tests.process.process_lab import marks_of
 from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import read_file
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.process import process_table
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
@@ -120,7 +120,7 @@ def test_leftovers_of_a_dead_node_are_removed_after_a_confirmation(node: Running
         code, found = clean(node, "--yes")
         removed = [i for i in found["items"] if i["removed"]]
         assert len(removed) == 1 + len(memory) + len(gone)
-        assert orphan.wait(30) == -signal.SIGTERM
+        assert orphan.wait(scale(30)) == -signal.SIGTERM
         assert not any(Path(p).exists() for paths in [*gone.values(), noted] for p in paths)
         assert code == 1, "a process that is not proven to be a leftover stays"
         event = read_events(node.dir / "state" / EVENTS_FILE, 1)[0]
@@ -175,7 +175,7 @@ def test_a_rank_that_was_removed_from_the_file_is_a_leftover(node: RunningNode) 
         _, found = clean(node, "--dry-run")
         assert items(found, "processes", "removable")[0]["description"] == f"{old.pid} (sleep)"
         node.start()
-        assert old.wait(30) == -signal.SIGTERM
+        assert old.wait(scale(30)) == -signal.SIGTERM
         node.wait_ready()
     finally:
         old.kill()

@@ -13,7 +13,7 @@ import pytest
 from tests.api.fake_node_handle import snapshot, view
 from tests.cli.command_line import run_process, start_process
 from tests.support.etcd import free_port
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
@@ -85,7 +85,7 @@ def list_errors(files):
 async def collect(file, to, *options):
     env = {**os.environ, "MY_ACCESS_TOKEN": SECRETS["shell"]}
     process = await start_process("collect", to, "--config", file, *options, env=env)
-    out, err = await asyncio.wait_for(process.communicate(), 200)
+    out, err = await asyncio.wait_for(process.communicate(), scale(200))
     return process.returncode, out.decode(), err.decode()
 
 
@@ -186,7 +186,7 @@ async def test_ctrl_c_leaves_no_file(file, tmp_path):
     process = await start_process("collect", tmp_path / "out", "--config", file)
     await until(lambda: is_writing(process.pid, tmp_path / "out"))
     process.send_signal(signal.SIGINT)
-    await asyncio.wait_for(process.communicate(), 60)
+    await asyncio.wait_for(process.communicate(), scale(60))
     # A shell sees 130 in both cases: CPython may end itself by the signal.
     assert process.returncode in (130, -signal.SIGINT)
     assert os.listdir(tmp_path / "out") == []

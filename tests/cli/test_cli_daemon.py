@@ -15,7 +15,7 @@ import pytest
 
 from tests.api.fake_node_handle import START, FakeNodeHandle, run_api, snapshot, view
 from tests.cli.command_line import KILLED, follow_process, read_line, run_command, run_process, start_process
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.api.server import ApiServer
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -113,7 +113,7 @@ async def test_status_watch_continues_until_ctrl_c(file: Path, node: FakeNodeHan
         while "error" not in json.loads(await read_line(process)):
             pass
         process.send_signal(signal.SIGINT)
-        assert await asyncio.wait_for(process.wait(), 30) == 0
+        assert await asyncio.wait_for(process.wait(), scale(30)) == 0
         assert process.stderr is not None
         assert await process.stderr.read() == b""
 
@@ -281,7 +281,7 @@ async def test_a_confirmation_on_a_terminal(
         os.close(theirs)
         assert (await read_line(process)).startswith("start worker: starts worker, rank/serve/0")
         os.write(ours, f"{answer}\n".encode())
-        _, err = await asyncio.wait_for(process.communicate(), 30)
+        _, err = await asyncio.wait_for(process.communicate(), scale(30))
         assert (process.returncode, len(node.asked)) == (code, requests)
         assert b"[y/N]" in err
     finally:
@@ -313,7 +313,7 @@ async def test_a_closed_pipe_leaves_no_traceback(file: Path, node: FakeNodeHandl
     os.close(write)
     await asyncio.to_thread(os.read, read, 10)
     os.close(read)
-    _, err = await asyncio.wait_for(process.communicate(), 30)
+    _, err = await asyncio.wait_for(process.communicate(), scale(30))
     assert (process.returncode, err) == (1, b"")
 
 
@@ -330,7 +330,7 @@ async def test_a_following_command_ends_with_its_reader_without_new_output(
     os.close(write)
     assert await asyncio.to_thread(os.read, read, 1000)
     os.close(read)
-    _, err = await asyncio.wait_for(process.communicate(), 30)
+    _, err = await asyncio.wait_for(process.communicate(), scale(30))
     assert (process.returncode, err) == (1, b"")
 
 

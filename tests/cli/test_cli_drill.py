@@ -17,7 +17,7 @@ import pytest
 
 from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import read_line, run_command, start_process
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.api.server import ApiServer
 from yrnode.cli import drill
 from yrnode.model.cause import Cause, Reason
@@ -76,7 +76,7 @@ async def test_no_as_an_answer_cancels_the_drill(file: Path, node: FakeNodeHandl
         os.close(theirs)
         assert (await read_line(process)).startswith("drill kill worker: ")
         os.write(ours, b"n\n")
-        _, err = await asyncio.wait_for(process.communicate(), 15)
+        _, err = await asyncio.wait_for(process.communicate(), scale(15))
         assert (process.returncode, node.asked) == (1, [])
         assert b"cancelled" in err
     finally:
@@ -120,7 +120,7 @@ async def test_a_drill_passes_only_if_the_expected_components_restart(
     monkeypatch.setattr(node, "request_drill", request_with_ranks)
     options = ("--yes", "--reason", "test", "--timeout", timeout, "-o", "json", "--config", file)
     command = asyncio.ensure_future(run_command("drill", "kill", "worker", *options))
-    await asyncio.wait_for(restart_components(node, *names), 30)
+    await asyncio.wait_for(restart_components(node, *names), scale(30))
     exit_code, out, _ = await command
     result = json.loads(out)
     assert (exit_code, result["passed"], result["restarted"]) == (code, not code, list(names))

@@ -19,7 +19,7 @@ from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import follow_process, read_line, run_command, run_process
 from tests.programs.checks.cached_ranks import CachedRanks
 from tests.support.ports import allocate_ports
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.api import command_stream, peer_listener, peer_routes
 from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
@@ -164,7 +164,7 @@ async def test_follow_gets_new_lines_and_ends_with_either_side(lab, monkeypatch)
     async with follow_process("logs", RANK, "-f", "-n", "1", *lab.on_n0) as process:
         await read_line(process)
         await lab.servers["n1"].close()
-        _, err = await asyncio.wait_for(process.communicate(), 60)
+        _, err = await asyncio.wait_for(process.communicate(), scale(60))
         assert (process.returncode, err.decode().startswith("node n1: connection lost")) == (1, True)
     await until(lambda: not list_log_readers(lab))
 
@@ -258,7 +258,7 @@ async def test_connections_without_a_handshake_end_each_other(lab, monkeypatch):
     monkeypatch.setattr(peer_listener, "MAX_HANDSHAKES", 2)
     monkeypatch.setattr(peer_listener, "HANDSHAKE_TIMEOUT_S", 600.0)
     silent = [await asyncio.open_connection(ADDRESSES["n1"], lab.peer_port) for _ in range(3)]
-    assert await asyncio.wait_for(silent[0][0].read(), 60) == b""
+    assert await asyncio.wait_for(silent[0][0].read(), scale(60)) == b""
     assert await read_log(lab.create_client()) == ["with ***"]
     for _, writer in silent:
         writer.close()

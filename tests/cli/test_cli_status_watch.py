@@ -17,7 +17,7 @@ from rich.console import Console
 
 from tests.api.fake_node_handle import PROVEN, FakeNodeHandle, snapshot, spec, view
 from tests.cli.command_line import INCIDENT
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.api.routes import get_current_status
 from yrnode.api.server import ApiServer
 from yrnode.cli.status_tables import build_check_table
@@ -195,7 +195,7 @@ class Terminal:
     def close(self):
         if self.child.poll() is None:
             self.child.kill()
-            self.child.wait(30)
+            self.child.wait(scale(30))
         self.child.stderr.close()
         os.close(self.ours)
 

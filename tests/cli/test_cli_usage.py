@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.cli.main import COMMANDS
 
 GOOD = """cluster: lab
@@ -114,7 +115,7 @@ def test_schema(run_main):
 
 
 def run(*args, **more):
-    return subprocess.run([sys.executable, *args], timeout=20, check=False, **more)
+    return subprocess.run([sys.executable, *args], timeout=scale(20), check=False, **more)
 
 
 def test_help_and_light_commands_import_no_large_modules():
@@ -152,7 +153,7 @@ def test_a_closed_standard_file_changes_no_exit_code(tmp_path, closed):
     file.write_text(GOOD)
     for words, code in ((f"check --node n1 --config {file}", 0), ("status --config /nowhere", 2)):
         argv = ["sh", "-c", f"exec {Path(sys.executable).with_name('yrnode')} {words} {closed}"]
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=False)
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(30), check=False)
         assert done.returncode == code, done
         assert "Traceback" not in done.stderr
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.config.certificates import list_certificate_files, read_expiry
 from yrnode.config.load import load_cluster
 
@@ -24,7 +25,7 @@ groups: {g: {ranks: {n0: 2}, model: m, args: {ssl-certfile: /v.crt, ssl-keyfile:
 def make(directory: Path, days: int) -> bytes:
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
     command += ["-keyout", "/dev/null", "-subj", "/CN=x", "-days", str(days)]
-    return subprocess.run(command, cwd=directory, capture_output=True, timeout=30, check=True).stdout
+    return subprocess.run(command, cwd=directory, capture_output=True, timeout=scale(30), check=True).stdout
 
 
 # In 30 years, the year has four digits in the certificate.
@@ -33,7 +34,7 @@ def test_the_expiry_is_the_one_that_openssl_shows(tmp_path: Path, days: int) -> 
     file = tmp_path / "c.crt"
     file.write_bytes(make(tmp_path, days))
     command = ["openssl", "x509", "-in", str(file), "-noout", "-enddate"]
-    shown = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
+    shown = subprocess.run(command, capture_output=True, text=True, timeout=scale(30), check=True).stdout
     expected = time.strptime(shown.strip(), "notAfter=%b %d %H:%M:%S %Y GMT")
     assert read_expiry(file) == calendar.timegm(expected)
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.config import local_node
 from yrnode.config.load import load_cluster, read_cluster_file
 from yrnode.config.local_node import find_interface, identify_node, list_interfaces
@@ -154,7 +155,7 @@ def test_reading_the_cluster_file_imports_no_slow_package() -> None:
         "identify_node(load_cluster(sys.argv[1]), 'n0'); print(*sys.modules)"
     )
     argv = [sys.executable, "-c", code, str(EXAMPLES / "local-demo.yaml")]
-    modules = set(subprocess.run(argv, capture_output=True, text=True, check=True, timeout=60).stdout.split())
+    modules = set(subprocess.run(argv, capture_output=True, text=True, check=True, timeout=scale(60)).stdout.split())
     assert "pydantic" in modules
     assert modules.isdisjoint({"aiohttp", "rich", "prometheus_client"})
 

@@ -19,7 +19,7 @@ from tests.support.etcd import ETCD
 from tests.support.node import BIN
 from tests.support.pages import ROOT
 from tests.support.ssh_site import MODEL, PARTS, VENV, SshSite
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.cli.main import create_parser
 from yrnode.programs.base.spec.environment import filter_environment
 
@@ -173,20 +173,20 @@ class Machine:
 
     def run(self, command):
         process, output = self.start(command)
-        if process.wait(300) != 0:
+        if process.wait(scale(300)) != 0:
             self.failures[command] = output.read_text()[-1500:]
 
     def interrupt(self, process):
         """Press Ctrl-C, and wait until nothing of the command is left."""
         processes = psutil.Process(process.pid).children(recursive=True)
         os.killpg(process.pid, signal.SIGINT)
-        process.wait(120)
+        process.wait(scale(120))
         assert not psutil.wait_procs(processes, 120)[1]
 
     def close(self):
-        self._holder.communicate(timeout=60)
+        self._holder.communicate(timeout=scale(60))
         for process, keyboard in self._started:
-            process.wait(60)
+            process.wait(scale(60))
             os.close(keyboard)
 
 

@@ -12,6 +12,7 @@ from tests.support.cluster import cluster
 from tests.support.cluster_file import cluster_file
 from tests.support.crowd import crowd
 from tests.support.rank_client import ask, generation, url
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 FIRST, SECOND = "rank/serve/0", "rank/serve/1"
@@ -44,7 +45,7 @@ def wait_for_restart(node, before: int) -> str:
 
 def post(base: str, path: str) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    opener.open(urllib.request.Request(base + path, b""), timeout=60).close()
+    opener.open(urllib.request.Request(base + path, b""), timeout=scale(60)).close()
 
 
 def test_a_rank_that_waits_for_a_full_one_is_not_restarted(node) -> None:

@@ -18,6 +18,7 @@ from tests.support.crowd import crowd
 from tests.support.deployments import copy_deployment, run_command
 from tests.support.node import yrnode
 from tests.support.rank_client import check
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 KINDS = ("check-encoder", "check-listen-address", "check-no-stats", "check-pooling", "pool-service")
@@ -103,7 +104,7 @@ def test_a_server_restarts_only_when_its_engine_hangs(node, directory, first_por
         url = f"http://{ADDRESS}:{first_port + KINDS.index(kind)}/v1/{path}"
         data = json.dumps({"model": "hub/demo", **body}).encode()
         request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as answer:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=scale(30)) as answer:
             return json.load(answer)
 
     with crowd(2, send) as results:

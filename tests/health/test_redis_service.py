@@ -14,6 +14,7 @@ from tests.support.changing_cluster import changing_cluster
 from tests.support.cluster_file import address
 from tests.support.etcd import PARTS
 from tests.support.revisions import run_command
+from tests.support.waiting import scale
 
 REDIS = shutil.which("redis-server", path=f"{PARTS}:{os.defpath}")
 NAME = "service/redis"
@@ -41,7 +42,7 @@ def add_redis(cluster, node):
 
 
 def ask_redis(cluster, node, command):
-    with socket.create_connection((address(node), cluster.port + 1), timeout=30) as connection:
+    with socket.create_connection((address(node), cluster.port + 1), timeout=scale(30)) as connection:
         connection.sendall(f"{command}\r\nQUIT\r\n".encode())
         return connection.makefile().read().split()
 

@@ -16,6 +16,7 @@ import pytest
 from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import read_file
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.incidents.resource_monitor.MAX_PERIOD_S": 5.0})]
 RANK = "rank/serve/1"
@@ -58,7 +59,7 @@ def test_a_rank_that_leaks_descriptors_is_named_while_it_still_works(node: Runni
 
 def send_poison(node: RunningNode) -> None:
     body = json.dumps({"model": "demo", "prompt": "write a poem [fake:crash]", "max_tokens": 4})
-    connection = http.client.HTTPConnection("127.0.0.1", get_rank_port(node), timeout=60)
+    connection = http.client.HTTPConnection("127.0.0.1", get_rank_port(node), timeout=scale(60))
     with closing(connection), suppress(OSError, http.client.HTTPException):
         connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})
         connection.getresponse()

@@ -15,7 +15,7 @@ import pytest
 from tests.incidents.machines import NODES, ROUTER_PORT, Machines
 from tests.support.etcd import ETCDCTL
 from tests.support.keys import reset_failures
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 
 Json = dict[str, Any]
 DECODE = ("n1 rank/decode/0", "n2 rank/decode/1")
@@ -174,7 +174,7 @@ class ObservedMachines(Machines):
                 self.run(name, *words)
             else:
                 assert program == "etcdctl"
-                subprocess.run([*self[name].namespace.prefix, ETCDCTL, *words], check=True, timeout=60)
+                subprocess.run([*self[name].namespace.prefix, ETCDCTL, *words], check=True, timeout=scale(60))
 
     def expect_recovery(self, *restarted: str) -> None:
         """Wait until requests are served. No other component may have restarted, and the history of each node may

@@ -27,6 +27,7 @@ from tests.support.etcd import ETCD
 from tests.support.freezable_mount import FreezableMount
 from tests.support.node import BIN
 from tests.support.routed_node import FAKE_PROXY
+from tests.support.waiting import scale
 from yrnode.process import process_table
 
 NODES = ("n0", "n1", "n2")
@@ -132,7 +133,7 @@ class Machine(netns.NetNode):
 
     def send_request(self, prompt: str, port: int = RANK_PORT) -> contextlib.closing[HTTPConnection]:
         """The request is in flight until it is answered or the connection is closed."""
-        connection = HTTPConnection(netns.address(int(self.name.removeprefix("n"))), port, timeout=60)
+        connection = HTTPConnection(netns.address(int(self.name.removeprefix("n"))), port, timeout=scale(60))
         body = json.dumps({"model": "demo", "prompt": prompt, "max_tokens": 1})
         with self.namespace.entered():
             connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})

@@ -20,6 +20,7 @@ from tests.support import netns
 from tests.support.cluster_file import NO_PROBES, REMOVED, cluster_file, fake_group
 from tests.support.etcd import ETCDCTL
 from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
+from tests.support.waiting import scale
 from yrnode.store.datasystem import DatasystemKeys, parse_worker_state
 
 NODES = ("n0", "n1", "n2", "n3")
@@ -57,12 +58,14 @@ class ReplicaMachines(MachineCluster):
         flags = [f"--{flag}={self.dir / 'certs' / name}" for flag, name in files.items()]
         flags.append(f"--endpoints=https://{netns.address(NODES.index(member))}:{ETCD_PORT}")
         argv = [*self["n3"].namespace.prefix, str(ETCDCTL), *flags, *words]
-        return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=60).stdout
+        return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=scale(60)).stdout
 
     def list_worker_members(self, name: str) -> list[str]:
         """The member of etcd at the other end of each connection of this node's worker."""
         argv = [*self[name].namespace.prefix, "ss", "-tnpH", "state", "established", f"dport = :{ETCD_PORT}"]
-        lines = subprocess.run(argv, check=True, capture_output=True, text=True, timeout=60).stdout.splitlines()
+        lines = subprocess.run(
+            argv, check=True, capture_output=True, text=True, timeout=scale(60)
+        ).stdout.splitlines()
         peers = [line.split()[3] for line in lines if f"pid={self[name].pids()['worker']}," in line]
         return [member for peer in peers for at, member in enumerate(NODES) if netns.address(at) in peer]
 

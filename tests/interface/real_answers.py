@@ -19,6 +19,7 @@ from tests.support.cluster_file import REMOVED, address, cluster_file, fake_grou
 from tests.support.node import RunningNode
 from tests.support.revisions import change_file
 from tests.support.routed_node import FAKE_PROXY
+from tests.support.waiting import scale
 
 SCRIPTS = Path(__file__).parents[1] / "extras/importer/scripts/a3"
 TIMEOUT_S = 300
@@ -243,7 +244,7 @@ class Scenario:
 
     def _execute(self, *words):
         argv = [self.node.program, *words]
-        return subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+        return subprocess.run(argv, capture_output=True, text=True, timeout=scale(TIMEOUT_S), check=False)
 
     def _run(self, subject, command=None, codes=(0, 1)):
         words = (command or subject).split()

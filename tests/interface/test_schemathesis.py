@@ -12,6 +12,7 @@ import pytest
 from tests.interface.real_answers import SocketConnection, fetch_document
 from tests.support.cluster_file import node_file
 from tests.support.node import BIN, yrnode
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -88,7 +89,9 @@ def run_schemathesis(address, directory, *options, settings=SETTINGS):
     (directory / "schemathesis.toml").write_text(settings)
     argv = [BIN / "schemathesis", "run", f"http://{address}/openapi.json", "--checks", "all", *options]
     # Without the environment, it uses no proxy.
-    result = subprocess.run(argv, cwd=directory, env={}, capture_output=True, text=True, timeout=800, check=False)
+    result = subprocess.run(
+        argv, cwd=directory, env={}, capture_output=True, text=True, timeout=scale(800), check=False
+    )
     print(result.stdout, result.stderr)
     assert result.returncode == 0
 

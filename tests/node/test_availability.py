@@ -24,6 +24,7 @@ from tests.incidents.machines import NODES, RANK_PORT, ROUTER_PORT, Machines, Se
 from tests.support import netns
 from tests.support.cluster_file import NO_PROBES, fake_group
 from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 PERIOD_S = 0.25
@@ -57,7 +58,7 @@ class Client(threading.Thread):
                 pool.submit(self._send_request, time.time())
 
     def _send_request(self, sent_at: float) -> None:
-        connection = HTTPConnection(netns.address(1), ROUTER_PORT, timeout=TIMEOUT_S)
+        connection = HTTPConnection(netns.address(1), ROUTER_PORT, timeout=scale(TIMEOUT_S))
         body = json.dumps({"model": "demo", "prompt": str(sent_at), "max_tokens": 1})
         try:
             connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})

@@ -15,6 +15,7 @@ from tests.support.commands import call_yrnode
 from tests.support.etcd import ETCD
 from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.revisions import change_file, edit_file
+from tests.support.waiting import scale
 
 
 @pytest.fixture
@@ -149,7 +150,7 @@ def test_missing_permissions_are_reported(node: RunningNode) -> None:
     os.chown(state, 65534, 65534)
     argv = ["setpriv", "--bounding-set=-dac_override,-dac_read_search", str(BIN / "yrnode"), "run"]
     done = subprocess.run(
-        [*argv, "--config", str(node.config)], capture_output=True, text=True, timeout=90, check=False
+        [*argv, "--config", str(node.config)], capture_output=True, text=True, timeout=scale(90), check=False
     )
     assert done.returncode == 2, done
     (line,) = done.stderr.strip().splitlines()

@@ -15,7 +15,7 @@ import pytest
 from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import ask, check, generation, url
-from tests.support.waiting import repeat_for
+from tests.support.waiting import repeat_for, scale
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -101,7 +101,7 @@ def test_one_hanging_request_is_reported_without_a_restart(node: RunningNode, po
     node.wait("a report", lambda: "requests stuck" in check(node, "progress", BROKEN)[1], 20)
     assert_no_restart(node, STALL_S + 2, lambda: ask(url(node, BROKEN), 5)["usage"]["completion_tokens"] == 4)
     with pytest.raises(OSError, match="timed out"):
-        stuck.result(60)
+        stuck.result(scale(60))
     toggle_connection(node, BROKEN)
     node.wait("recovery", lambda: check(node, "cache", BROKEN)[0] == "ok", 60)
 
@@ -148,7 +148,7 @@ def test_a_frozen_worker_under_load_restarts_without_the_ranks(node: RunningNode
     calls: list[Future[Any]] = [pool.submit(ask, url(node, BROKEN), 90, prompt=p) for p in prompts]
     node.wait("its detection", lambda: node.component("worker")["state"] != "ready", 20)
     node.wait_ready()
-    assert [c.result(90)["usage"]["completion_tokens"] for c in calls] == [4, 4, 4]
+    assert [c.result(scale(90))["usage"]["completion_tokens"] for c in calls] == [4, 4, 4]
     node.wait("hits again", lambda: has_hit(node, BROKEN), 60)
     after = node.pids()
     assert after.pop("worker") != before.pop("worker")

@@ -16,6 +16,7 @@ from tests.support.cluster_file import ClusterFile, address, cluster_file, node_
 from tests.support.etcd import ETCD_35, ETCDCTL, find_executable
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import apply_changes, read_file, run_command
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy]
 ETCD = find_executable(ETCD_35)
@@ -77,7 +78,7 @@ def curl(cluster: RunningCluster, *words: str) -> int:
 def etcdctl(cluster: RunningCluster, *words: str) -> subprocess.CompletedProcess[str]:
     ca = f"--cacert={cluster.dir}/n1/certs/ca.crt"
     command = [str(ETCDCTL), f"--endpoints={endpoint(cluster)}", "--command-timeout=2s", ca, *words]
-    return subprocess.run([*command, "put", "a", "b"], capture_output=True, text=True, timeout=20, check=False)
+    return subprocess.run([*command, "put", "a", "b"], capture_output=True, text=True, timeout=scale(20), check=False)
 
 
 def test_only_clients_with_a_certificate_can_write(cluster: RunningCluster) -> None:

@@ -18,6 +18,7 @@ from tests.support.cluster_file import NO_PROBES, node_file
 from tests.support.node import yrnode
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, running, split
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 
@@ -37,10 +38,10 @@ class PendingRequest:
         self._thread = threading.Thread(target=run)
         self._thread.start()
         load = f"http://{node.url(rank)}/load"
-        node.wait("a request", lambda: json.load(_OPEN(load, timeout=5))["server_load"], 30)
+        node.wait("a request", lambda: json.load(_OPEN(load, timeout=scale(5)))["server_load"], 30)
 
     def tokens(self) -> int:
-        self._thread.join(200)
+        self._thread.join(scale(200))
         return int(self.answers[0]["usage"]["completion_tokens"]) if self.answers else 0
 
 
@@ -178,7 +179,7 @@ def test_a_drain_continues_after_a_restart_of_yrnode_until_an_operator_starts_th
     node.wait("draining backends", lambda: list_states() == [("leaving", "present")] * 2, 30)
     assert node.cli("restart", "router", "--yes").returncode == 0
     node.wait_members(p="in", d="in")
-    command.join(200)
+    command.join(scale(200))
     assert errors
     assert {node.component(r)["state"] for r in (P, D)} == {"ready"}
     node.close()

@@ -13,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
+from tests.support.waiting import scale
 from yrnode.explain.status.restart_timing import COMPONENT_PHASES, GROUP_PHASES
 
 pytestmark = pytest.mark.long
@@ -118,7 +119,7 @@ def test_a_killed_daemon_that_is_not_restarted_is_reported(node: RunningNode) ->
     result = json.loads(done.stdout)
     assert not result["passed"]
     assert "yrnode" in result["reason"]
-    assert node.process.wait(30) == -signal.SIGKILL
+    assert node.process.wait(scale(30)) == -signal.SIGKILL
     node.start()
     node.wait_ready()
     assert node.pids() == before

@@ -20,7 +20,7 @@ from tests.support.etcd import ETCD_35, start_etcd
 from tests.support.netns import NetCluster, NetNode, Switch, address, get_mac
 from tests.support.node import BIN, RunningNode, manage
 from tests.support.revisions import read_file
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.action import PublishPhase, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
@@ -55,7 +55,9 @@ def list_blockers(node: RunningNode) -> str:
     """What `yrnode check` finds on the node's machine, without being given its name."""
     assert isinstance(node, NetNode)
     argv = [*node.namespace.prefix, BIN / "yrnode", "check", "--config", node.config, "-o", "json"]
-    return " ".join(json.loads(subprocess.run(argv, capture_output=True, timeout=60, check=False).stdout)["host"])
+    return " ".join(
+        json.loads(subprocess.run(argv, capture_output=True, timeout=scale(60), check=False).stdout)["host"]
+    )
 
 
 @pytest.mark.parametrize("duration_s", [0, pytest.param(75, marks=pytest.mark.slow)])
@@ -89,7 +91,7 @@ def test_a_node_keeps_its_name_when_it_gets_the_address_of_another_node(separate
     node.wait("its saved name", (node.home / "node-name").exists)
     assert node.process is not None
     node.process.send_signal(signal.SIGUSR1)
-    node.process.wait(30)
+    node.process.wait(scale(30))
     # A real machine does not see the directories of other nodes.
     node.config = node.config.with_name("n1.yaml")
     elsewhere = {f"nodes.n0.{kind}_dir": f"./elsewhere/{kind}" for kind in ("state", "run", "log")}

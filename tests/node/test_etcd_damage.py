@@ -22,7 +22,7 @@ from tests.support.etcd import ETCD_35, ETCDCTL, cut_to_first_start, encoded, po
 from tests.support.keys import etcd_url, record_key, stored
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import wait_for_target
-from tests.support.waiting import repeat_for
+from tests.support.waiting import repeat_for, scale
 
 pytestmark = pytest.mark.long
 
@@ -92,7 +92,7 @@ def test_restarts_wait_for_a_full_database_until_the_advice_is_followed() -> Non
         for line in found["advice"]:
             assert node.status()["groups"]["serve"]["generation"] == 1
             words = [str(ETCDCTL), *line.split()[1:]]
-            subprocess.run(words, env={"PATH": os.defpath}, check=True, capture_output=True, timeout=20)
+            subprocess.run(words, env={"PATH": os.defpath}, check=True, capture_output=True, timeout=scale(20))
         node.wait("writes again", lambda: node.status()["etcd"]["write_rejection"] is None, 20)
         node.wait_ready()
         assert node.status()["groups"]["serve"]["generation"] == 2
@@ -169,7 +169,7 @@ def locked(path: Path) -> Iterator[None]:
     def hold(over: threading.Event) -> None:
         with taken:
             fcntl.flock(taken, fcntl.LOCK_EX)
-            over.wait(120)
+            over.wait(scale(120))
 
     with run_in_thread(hold):
         yield

@@ -30,6 +30,7 @@ from tests.support.etcd_nodes import (
     three_members,
     url,
 )
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.slow, pytest.mark.heavy]
 # a machine that is busy with other tests responds late
@@ -99,7 +100,7 @@ def writing(c: RunningCluster) -> Iterator[None]:
             yield
         finally:
             over.set()
-            done.result(60)
+            done.result(scale(60))
 
 
 def test_a_frozen_leader_restarts_alone_with_its_data(serving: RunningCluster) -> None:

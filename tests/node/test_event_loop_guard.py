@@ -14,6 +14,7 @@ import pytest
 from tests.support import guarded_daemon
 from tests.support.revisions import apply_changes, run_command
 from tests.support.routed_node import D, Node, split
+from tests.support.waiting import scale
 from yrnode.api import routes
 
 FORBIDDEN = (
@@ -43,7 +44,7 @@ def test_the_guard_reports_what_is_forbidden(tmp_path: Path) -> None:
     step = "    size = os.lseek(fd, 0, 2); {0}; assert (os.lseek(fd, 0, 2) > size) is {1}, {0!r}\n"
     steps = "".join(step.format(line, line in FORBIDDEN) for line in (*FORBIDDEN, *ALLOWED))
     argv = [sys.executable, "-c", SCRIPT.format(steps), tmp_path / "guard"]
-    subprocess.run(argv, cwd=Path(__file__).parents[2], check=True, timeout=60)
+    subprocess.run(argv, cwd=Path(__file__).parents[2], check=True, timeout=scale(60))
 
 
 def wait_until_replaced(node: Node, name: str, pid: int) -> None:
@@ -81,7 +82,7 @@ def test_the_event_loop_uses_no_file_in_the_life_of_a_node(request: pytest.Fixtu
         os.kill(pid := node.pids()[name], signal.SIGKILL)
         wait_until_replaced(node, name, pid)
     node.process.send_signal(signal.SIGUSR1)
-    assert node.process.wait(60) == 0
+    assert node.process.wait(scale(60)) == 0
     node.start(prefix=prefix)
     node.wait_ready()
     for command, name in (("restart d --yes", D), ("drill etcd-empty --yes", "worker")):

@@ -16,7 +16,7 @@ from tests.support import guarded_daemon, rank_client
 from tests.support.cluster_file import node_file
 from tests.support.freezable_mount import KINDS, FreezableMount
 from tests.support.node import RunningNode, yrnode
-from tests.support.waiting import repeat_for
+from tests.support.waiting import repeat_for, scale
 from yrnode.telemetry.event_file import read_events
 
 pytestmark = pytest.mark.timeout(480)
@@ -132,7 +132,7 @@ def test_the_daemon_is_replaced_while_the_mount_of_the_model_does_not_answer() -
             node.wait("the mount's name", lambda: KEYS["model"] in list_failing(node))
             assert node.process is not None
             node.process.send_signal(signal.SIGUSR1)
-            assert node.process.wait(30) == 0
+            assert node.process.wait(scale(30)) == 0
             node.start()
             node.wait_ready()
         assert node.pids() == pids

@@ -16,6 +16,7 @@ import pytest
 from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import RANK, Watched, ask, check, core, generation, hang_and_recover, url
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 STALL_S = 4.0
@@ -57,7 +58,7 @@ def test_a_saturated_rank_fails_no_check(node: RunningNode, thread_pool: ThreadP
 
     with Watched(node) as watched:
         for future in [thread_pool.submit(client) for _ in range(12)]:
-            future.result(90)
+            future.result(scale(90))
     assert max(slowest) > 1.0, "so that a canary exceeds its timeout"
     assert watched.failed == set()
 
@@ -72,7 +73,7 @@ def test_a_temporary_stall_is_reported_without_a_restart(node: RunningNode, thre
         node.wait("a late canary", lambda: check(node, "canary")[0] == "fail")
         node.wait("two thirds of a hang", lambda: time.monotonic() - began > STALL_S * 2 / 3)
         os.kill(pid, signal.SIGUSR2)
-        assert busy.result(30)["usage"]["completion_tokens"] == 500
+        assert busy.result(scale(30))["usage"]["completion_tokens"] == 500
         node.wait("a good canary", lambda: check(node, "canary")[0] == "ok")
     assert any("no progress for" in line for line in watched.failed)
 

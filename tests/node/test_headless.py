@@ -19,6 +19,7 @@ import pytest
 from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import NO_PROBES, ClusterFile, address, cluster_file, fake_group, free_everywhere
 from tests.support.keys import reset_failures
+from tests.support.waiting import scale
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -140,7 +141,7 @@ def test_an_independent_engine_behind_the_head_is_frozen(serving: RunningCluster
 @contextlib.contextmanager
 def request(port: int, rank: int) -> Iterator[None]:
     """A completion that waits for an engine."""
-    connection = http.client.HTTPConnection(address(0), port, timeout=5)
+    connection = http.client.HTTPConnection(address(0), port, timeout=scale(5))
     try:
         body = json.dumps({"model": "demo", "prompt": "hello", "max_tokens": 1})
         headers = {"X-data-parallel-rank": str(rank), "Content-Type": "application/json"}

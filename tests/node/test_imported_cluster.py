@@ -22,7 +22,7 @@ from tests.support.etcd import ETCD_34
 from tests.support.netns import Switch, require_namespaces
 from tests.support.node import BIN
 from tests.support.pages import ROOT
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.heavy]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
@@ -75,14 +75,14 @@ class Machine:
     def run(self, command, code=0):
         """Return stdout and stderr. `code`: the expected exit code, or None for any."""
         process = self.start(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-        output, _ = process.communicate(timeout=300)
+        output, _ = process.communicate(timeout=scale(300))
         assert code in (None, process.returncode), f"{command}: exit code {process.returncode}\n{output}"
         return output
 
     def close(self):
-        self._holder.communicate(timeout=60)
+        self._holder.communicate(timeout=scale(60))
         for process in self._started:
-            process.wait(60)
+            process.wait(scale(60))
 
 
 def write_scripts(directory):
@@ -175,7 +175,7 @@ def start_cluster(machines):
             machine.start(f"exec yrnode run > {machine.log} 2>&1")
         for machine in machines.values():
             wait_for_machines(
-                machines, lambda m=machine: m.start("yrnode probe ready >/dev/null 2>&1").wait(300) == 0
+                machines, lambda m=machine: m.start("yrnode probe ready >/dev/null 2>&1").wait(scale(300)) == 0
             )
     wait_for_machines(machines, lambda: "is free again" in machines["n2"].log.read_text())
 
@@ -221,6 +221,6 @@ def test_a_node_that_is_cut_off_is_a_named_gap(machines, switch):
     assert json.loads(files["a/n1/status.json"])["node"] == "n1"
     assert "a/n1/log/rank-serve-1.log" in files
     assert [name for name, text in files.items() if SECRET in text or "PRIVATE KEY" in text] == []
-    assert "node n2: no answer" in following.communicate(timeout=300)[1]
-    assert "node n2 not reached: no answer" in verifying.communicate(timeout=300)[0]
+    assert "node n2: no answer" in following.communicate(timeout=scale(300))[1]
+    assert "node n2 not reached: no answer" in verifying.communicate(timeout=scale(300))[0]
     assert (following.returncode, verifying.returncode) == (1, 1)

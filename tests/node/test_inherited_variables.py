@@ -16,6 +16,7 @@ from tests.support.commands import call_yrnode
 from tests.support.etcd import ETCD_34, ETCD_35
 from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.revisions import change_file
+from tests.support.waiting import scale
 from yrnode.process import process_table
 from yrnode.programs.base.spec.inherited_variables import REPORTED_PREFIXES
 
@@ -42,7 +43,7 @@ def environ(pid: int) -> dict[str, str]:
 def check(node: RunningNode, env: dict[str, str]) -> subprocess.CompletedProcess[str]:
     argv = [str(BIN / "yrnode"), "check", "--config", str(node.config)]
     own = {name: value for name, value in os.environ.items() if not name.startswith(REPORTED_PREFIXES)}
-    return subprocess.run(argv, env={**own, **env}, capture_output=True, text=True, timeout=30, check=False)
+    return subprocess.run(argv, env={**own, **env}, capture_output=True, text=True, timeout=scale(30), check=False)
 
 
 @pytest.mark.long

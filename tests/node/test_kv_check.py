@@ -19,6 +19,7 @@ from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import cluster_file
 from tests.support.node import BIN
 from tests.support.rank_client import ask, url
+from tests.support.waiting import scale
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster
 from yrnode.programs.datasystem import kv_benchmark
@@ -46,7 +47,7 @@ def lab() -> Iterator[RunningCluster]:
 
 def count_existing(address: str, keys: list[str]) -> int:
     done = subprocess.run(
-        [sys.executable, "-c", EXIST, address, *keys], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", EXIST, address, *keys], capture_output=True, text=True, timeout=scale(60), check=True
     )
     return int(done.stdout.split()[-1])
 
@@ -120,7 +121,7 @@ def test_an_interrupted_check_leaves_no_keys(
 
     async def interrupted() -> int:
         task = asyncio.create_task(ask.run())
-        deadline = time.monotonic() + 30
+        deadline = time.monotonic() + scale(30)
         while not (found := await asyncio.to_thread(count_existing, getter, keys)):
             assert time.monotonic() < deadline
         task.cancel()
@@ -148,7 +149,7 @@ def test_the_helper_deletes_its_keys_if_its_parent_is_killed(lab: RunningCluster
             assert "error" not in json.loads(child.stdout.readline())
         assert count_existing(getter, keys) == 3
         child.stdin.close()
-        assert child.wait(30) == 0
+        assert child.wait(scale(30)) == 0
     assert count_existing(getter, keys) == count_existing(setter, keys) == 0
 
 
@@ -161,7 +162,7 @@ def test_ctrl_c_ends_the_check_and_its_helper(lab: RunningCluster) -> None:
         lab.wait("its helper", lambda: children.read_text().split(), 30)
         # To all of its processes, as a terminal does.
         os.killpg(child.pid, signal.SIGINT)
-        out, _ = child.communicate(timeout=60)
+        out, _ = child.communicate(timeout=scale(60))
         assert (child.returncode, out) == (130, b"")
         with pytest.raises(ProcessLookupError):
             os.killpg(child.pid, 0)

@@ -13,6 +13,7 @@ from tests.support.cluster_file import cluster_file
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url, record_key, stored
 from tests.support.revisions import apply_edit, run_command
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy]
 
@@ -81,7 +82,7 @@ def test_nothing_is_lost(nodes):
     pids = nodes.pids()
     for node in both:
         node.process.send_signal(signal.SIGUSR1)
-        node.process.wait(60)
+        node.process.wait(scale(60))
     keys = extend_everything(nodes)
     files = [path for node in both for path in list_files(node) if path.is_relative_to(node.home)]
     history = [json.loads(line) for line in (second.home / "events.jsonl").read_text().splitlines()]

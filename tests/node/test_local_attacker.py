@@ -14,6 +14,7 @@ from tests.support.attacker import AS_ATTACKER, needs_root
 from tests.support.cluster_file import node_file
 from tests.support.keys import reset_failures
 from tests.support.node import RunningNode, yrnode
+from tests.support.waiting import scale
 from yrnode.process import process_table
 
 pytestmark = [pytest.mark.long, needs_root]
@@ -30,7 +31,9 @@ def node() -> Iterator[RunningNode]:
 
 
 def attack(*argv: str | Path, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*AS_ATTACKER, *argv], env=env, capture_output=True, text=True, timeout=30, check=False)
+    return subprocess.run(
+        [*AS_ATTACKER, *argv], env=env, capture_output=True, text=True, timeout=scale(30), check=False
+    )
 
 
 def test_yrnodes_files_can_be_neither_read_nor_locked(node: RunningNode) -> None:

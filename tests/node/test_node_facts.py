@@ -17,7 +17,7 @@ from tests.support.agent import CoordinationAgent
 from tests.support.cluster import cluster
 from tests.support.cluster_file import cluster_file
 from tests.support.etcd import ETCD_35, start_etcd
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.cluster import NodeRegistration
 from yrnode.node.coordination import node_registrar
 from yrnode.node.coordination.cluster_sync import CLOCK_SAMPLES, ClockOffsets
@@ -42,7 +42,7 @@ async def test_facts_are_collected_in_a_thread() -> None:
     found: list[object] = []
 
     def collect() -> dict[str, str]:
-        assert may_continue.wait(30)
+        assert may_continue.wait(scale(30))
         return {"CANN": "8.5.0"}
 
     def publish(facts: object) -> None:
@@ -53,7 +53,7 @@ async def test_facts_are_collected_in_a_thread() -> None:
     await asyncio.sleep(0)
     assert found == []
     may_continue.set()
-    await asyncio.wait_for(published.wait(), 30)
+    await asyncio.wait_for(published.wait(), scale(30))
     assert found == [{"CANN": "8.5.0"}]
 
 

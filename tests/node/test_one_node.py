@@ -16,6 +16,7 @@ from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.prometheus import expressions, unknown
 from tests.support.revisions import read_file
+from tests.support.waiting import scale
 from yrnode.process import process_table
 
 
@@ -70,7 +71,7 @@ def test_alerts_and_dashboard_use_only_existing_metrics(node: RunningNode) -> No
 def test_etcd_rejects_requests_for_another_host(node: RunningNode) -> None:
     port = read_file(node)["etcd"]["client_port"]
     for host, code in (("attacker.example", 421), ("localhost", 200), (f"127.0.0.1:{port}", 200)):
-        call = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
+        call = http.client.HTTPConnection("127.0.0.1", port, timeout=scale(5))
         with contextlib.closing(call):
             headers = {"Host": host, "Origin": "http://attacker.example", "Content-Type": "text/plain"}
             call.request("POST", "/v3/kv/range", '{"key":"YQ=="}', headers)

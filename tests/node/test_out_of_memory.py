@@ -18,6 +18,7 @@ from tests.programs.preflight.test_ascend_versions import tool
 from tests.support.cluster_file import node_file
 from tests.support.guarded_daemon import build_prefix
 from tests.support.node import yrnode
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 
@@ -45,7 +46,7 @@ def group() -> Iterator[Path]:
         pytest.skip(f"cannot create a control group: {e}")
     (directory / "memory.swappiness").write_text("0")
     yield directory
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + scale(30)
     while directory.exists() and time.monotonic() < deadline:
         with contextlib.suppress(OSError):
             directory.rmdir()
@@ -64,7 +65,7 @@ def test_an_oom_kill_is_the_cause_of_the_incident(group: Path, tmp_path: Path, p
         )
         pid = engine[1] if process == "engine" else node.pids()[RANK]
         Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
-        subprocess.run([*in_group, sys.executable, "-c", FILL_MEMORY], cwd=group, check=True, timeout=120)
+        subprocess.run([*in_group, sys.executable, "-c", FILL_MEMORY], cwd=group, check=True, timeout=scale(120))
         event = node.wait("the kernel's line", lambda: node.find_events("system-detail"))[0]
         assert (event["target"], event["reason"]) == (RANK, "out-of-memory")
         node.wait(

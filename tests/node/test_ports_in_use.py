@@ -17,7 +17,7 @@ from tests.support import netns
 from tests.support.cluster_file import cluster_file, node_file
 from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.revisions import read_file
-from tests.support.waiting import repeat_for
+from tests.support.waiting import repeat_for, scale
 
 pytestmark = pytest.mark.long
 
@@ -109,7 +109,7 @@ def test_an_ephemeral_range_that_covers_every_port(hold_s: int) -> None:
         stack.callback(node.close)
 
         argv = [*namespace.prefix, str(BIN / "yrnode"), "check", "--config", str(node.config), "-o", "json"]
-        checks = json.loads(subprocess.run(argv, capture_output=True, check=True, timeout=60).stdout)["checks"]
+        checks = json.loads(subprocess.run(argv, capture_output=True, check=True, timeout=scale(60)).stdout)["checks"]
         warnings = [check["name"] for check in checks if check["severity"] == "warning"]
         assert (warnings.count("port range"), warnings.count("ports")) == (2, 1)
 

@@ -16,6 +16,7 @@ from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, fr
 from tests.support.node import RunningNode, manage
 from tests.support.rank_client import check, core
 from tests.support.routed_node import FAKE_PROXY, Node
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 LAST = "rank/d/1"
@@ -46,7 +47,7 @@ def guides_probe(node: Node) -> dict[str, object]:
     body = {"model": "demo", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 2}
     headers = {"Content-Type": "application/json"}
     request = urllib.request.Request(f"{node.router}/v1/chat/completions", json.dumps(body).encode(), headers)
-    with _OPEN(request, timeout=10) as answer:
+    with _OPEN(request, timeout=scale(10)) as answer:
         assert answer.status == 200
         return dict(json.load(answer)["choices"][0]["message"])
 

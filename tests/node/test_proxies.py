@@ -16,6 +16,7 @@ from tests.support.etcd import free_port
 from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.rank_client import check
 from tests.support.revisions import read_file
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 
@@ -121,7 +122,7 @@ def assert_working(node: RunningNode, own: dict[str, str]) -> None:
             [str(BIN / "yrnode"), *arguments, "--config", str(node.config)],
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=scale(60),
             check=False,
             env={**os.environ, **own},
         )
@@ -163,7 +164,7 @@ def test_the_fake_proxy_records_requests(proxies: dict[str, FakeProxy]) -> None:
         env={"PATH": os.environ["PATH"], "http_proxy": proxies["html"].url},
         capture_output=True,
         text=True,
-        timeout=20,
+        timeout=scale(20),
         check=False,
     )
     assert "log in" in done.stdout

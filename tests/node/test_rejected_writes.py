@@ -14,6 +14,7 @@ from tests.support.certs import make_certs
 from tests.support.cluster_file import node_file
 from tests.support.etcd import PASSWORD, enable_auth, start_etcd
 from tests.support.node import BIN, yrnode
+from tests.support.waiting import scale
 from yrnode.node import rejected_writes
 from yrnode.store.errors import LeaseExpired, StoreRejected, StoreUnavailable
 
@@ -75,6 +76,6 @@ def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write):
             assert "grant-permission" in shown
             for command in rejection["advice"]:
                 words = shlex.split(command.replace("ROLE", "nodes").replace("=root", f"=root:{PASSWORD}"))
-                subprocess.run([BIN / words[0], *words[1:]], check=True, timeout=60)
+                subprocess.run([BIN / words[0], *words[1:]], check=True, timeout=scale(60))
             node.wait_for_event("etcd", "etcd-writes-accepted")
             assert node.wait_ready(240)["etcd"]["write_rejection"] is None

@@ -15,6 +15,7 @@ from tests.support.cluster import cluster
 from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
 from tests.support.counting_client import open_url, read_traffic
 from tests.support.routed_node import FAKE_PROXY
+from tests.support.waiting import scale
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -57,7 +58,7 @@ def clients(url, count, words=4, tokens=20):
             body = {"model": "demo", "prompt": prompt, "max_tokens": tokens, "ignore_eos": True, "stream": True}
             request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
             try:
-                with open_url(request, timeout=60) as answer:
+                with open_url(request, timeout=scale(60)) as answer:
                     while answer.readline() and not ended.is_set():
                         pass
             except (OSError, http.client.HTTPException):
@@ -71,7 +72,7 @@ def clients(url, count, words=4, tokens=20):
     finally:
         ended.set()
         for thread in threads:
-            thread.join(60)
+            thread.join(scale(60))
 
 
 def list_problems(node):

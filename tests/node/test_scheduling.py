@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.check_result import CheckHistory, CheckResult, ok
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
@@ -78,10 +78,10 @@ async def test_tasks_that_are_due_together_continue_one_per_iteration_of_the_loo
 
 async def test_a_task_sleeps_through_the_turns_at_which_it_is_not_needed() -> None:
     answers = [True, False, False]
-    await asyncio.wait_for(wait_turn(0.01, is_needed=answers.pop), 30)
+    await asyncio.wait_for(wait_turn(0.01, is_needed=answers.pop), scale(30))
     assert not answers
     with pytest.raises(IndexError):
-        await asyncio.wait_for(wait_turn(0.01, is_needed=answers.pop), 30)
+        await asyncio.wait_for(wait_turn(0.01, is_needed=answers.pop), scale(30))
 
 
 async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_loop(

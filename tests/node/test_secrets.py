@@ -12,6 +12,7 @@ from tests.support.cluster_file import node_file
 from tests.support.etcd import ETCDCTL, free_port
 from tests.support.keys import etcd_url
 from tests.support.node import RunningNode, read_existing, yrnode
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 
@@ -68,7 +69,7 @@ def test_secrets_are_redacted_in_the_last_message_of_a_router() -> None:
 def read_etcd(node: RunningNode) -> str:
     """Everything that yrnode has written to etcd."""
     ask = [str(ETCDCTL), f"--endpoints={etcd_url(node)}", "get", "--prefix", "/yrnode/"]
-    return subprocess.run(ask, capture_output=True, text=True, timeout=20, check=True).stdout
+    return subprocess.run(ask, capture_output=True, text=True, timeout=scale(20), check=True).stdout
 
 
 def read_everything(node: RunningNode, but: str = "*") -> dict[str, str]:
@@ -91,7 +92,7 @@ def read_everything(node: RunningNode, but: str = "*") -> dict[str, str]:
 
 def stream(node: RunningNode, seconds: float = 2.0) -> str:
     host, _, port = node.api.partition(":")
-    connection = http.client.HTTPConnection(host, int(port), timeout=5)
+    connection = http.client.HTTPConnection(host, int(port), timeout=scale(5))
     try:
         connection.request("GET", "/stream")
         response, end, found = connection.getresponse(), time.monotonic() + seconds, b""
@@ -104,7 +105,7 @@ def stream(node: RunningNode, seconds: float = 2.0) -> str:
 
 def post(node: RunningNode, path: str) -> None:
     host, _, port = node.api.partition(":")
-    connection = http.client.HTTPConnection(host, int(port), timeout=5)
+    connection = http.client.HTTPConnection(host, int(port), timeout=scale(5))
     try:
         connection.request("POST", path, "{}", {"Authorization": f"Bearer {TOKEN}"})
         assert connection.getresponse().status == 405

@@ -10,6 +10,7 @@ import pytest
 from tests.support.cluster import cluster
 from tests.support.cluster_file import STORE, address, cluster_file, free_everywhere
 from tests.support.split_ranks import expect_one_restart, find_worker
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -19,7 +20,7 @@ _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 def complete(node, port, model="demo"):
     body = json.dumps({"model": model, "prompt": "hello", "max_tokens": 1}).encode()
     url = f"http://{address(node)}:{port}/v1/completions"
-    with _OPEN(urllib.request.Request(url, body, {"Content-Type": "application/json"}), timeout=60) as answer:
+    with _OPEN(urllib.request.Request(url, body, {"Content-Type": "application/json"}), timeout=scale(60)) as answer:
         return json.load(answer)["usage"]["completion_tokens"]
 
 

@@ -11,6 +11,7 @@ import pytest
 from tests.support.cluster_file import node_file
 from tests.support.etcd import free_port
 from tests.support.node import yrnode
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 
@@ -34,7 +35,7 @@ def test_a_new_daemon_adopts_components_and_restarts_those_that_have_exited() ->
         assert node.status()["groups"]["serve"]["generation"] == 1
         # SIGUSR1: the daemon ends, and the components keep running
         node.process.send_signal(signal.SIGUSR1)
-        assert node.process.wait(30) == 0
+        assert node.process.wait(scale(30)) == 0
         os.kill(before["rank/serve/1"], signal.SIGKILL)
         (node.dir / "run/etcd.json").write_text("")
         (node.dir / "run/worker.json").unlink()

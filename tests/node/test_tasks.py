@@ -13,7 +13,7 @@ import pytest
 from tests.support import failing_daemon
 from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.redaction import Redactor
 from yrnode.node import background
 from yrnode.node.background import BackgroundTasks
@@ -94,7 +94,7 @@ async def test_a_critical_task_restarts_the_daemon_once_that_has_run_for_a_minut
     await asyncio.wait({task})
     monkeypatch.setattr(background, "MIN_UPTIME_S", 0.0)
     lab.errors = [ValueError("z")]
-    await asyncio.wait({lab.start()}, timeout=5)
+    await asyncio.wait({lab.start()}, timeout=scale(5))
     assert (lab.restarts, lab.runs) == (1, 4)
 
 

@@ -16,6 +16,7 @@ from tests.support import vllm
 from tests.support.counting_client import compare_with_client
 from tests.support.node import BIN
 from tests.support.vllm import RealNode
+from tests.support.waiting import scale
 from yrnode.process import process_table
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(900)]
@@ -76,7 +77,7 @@ def test_the_demo_runs_with_a_real_model(lab: dict[str, str]) -> None:
     argv = [str(BIN / "yrnode"), "demo", "--once", "-o", "json", "--model", f"{lab['MODELS']}/tiny-dense", "--"]
     flags = [w for w in shlex.split(lab["COMMON"]) if w not in ("--served-model-name", "tiny")]
     done = subprocess.run(
-        [*argv, *flags], capture_output=True, text=True, timeout=800, check=False, env={**os.environ, **lab}
+        [*argv, *flags], capture_output=True, text=True, timeout=scale(800), check=False, env={**os.environ, **lab}
     )
     assert done.returncode == 0, done
     result = json.loads(re.search(r"^\{.*\}$", done.stdout, re.MULTILINE)[0])

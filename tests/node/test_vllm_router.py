@@ -17,6 +17,7 @@ import pytest
 from tests.support.cluster_file import cluster_file, free_everywhere
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, routed_file, running, split
+from tests.support.waiting import scale
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 R0, R1 = "rank/serve/0", "rank/serve/1"
@@ -30,7 +31,7 @@ pytestmark = [
 
 def get_roles(node: Node) -> dict[str, str]:
     """The roles of the router's backends, by URL."""
-    with _OPEN(f"{node.router}/workers", timeout=5) as answer:
+    with _OPEN(f"{node.router}/workers", timeout=scale(5)) as answer:
         return {w["url"]: w["worker_type"] for w in json.load(answer)["workers"]}
 
 
@@ -54,11 +55,11 @@ def test_the_router_gets_prefill_and_decode_ranks_with_their_roles() -> None:
         busy = threading.Thread(target=lambda: answers.append(ask(node.router, 60, max_tokens=60)))
         busy.start()
         load = f"http://{node.url(D)}/load"
-        node.wait("a request", lambda: json.load(_OPEN(load, timeout=5))["server_load"], 20)
+        node.wait("a request", lambda: json.load(_OPEN(load, timeout=scale(5)))["server_load"], 20)
         assert node.cli("restart", "d", "--yes").returncode == 0
         node.wait("d out", lambda: node.members()[D] == "out")
         assert list(get_roles(node).values()) == ["prefill"]
-        busy.join(60)
+        busy.join(scale(60))
         assert answers[0]["usage"]["completion_tokens"] == 60, "the pending request was cut off"
         node.wait_members(p="in", d="in")
         marks = [
@@ -142,7 +143,7 @@ def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_u
 
         def list_workers(key=KEY):
             request = urllib.request.Request(f"{node.router}/list_workers", None, {"Authorization": f"Bearer {key}"})
-            with _OPEN(request, timeout=5) as answer:
+            with _OPEN(request, timeout=scale(5)) as answer:
                 return sorted(json.load(answer)["urls"])
 
         node.wait_members(**dict.fromkeys(models, "in"))

@@ -14,6 +14,7 @@ from ruamel.yaml import YAML
 
 from tests.support.node_state import create_node_state
 from tests.support.pages import ROOT
+from tests.support.waiting import scale
 from yrnode.api.routes import READ_ROUTES
 from yrnode.cli import probe, run
 from yrnode.cli.daemon import estimate_stop_time
@@ -99,7 +100,11 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     where.write_text(UNIT.read_text("utf-8"))
     try:
         done = subprocess.run(
-            ["systemd-analyze", "verify", "--man=no", where], capture_output=True, text=True, timeout=60, check=False
+            ["systemd-analyze", "verify", "--man=no", where],
+            capture_output=True,
+            text=True,
+            timeout=scale(60),
+            check=False,
         )
     except FileNotFoundError:
         pytest.skip("no systemd-analyze here")

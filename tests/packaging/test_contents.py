@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.pages import FILE, ROOT, list_code_lines, list_links
 from tests.support.prometheus import load
+from tests.support.waiting import scale
 from yrnode.config.cluster import Cluster
 from yrnode.extras.deploy.wheels import PYTHONS, Pin, Platform, hash_file, parse_pins, select_wheels
 from yrnode.model.errors import CommandFailed
@@ -147,7 +148,7 @@ def script(kind: str, slot: str = "") -> str:
 
 @pytest.mark.parametrize("kind", ["setup", "deb", "rpm"])
 def test_scripts_have_valid_sh_syntax(kind: str) -> None:
-    subprocess.run(["sh", "-n"], input=script(kind), text=True, timeout=20, check=True)
+    subprocess.run(["sh", "-n"], input=script(kind), text=True, timeout=scale(20), check=True)
 
 
 def run_find_python(tmp_path: Path, found: str, **named: str) -> subprocess.CompletedProcess[str]:
@@ -165,7 +166,7 @@ def run_find_python(tmp_path: Path, found: str, **named: str) -> subprocess.Comp
     text = text.replace("/etc/yrnode/environment 2", f"{tmp_path}/environment 2")
     env = {k: v.replace("HERE", str(tmp_path)) for k, v in named.items()}
     return subprocess.run(
-        ["sh"], input=f"{text}\nfind_python", env=env, text=True, capture_output=True, timeout=20, check=False
+        ["sh"], input=f"{text}\nfind_python", env=env, text=True, capture_output=True, timeout=scale(20), check=False
     )
 
 

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import scale
+
 COMMON = Path(__file__).resolve().parents[2] / "packaging/scripts/common.sh"
 NOBODY = ("setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups", "--no-new-privs")
 WAIT = "import time; print(flush=True); time.sleep(60)"
@@ -43,5 +45,5 @@ def started(tmp_path: Path) -> Iterator[dict[str, int]]:
 
 def test_another_user_cannot_block_the_removal(started: dict[str, int], tmp_path: Path) -> None:
     script = f". {COMMON}; root={tmp_path}; daemons"
-    done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=20, check=True)
+    done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=scale(20), check=True)
     assert done.stdout.split() == [str(started["root's"])]

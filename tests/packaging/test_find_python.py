@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.support.pages import ROOT
+from tests.support.waiting import scale
 
 # This interpreter with another version, and without some modules.
 PYTHON = """#!{executable} -I
@@ -38,7 +39,7 @@ def run_make(host, programs, *arguments):
     (host / "tools/tail").symlink_to(shutil.which("tail"))
     env = {"PATH": f"{host}/shims:{host}/my bin:{host}/tools", "HOME": str(host)}
     argv = [shutil.which("make"), "--dry-run", "MAKE=:", *arguments]
-    return subprocess.run(argv, cwd=host, env=env, capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(argv, cwd=host, env=env, capture_output=True, text=True, timeout=scale(60), check=False)
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import wheelhouse
 from tests.packaging.host import CONFIG, KINDS, SETUP, Deb, Host, Rpm
 from tests.support.etcd import PARTS
 from tests.support.prometheus import PROMTOOL, needs_promtool
+from tests.support.waiting import scale
 from yrnode import __version__
 from yrnode.extras.deploy.wheels import PYTHONS, hash_file
 
@@ -27,7 +28,7 @@ NEXT = "99.1.0"
 def build(out: Path, *argv: str) -> Path:
     tool = ROOT / "packaging/tools/packages.py"
     done = subprocess.run(
-        [sys.executable, tool, "--out", out, *argv], capture_output=True, text=True, timeout=600, check=False
+        [sys.executable, tool, "--out", out, *argv], capture_output=True, text=True, timeout=scale(600), check=False
     )
     assert done.returncode == 0, done.stderr[-3000:]
     print(done.stdout)
@@ -260,7 +261,9 @@ def test_builds_are_reproducible_and_both_architectures_have_the_same_files(buil
     names = {}
     for arch, machine in wheelhouse.MACHINES.items():
         deb = built / f"yrnode_{__version__}-1_{arch}.deb"
-        listing = subprocess.run(["dpkg", "-c", deb], capture_output=True, text=True, timeout=60, check=True).stdout
+        listing = subprocess.run(
+            ["dpkg", "-c", deb], capture_output=True, text=True, timeout=scale(60), check=True
+        ).stdout
         files = [line.split()[5] for line in listing.splitlines()]
         other = set(wheelhouse.MACHINES.values()) - {machine}
         assert not [f for f in files if f.endswith(".whl") and other & set(re.findall("x86_64|aarch64", f))]
@@ -278,12 +281,16 @@ def test_the_rpm_matches_the_deb(built: Path) -> None:
 
     def query_rpm(machine: str, *argv: str) -> list[str]:
         file = built / f"yrnode-{__version__}-1.{machine}.rpm"
-        done = subprocess.run([*rpm.rpm, "-qp", *argv, file], capture_output=True, text=True, timeout=60, check=True)
+        done = subprocess.run(
+            [*rpm.rpm, "-qp", *argv, file], capture_output=True, text=True, timeout=scale(60), check=True
+        )
         return done.stdout.splitlines()
 
     for arch, machine in wheelhouse.MACHINES.items():
         deb = built / f"yrnode_{__version__}-1_{arch}.deb"
-        listing = subprocess.run(["dpkg", "-c", deb], capture_output=True, text=True, timeout=60, check=True).stdout
+        listing = subprocess.run(
+            ["dpkg", "-c", deb], capture_output=True, text=True, timeout=scale(60), check=True
+        ).stdout
         deb_files = {line.split()[5].removeprefix(".") for line in listing.splitlines() if not line.startswith("d")}
         listed = query_rpm(machine, "--qf", "[%{FILEMODES:perms} %{FILENAMES}\n]")
         rpm_files = {line.split()[1] for line in listed if not line.startswith("d")}
@@ -310,7 +317,7 @@ def test_scripts_pass_shellcheck(name: str) -> None:
         input=packages.script(name, name, "1"),
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=scale(60),
         check=False,
     )
     assert done.stdout == ""

@@ -10,6 +10,7 @@ import completions
 import manual
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.cli.main import COMMANDS, create_parser
 
 
@@ -63,7 +64,12 @@ def test_the_date_of_the_page_is_reproducible(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.skipif(not shutil.which("groff"), reason="no groff here")
 def test_groff_accepts_the_page(page: str) -> None:
     done = subprocess.run(
-        ["groff", "-man", "-ww", "-z", "-Tutf8"], input=page, capture_output=True, text=True, timeout=20, check=True
+        ["groff", "-man", "-ww", "-z", "-Tutf8"],
+        input=page,
+        capture_output=True,
+        text=True,
+        timeout=scale(20),
+        check=True,
     )
     assert done.stderr == ""
 
@@ -73,7 +79,7 @@ def completed(script: str, *words: str) -> list[str]:
     asked = " ".join(f"'{w}'" for w in words)
     ask = f"COMP_WORDS=({asked}); COMP_CWORD={len(words) - 1}\n_shtab_yrnode\nprintf '%s\\n' \"${{COMPREPLY[@]}}\""
     done = subprocess.run(
-        ["bash", "--norc"], input=f"{script}\n{ask}", capture_output=True, text=True, timeout=20, check=True
+        ["bash", "--norc"], input=f"{script}\n{ask}", capture_output=True, text=True, timeout=scale(20), check=True
     )
     return done.stdout.split()
 

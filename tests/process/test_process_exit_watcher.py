@@ -16,7 +16,7 @@ import pytest
 from tests.process.process_lab import ProcessLab, state_of
 from tests.support.pages import ROOT
 from tests.support.python_builds import remove_pidfd_functions
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import exit_watcher, instance_record, process_table
 from yrnode.process.adoption import adopt_instance
@@ -39,7 +39,7 @@ def child(*argv: str) -> process_table.ProcessInfo:
 async def seen(proc: process_table.ProcessInfo) -> tuple[ExitWatcher, ProcessExit]:
     future: asyncio.Future[ProcessExit] = asyncio.get_running_loop().create_future()
     found = ExitWatcher(proc, future.set_result)
-    return found, await asyncio.wait_for(future, 10)
+    return found, await asyncio.wait_for(future, scale(10))
 
 
 def without_pidfd(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,7 +164,9 @@ async def test_the_kernel_reports_an_exit_without_polling(process_lab: ProcessLa
     if whose == "own":
         instance = process_lab.start(LIVE)
     else:
-        subprocess.run([sys.executable, "-c", EARLIER, process_lab.home, LIVE], cwd=ROOT, check=True, timeout=60)
+        subprocess.run(
+            [sys.executable, "-c", EARLIER, process_lab.home, LIVE], cwd=ROOT, check=True, timeout=scale(60)
+        )
         instance = start_and_adopt(process_lab, process_lab.spec(LIVE), process_lab.exits.append)
         process_lab.instances.append(instance)
     with open(open_pidfd(instance.pid), "rb", buffering=0) as process:

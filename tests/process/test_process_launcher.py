@@ -8,7 +8,7 @@ import os
 import signal
 
 from tests.process.process_lab import ProcessLab, gone
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.process.exit import ProcessExit
 
 LAUNCHER = "setsid sh -c 'echo $$ > real; {real}' & while ! test -s real; do sleep 0.01; done; : >up; {then}"
@@ -80,7 +80,7 @@ async def test_the_main_process_is_watched_while_its_launcher_is_stopped(process
     # Only the parent of a process can read its exit code, and the launcher still exists.
     assert process_lab.exits == [ProcessExit()]
     # A stop does not wait for a process that cannot react.
-    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), 30) == []
+    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), scale(30)) == []
 
 
 async def killed_during_the_launch(lab: ProcessLab, then: str) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.tmpfs import tmpfs
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.process import instance_output
 from yrnode.process.log_rotation import (
     TAIL_BYTES,
@@ -87,7 +87,7 @@ def test_a_running_writer_loses_next_to_nothing(log: Path) -> None:
     with log.open("ab") as out:
         child = subprocess.Popen([sys.executable, "-S", "-c", WRITER, str(count)], stdout=out)
     done: list[int] = []
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + scale(60)
     while child.poll() is None:
         assert time.monotonic() < deadline
         done += [lost for lost in [rotate_log(log, 512 * KB, keep=1000)] if lost is not None]

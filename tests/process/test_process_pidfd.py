@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.pages import ROOT
 from tests.support.python_builds import remove_pidfd_functions
+from tests.support.waiting import scale
 from yrnode.process import pidfd, process_table
 from yrnode.process.stalled_connections import end_stalled_connections
 from yrnode.process.termination import signal_processes
@@ -42,7 +43,7 @@ def test_a_python_without_the_functions_still_uses_the_kernel(child, monkeypatch
         with open(pidfd.copy_descriptor(process.fileno(), 0), "rb") as copy:
             assert os.path.sameopenfile(copy.fileno(), child.stdin.fileno())
         pidfd.send_signal(child.pid, process.fileno(), signal.SIGTERM)
-        assert child.wait(10) == -signal.SIGTERM
+        assert child.wait(scale(10)) == -signal.SIGTERM
         with pytest.raises(ProcessLookupError):
             pidfd.send_signal(child.pid, process.fileno(), signal.SIGTERM)
 
@@ -55,7 +56,7 @@ def test_an_old_kernel_or_a_filter_prevents_no_signal(child, monkeypatch, refuse
     process = process_table.read_process(child.pid)
     assert end_stalled_connections(process) == 0
     assert signal_processes([process], signal.SIGKILL) == 1
-    assert child.wait(10) == -signal.SIGKILL
+    assert child.wait(scale(10)) == -signal.SIGKILL
 
 
 def test_no_other_file_uses_a_function_that_some_builds_lack():

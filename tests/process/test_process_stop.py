@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.process_lab import PATH, ProcessLab, gone, state_of
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.process import instance_record, ownership, process_table
 from yrnode.process.cleanup.shared_memory import remove_instance_memory
 from yrnode.process.exit import ProcessExit
@@ -30,7 +30,7 @@ IGNORE_TERM = "trap '' TERM; : >up; while :; do sleep 60; done"
 
 async def test_an_instance_ends_after_sigterm(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(UP)
-    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), 30) == []
+    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), scale(30)) == []
     assert await process_lab.wait_for_exits() == [ProcessExit(signal=15)]
     assert instance.watched_pids == set()
 
@@ -158,7 +158,7 @@ async def test_a_zombie_counts_as_ended(process_lab: ProcessLab) -> None:
 async def test_an_instance_that_has_ended_stops_immediately(process_lab: ProcessLab) -> None:
     instance = process_lab.start("exit 0")
     await process_lab.wait_for_exits()
-    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), 30) == []
+    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), scale(30)) == []
 
 
 async def test_all_processes_are_read_only_once_if_the_instance_has_ended(
@@ -223,7 +223,7 @@ def test_a_later_process_with_the_same_pid_gets_no_signal() -> None:
     signal_processes([earlier], signal.SIGKILL)
     assert child.poll() is None
     signal_processes([proc, proc], signal.SIGKILL)
-    assert child.wait(10) == -9
+    assert child.wait(scale(10)) == -9
     signal_processes([proc], signal.SIGKILL)
     assert len(os.listdir("/proc/self/fd")) == before
 
@@ -237,7 +237,7 @@ def test_signals_are_sent_without_pidfds(monkeypatch: pytest.MonkeyPatch) -> Non
     proc = process_table.read_process(child.pid)
     assert proc is not None
     signal_processes([proc], signal.SIGKILL)
-    assert child.wait(10) == -9
+    assert child.wait(scale(10)) == -9
 
 
 MAP = """

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 from tests.support.pages import ROOT
+from tests.support.waiting import scale
 
 PROGRAM = """
 import asyncio, json, os, subprocess, sys
@@ -41,7 +42,9 @@ asyncio.run(main())
 
 
 def test_orphans_are_reaped_and_watched_children_keep_their_exit_code() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=ROOT, capture_output=True, timeout=60, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], cwd=ROOT, capture_output=True, timeout=scale(60), check=False
+    )
     assert done.returncode == 0, done.stderr.decode()
     found = json.loads(done.stdout)
     assert found["parent"] == found["me"]

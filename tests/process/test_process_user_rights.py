@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.attacker import UID, needs_root, open_directory
+from tests.support.waiting import scale
 from yrnode.model.spec import Account
 from yrnode.process.directories import allow_connecting, give_tree
 from yrnode.process.log_rotation import rotate_log
@@ -40,12 +41,12 @@ def test_other_threads_keep_their_rights(place: Path) -> None:
 
     def read_secret() -> None:
         started.set()
-        acting.wait(30)
+        acting.wait(scale(30))
         read.append(secret.read_text())
 
     other = threading.Thread(target=read_secret)
     other.start()
-    started.wait(30)
+    started.wait(scale(30))
     with use_rights_of(ACCOUNT):
         acting.set()
         other.join()
@@ -100,7 +101,7 @@ def test_a_pipe_in_etcds_data_does_not_block_yrnode(place: Path, name: str) -> N
 
     using = threading.Thread(target=use, daemon=True)
     using.start()
-    using.join(30)
+    using.join(scale(30))
     assert not using.is_alive()
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.process import standby_template
 
 SERVER = """
@@ -74,7 +75,7 @@ def run_server(directory: Path, *, has_template=True, at_import="", at_start="")
     ) as server:
         try:
             # The output ends with the last process, so no template is left.
-            output, errors = server.communicate(timeout=120)
+            output, errors = server.communicate(timeout=scale(120))
         except subprocess.TimeoutExpired:
             os.killpg(server.pid, 9)
             raise

@@ -22,7 +22,7 @@ from aiohttp import web
 from tests.support.ascend import PROXY, build_env, find_installation
 from tests.support.ascend_releases import RELEASES
 from tests.support.etcd import free_ports
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.routing import Backend, Role
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.programs.router.router_api import RouterError
@@ -126,7 +126,7 @@ class ProxyWithServers:
         self.release.set()
         # Its workers would outlive it.
         os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait(30)
+        self.process.wait(scale(30))
         for runner in self.runners:
             await runner.cleanup()
 
@@ -184,7 +184,7 @@ async def test_a_backend_returns_after_a_poll_without_an_answer(lab: ProxyWithSe
     await lab.client.remove_backend(lab.dead_d, 2.0)
     with socket.create_server((HOST, urlsplit(lab.dead_d.url).port)) as silent:
         await lab.client.add_backend(lab.dead_d, 2.0)
-        silent.settimeout(20)
+        silent.settimeout(scale(20))
         connection, _ = await asyncio.to_thread(silent.accept)
     with connection:
         await lab.serve(lab.dead_d)

@@ -20,6 +20,7 @@ import pytest
 
 from tests.support.etcd import ETCD_34, ETCD_35, Etcd, start_etcd
 from tests.support.exits import explain_exit
+from tests.support.waiting import scale
 from yrnode.model.cause import Cause, Reason
 from yrnode.process.exit import ProcessExit
 
@@ -129,7 +130,7 @@ def start(etcd: Etcd) -> Cause | None:
         return None
     except AssertionError:
         assert etcd.process is not None
-        code = etcd.process.wait(30)
+        code = etcd.process.wait(scale(30))
         return explain_exit(
             "etcd", ProcessExit(code=code), False, etcd.log.read_text().splitlines(), data_dir=etcd.directory / "data"
         )

@@ -13,6 +13,7 @@ import pytest
 from tests.programs.conftest import by_name
 from tests.support.etcd import ETCD_34, ETCD_35, free_port
 from tests.support.exits import explain_exit
+from tests.support.waiting import scale
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.limits import MAX_TEXT_LENGTH
 from yrnode.process.exit import ProcessExit
@@ -101,7 +102,7 @@ def test_a_real_etcd_that_cannot_start(demo_host: Host, tmp_path: Path, binary: 
         env["ETCD_NAME"] = "x"
     if case == "unknown":
         argv.append("--no-such-flag=1")
-    done = subprocess.run(argv, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=20, check=False)
+    done = subprocess.run(argv, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=scale(20), check=False)
     found = explain_exit("etcd", ProcessExit(code=done.returncode), False, (done.stdout + done.stderr).splitlines())
     expected = {
         "shadowed": (R.CONFIGURATION, "conflicting environment variable"),
@@ -203,7 +204,7 @@ def test_a_real_dscli_with_an_unknown_flag(tmp_path: Path, demo_host: Host) -> N
         pytest.skip("no dscli")
     where = ["--worker_address", f"127.0.0.1:{free_port()}", "--etcd_address", f"127.0.0.1:{free_port()}"]
     argv = [dscli, "start", "-t", "30", "-d", str(tmp_path), "-w", *where, "--foo_bar", "1"]
-    done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=scale(60), check=False)
     found = explain_exit(
         "worker",
         ProcessExit(code=done.returncode),

@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 
 from tests.support.etcd import free_port
+from tests.support.waiting import scale
 from yrnode.config.cluster import Cluster
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.routing import Backend, Role
@@ -132,7 +133,7 @@ async def test_a_request_without_an_answer_times_out(connect, make: Make) -> Non
     client = await connect(Server("", hang=True), make)
     for ask in (client.list_backends(0.3), client.add_backend(DECODE, 0.3), client.remove_backend(DECODE, 0.3)):
         with pytest.raises(RouterError, match=r"no answer within 0\.3 s"):
-            await asyncio.wait_for(ask, 30)
+            await asyncio.wait_for(ask, scale(30))
 
 
 @pytest.mark.parametrize("make", [proxy, vllm_router])

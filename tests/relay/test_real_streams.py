@@ -12,6 +12,7 @@ import pytest
 
 from tests.support import recited, vllm
 from tests.support.relayed_node import relayed
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(3000)]
 TOOLS = Path(__file__).parents[1] / "tools"
@@ -66,7 +67,7 @@ def test_ten_kills_lose_no_stream_with_tools(group, tmp_path):
                     node.wait("the fault", lambda: node.status()["service"]["state"] != "serving")
                     node.wait_for_state()
                 (tmp_path / "stop").touch()
-                outcomes = json.loads(clients.communicate(timeout=300)[0])
+                outcomes = json.loads(clients.communicate(timeout=scale(300))[0])
             finally:
                 clients.kill()
         counts = node.read_counts()

@@ -12,6 +12,7 @@ import pytest
 from tests.support.certs import Certs
 from tests.support.commands import call_yrnode
 from tests.support.etcd import PASSWORD, Etcd, enable_auth, free_port
+from tests.support.waiting import scale
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError
@@ -89,7 +90,7 @@ def test_tls_files_that_cannot_be_used_are_named(
     (tmp_path / "text").write_text("a certificate\n")
     if "passphrase" in fault:
         words = ["openssl", "ec", "-aes128", "-passout", "pass:secret", "-in", certs.key("client"), "-out", "locked"]
-        subprocess.run(words, cwd=tmp_path, check=True, capture_output=True, timeout=30)
+        subprocess.run(words, cwd=tmp_path, check=True, capture_output=True, timeout=scale(30))
     tls, line = (
         text.replace("{tmp}", str(tmp_path)).replace("{certs}", str(certs.dir)) for text in TLS_PROBLEMS[fault]
     )

@@ -19,7 +19,7 @@ from tests.store.conftest import (
 )
 from tests.support.etcd import Etcd
 from tests.support.proxy import proxy_to
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected, StoreUnavailable
 from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Put, absent, mod_is, not_put_since, value_is
 
@@ -316,7 +316,7 @@ async def test_a_watch_without_a_listing_begins_with_the_existing_keys(
     await store.put(prefix + "b", b"1")
     await store.put(prefix + "a", b"2")
     async with open_watch(store, prefix) as watch:
-        batch = await asyncio.wait_for(anext(watch), 30)
+        batch = await asyncio.wait_for(anext(watch), scale(30))
         assert list_values(batch) == [(prefix + "b", b"1"), (prefix + "a", b"2")]
 
 
@@ -325,7 +325,7 @@ async def test_the_events_of_a_transaction_arrive_together(connect: StoreFactory
     await store.put(prefix + "gone", b"")
     async with open_watch(store, prefix, await store.list(prefix)) as watch:
         await store.txn([], [Put(prefix + "a", b"1"), Delete(prefix + "gone"), Put(prefix + "b", b"2")])
-        batch = await asyncio.wait_for(anext(watch), 30)
+        batch = await asyncio.wait_for(anext(watch), scale(30))
         assert sorted(list_values(batch), key=str) == sorted(
             [(prefix + "a", b"1"), (prefix + "gone", None), (prefix + "b", b"2")], key=str
         )
@@ -336,7 +336,7 @@ async def test_all_events_that_have_arrived_are_one_batch(connect: StoreFactory,
     async with open_watch(store, prefix, await store.list(prefix)) as watch:
         last = [await store.put(f"{prefix}{i}", b"x") for i in range(20)][-1]
         await until(lambda: watch._store_version == last)
-        batch = await asyncio.wait_for(anext(watch), 30)
+        batch = await asyncio.wait_for(anext(watch), scale(30))
         assert [event.key for event in batch] == [f"{prefix}{i}" for i in range(20)]
         await store.put(prefix, b"more")
         await until(lambda: watch._store_version > last)
@@ -360,7 +360,7 @@ async def test_closing_the_store_ends_its_watches(connect: StoreFactory, etcd: E
     await asyncio.sleep(0)
     await store.close()
     with pytest.raises(StopAsyncIteration):
-        await asyncio.wait_for(waiting, 30)
+        await asyncio.wait_for(waiting, scale(30))
     with pytest.raises(StoreUnavailable, match="closed"):
         await store.get(prefix)
 
@@ -415,7 +415,7 @@ async def test_a_watch_lists_again_after_a_compaction(connect: StoreFactory, etc
         etcd.call("kv/compaction", {"revision": str(last), "physical": True})
         await proxy.open()
 
-        batch = await asyncio.wait_for(anext(watch), 30)
+        batch = await asyncio.wait_for(anext(watch), scale(30))
         assert list_values(batch) == [
             (prefix + "new", b"2"),
             (prefix + "replaced", b"3"),
@@ -436,7 +436,7 @@ async def test_a_watch_from_a_compacted_listing_delivers_the_difference(
     last = await store.put(prefix + "new", b"2")
     etcd.call("kv/compaction", {"revision": str(last)})
     async with open_watch(store, prefix, listing) as watch:
-        batch = await asyncio.wait_for(anext(watch), 30)
+        batch = await asyncio.wait_for(anext(watch), scale(30))
         assert list_values(batch) == [(prefix + "new", b"2"), (prefix + "gone", None)]
 
 
@@ -495,7 +495,7 @@ async def test_a_frozen_etcd_is_reported_as_unavailable(connect: StoreFactory, o
             store.lease_revoke(1),
             store.status(),
         )
-        for error in await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), DEADLINE_S):
+        for error in await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), scale(DEADLINE_S)):
             assert isinstance(error, StoreUnavailable)
             assert "no answer in time" in str(error)
             assert own_etcd.url in str(error)
@@ -534,7 +534,7 @@ async def test_a_watch_detects_that_etcd_lost_its_data(
             revision = await direct.put("/other", b"")
         await proxy.open()
 
-        batch = await asyncio.wait_for(anext(watch), 30)
+        batch = await asyncio.wait_for(anext(watch), scale(30))
         assert list_values(batch) == [(prefix + "b", b"new"), (prefix + "a", None)]
         await direct.put(prefix + "end", b"")
         assert list_values(await read_events_until(watch, prefix + "end")) == [(prefix + "end", b"")]

@@ -11,6 +11,7 @@ import pytest
 
 from tests.store.conftest import FAST
 from tests.support.etcd import Etcd, free_port
+from tests.support.waiting import scale
 from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError
 from yrnode.store.connect import check_client_settings, connect
@@ -24,7 +25,7 @@ FILE = "cluster: c\nnodes: {n0: {address: 127.0.0.1}}\ngroups: {serve: {ranks: {
 def run(code: str, **env: str) -> subprocess.CompletedProcess[str]:
     clean = {name: value for name, value in os.environ.items() if name not in SWITCHES}
     words = [sys.executable, "-c", code]
-    return subprocess.run(words, env={**clean, **env}, capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(words, env={**clean, **env}, capture_output=True, text=True, timeout=scale(60), check=False)
 
 
 def test_the_import_leaves_no_variables_for_child_processes() -> None:

@@ -26,7 +26,7 @@ from tests.store.conftest import (
 )
 from tests.support.etcd import Etcd, free_port, start_etcd
 from tests.support.proxy import proxy_to
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.store import etcd3_client, http_transport, transport, wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreError, StoreRejected, StoreUnavailable
@@ -258,7 +258,7 @@ async def test_proxies_of_the_environment_are_ignored(
 
 def test_the_interface_does_not_import_an_http_client() -> None:
     code = "import sys, yrnode.store.operations, yrnode.store.watch; sys.exit('aiohttp' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], timeout=30, check=False).returncode == 0
+    assert subprocess.run([sys.executable, "-c", code], timeout=scale(30), check=False).returncode == 0
 
 
 def test_the_etcd_of_a_failed_test_is_killed(etcd_binary: Path, tmp_path: Path) -> None:

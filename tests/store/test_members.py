@@ -9,7 +9,7 @@ import pytest
 
 from tests.store.conftest import NODE_USER, OpenLease, StoreFactory, open_watch, read_events_until
 from tests.support.etcd import Etcd, enable_auth
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
@@ -28,7 +28,7 @@ def leader_of(etcds: list[Etcd]) -> Etcd:
 
 async def write(store: Store, key: str, value: bytes) -> int:
     """Repeat a put until it succeeds. Return the number of failures."""
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + scale(30)
     for failures in range(100):
         try:
             await store.put(key, value)

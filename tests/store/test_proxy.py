@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.etcd import free_port
 from tests.support.proxy import proxy_to
+from tests.support.waiting import scale
 
 
 @pytest.mark.parametrize("loop_steps", range(8))
@@ -23,4 +24,4 @@ async def test_a_cut_closes_a_connection_at_every_stage_of_its_acceptance(loop_s
                 await asyncio.sleep(0)
             await proxy.cut()
             with suppress(ConnectionResetError):
-                assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 1), 10) == b""
+                assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 1), scale(10)) == b""

@@ -19,6 +19,7 @@ from tests.store.conftest import (
 )
 from tests.support.certs import Certs
 from tests.support.etcd import PASSWORD, Etcd, enable_auth, start_etcd
+from tests.support.waiting import scale
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreRejected, StoreUnavailable
 from yrnode.store.etcd import Store
@@ -148,7 +149,7 @@ async def test_an_expired_token_is_replaced(connect: StoreFactory, own_etcd: Etc
         revision = await put_when_available(store, prefix + "b", b"2")
         await read_events_until(watch, prefix + "b")
     # Each use of a token extends its validity, so there are pauses between the requests.
-    token, deadline = store._transport._token, time.monotonic() + 30  # type: ignore[attr-defined]
+    token, deadline = store._transport._token, time.monotonic() + scale(30)  # type: ignore[attr-defined]
     while store._transport._token == token:  # type: ignore[attr-defined]
         assert time.monotonic() < deadline
         await asyncio.sleep(2.5)

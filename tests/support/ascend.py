@@ -13,6 +13,7 @@ from pathlib import Path
 
 from tests.support.cluster_file import node_file
 from tests.support.node import BIN, yrnode
+from tests.support.waiting import scale
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE = ROOT / "tests" / "tools" / "ascend_lab" / "ascend_lab"
@@ -70,7 +71,7 @@ class AscendLab:
         blockers = [f for f in findings if f["name"].startswith("vllm-ascend") and f["severity"] == "blocker"]
         for command in filter(None, (finding.get("command") for finding in blockers)):
             assert str(self.dir) in command, "it would change the shared installation"
-            subprocess.run(["sh", "-c", command], check=True, timeout=60)
+            subprocess.run(["sh", "-c", command], check=True, timeout=scale(60))
         return [finding["message"] for finding in blockers if not finding.get("command")]
 
     def probe(self, renders: Sequence[Path], *, level=1, model="glm5", ranks: Sequence[str] = ()):
@@ -80,7 +81,9 @@ class AscendLab:
         """
         words = [self.dir / "bin" / "ascend-probe", *renders, "--level", str(level), "--model", model]
         words += [f"--rank={pattern}" for pattern in ranks]
-        done = subprocess.run(words, capture_output=True, text=True, env=build_env(), timeout=1800, check=False)
+        done = subprocess.run(
+            words, capture_output=True, text=True, env=build_env(), timeout=scale(1800), check=False
+        )
         results = [json.loads(line) for line in done.stdout.splitlines() if line.startswith('{"render"')]
         assert results, done.stderr[-3000:]
         assert done.returncode == any(result["error"] for result in results), done.stderr[-3000:]
@@ -96,7 +99,7 @@ def list_named_releases(example):
 def render(cluster_file, directory):
     words = [BIN / "yrnode", "render", "--all", "-o", "json", "--config", cluster_file]
     path = directory / f"{cluster_file.stem}.json"
-    path.write_bytes(subprocess.run(words, capture_output=True, check=True, timeout=60).stdout)
+    path.write_bytes(subprocess.run(words, capture_output=True, check=True, timeout=scale(60)).stdout)
     return path
 
 
@@ -133,7 +136,7 @@ def create_lab(release, directory: Path) -> AscendLab:
     (installation / "cache").mkdir(exist_ok=True)
     (directory / "cache").symlink_to(installation / "cache")
     lab = AscendLab(release, directory)
-    subprocess.run([lab.python, "-m", "ascend_lab.models"], check=True, timeout=120)
+    subprocess.run([lab.python, "-m", "ascend_lab.models"], check=True, timeout=scale(120))
     return lab
 
 

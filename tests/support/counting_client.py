@@ -11,6 +11,7 @@ import urllib.request
 import pytest
 
 from tests.support.node import open_url
+from tests.support.waiting import scale
 from yrnode.model.traffic import WINDOW_S
 
 PERIOD_S = 0.5
@@ -23,7 +24,7 @@ def stream_answer(endpoint, tokens):
     data = json.dumps({**body, "stream": True, "ignore_eos": True}).encode()
     request = urllib.request.Request(f"{endpoint['url']}/completions", data, {"Content-Type": "application/json"})
     sent_at = time.monotonic()
-    with open_url(request, timeout=120) as answer:
+    with open_url(request, timeout=scale(120)) as answer:
         answer.readline()
         first_token_s = time.monotonic() - sent_at
         assert b"[DONE]" in answer.read()
@@ -34,7 +35,9 @@ def stream_answer(endpoint, tokens):
 def open_request(base, **body):
     """Request a completion. The client leaves after the block, without reading the answer."""
     data = json.dumps({"model": "demo", "ignore_eos": True, **body})
-    with contextlib.closing(http.client.HTTPConnection(base.removeprefix("http://"), timeout=120)) as connection:
+    with contextlib.closing(
+        http.client.HTTPConnection(base.removeprefix("http://"), timeout=scale(120))
+    ) as connection:
         connection.request("POST", "/v1/completions", data, {"Content-Type": "application/json"})
         yield
 

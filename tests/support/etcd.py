@@ -21,7 +21,7 @@ from typing import Any
 
 from tests.support.certs import Certs
 from tests.support.ports import allocate_ports
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.config.programs import list_programs
 
 
@@ -207,10 +207,10 @@ class Etcd:
         self.process.send_signal(number)
         self.process.send_signal(signal.SIGCONT)
         try:
-            self.process.wait(30)
+            self.process.wait(scale(30))
         except subprocess.TimeoutExpired:
             self.process.kill()
-            self.process.wait(30)
+            self.process.wait(scale(30))
 
 
 @contextmanager

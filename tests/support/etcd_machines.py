@@ -16,6 +16,7 @@ from tests.support.changing_cluster import ChangingCluster, NodeWithOwnFile, sup
 from tests.support.cluster_file import NO_PROBES, REMOVED, cluster_file, fake_group, name_nodes
 from tests.support.etcd import ETCD_35, ETCDCTL
 from tests.support.revisions import run_command
+from tests.support.waiting import scale
 
 CLIENT_PORT, RANK_PORT = 21000, 21010
 CERTS = "ca/all/certs"
@@ -62,7 +63,7 @@ class EtcdMachines(ChangingCluster, netns.NetCluster):
         url = f"{'https' if files else 'http'}://{netns.address(int(on[1:]))}:{CLIENT_PORT}"
         options = [f"--endpoints={url}", *(f"--{flag}={self.dir / CERTS / file}" for flag, file in files.items())]
         argv = [*self.switch.nodes[on].prefix, str(ETCDCTL), *options, "-w", "json", *words]
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(60), check=False)
         return json.loads(done.stdout or "{}")
 
     def wait_for_members(self, *nodes: str) -> None:

@@ -10,10 +10,11 @@ from tests.support.etcd import ETCDCTL
 from tests.support.keys import etcd_url
 from tests.support.node import RunningNode
 from tests.support.revisions import read_file
+from tests.support.waiting import scale
 
 
 def etcdctl(*words: str) -> None:
-    subprocess.run([str(ETCDCTL), *words], check=True, capture_output=True, timeout=30)
+    subprocess.run([str(ETCDCTL), *words], check=True, capture_output=True, timeout=scale(30))
 
 
 def copy_store(node: RunningNode, copy: Path) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from tests.api.api_thread import ask, connect
 from tests.support.node import RunningNode
+from tests.support.waiting import scale
 
 FLOODS = (
     b"POST /control/stop HTTP/1.1\r\nHost: localhost\r\n\r\n",
@@ -41,5 +42,5 @@ def flooded(node: RunningNode) -> Iterator[None]:
         finally:
             over.set()
             for t in threads:
-                t.join(30)
+                t.join(scale(30))
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))

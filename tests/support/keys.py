@@ -15,6 +15,7 @@ from typing import Any
 from tests.support.background_thread import run_in_thread
 from tests.support.etcd import encoded, post
 from tests.support.node import RunningNode
+from tests.support.waiting import scale
 
 
 def etcd_url(node: RunningNode) -> str:
@@ -58,7 +59,7 @@ def hold_worker_state(node: RunningNode, state: str) -> Iterator[None]:
     address = node.component("worker")["checks"]["registration"]["detail"].rpartition(": ")[0]
 
     def hold(over: threading.Event) -> None:
-        connection = http.client.HTTPConnection(etcd_url(node).removeprefix("http://"), timeout=5)
+        connection = http.client.HTTPConnection(etcd_url(node).removeprefix("http://"), timeout=scale(5))
         while not over.wait(0.002):
             value = f"{time.time_ns()};{state}"
             body = {

@@ -18,6 +18,7 @@ import pytest
 from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import ClusterFile
 from tests.support.node import RunningNode
+from tests.support.waiting import scale
 from yrnode.cli.client import UnixConnection
 from yrnode.config.paths import CONTROL_SOCKET
 
@@ -54,7 +55,7 @@ class Namespace:
         self.prefix = ("nsenter", f"--net=/proc/{self.pid}/ns/net", "--")
 
     def run(self, *words: str) -> None:
-        subprocess.run([*self.prefix, *words], check=True, capture_output=True, timeout=10)
+        subprocess.run([*self.prefix, *words], check=True, capture_output=True, timeout=scale(10))
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
@@ -67,7 +68,7 @@ class Namespace:
                 _set_namespace(outside.fileno())
 
     def close(self) -> None:
-        self._holder.communicate(timeout=10)
+        self._holder.communicate(timeout=scale(10))
 
 
 class Switch:

@@ -19,7 +19,7 @@ from ruamel.yaml import YAML
 
 from tests.support.etcd import PARTS, free_port
 from tests.support.node import RunningNode, open_url
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 
 PACKAGING = Path(__file__).parents[2] / "packaging"
 ALERTS = PACKAGING / "prometheus/alerts.yaml"
@@ -116,7 +116,7 @@ class Prometheus:
         whole.rename(self._targets)
 
     def _get(self, path: str) -> Any:
-        with open_url(self.url + path, timeout=5) as response:
+        with open_url(self.url + path, timeout=scale(5)) as response:
             return json.load(response)["data"]
 
     def firing(self) -> list[dict[str, str]]:
@@ -174,7 +174,7 @@ def prometheus(
         finally:
             child.terminate()
             try:
-                child.wait(20)
+                child.wait(scale(20))
             except subprocess.TimeoutExpired:
                 child.kill()
-                child.wait(30)
+                child.wait(scale(30))

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from tests.support.etcd import free_port
+from tests.support.waiting import scale
 
 T = TypeVar("T")
 
@@ -140,7 +141,7 @@ class Switched:
         return proxy
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(30)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(scale(30))
 
     def cut(self) -> None:
         self._run(self._proxy.cut())
@@ -166,7 +167,7 @@ class Switched:
     def close(self) -> None:
         self.cut()
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(30)
+        self._thread.join(scale(30))
         self._loop.close()
 
 

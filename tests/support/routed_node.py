@@ -12,6 +12,7 @@ from typing import Any
 
 from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode, manage, open_url
+from tests.support.waiting import scale
 
 FAKE_PROXY = Path(__file__).with_name("ascend_proxy.py")
 PROXY = os.environ.get("YRNODE_ASCEND_PROXY", str(FAKE_PROXY))
@@ -57,7 +58,7 @@ def list_proxy_servers(url: str) -> set[str]:
     """The servers that the proxy itself lists."""
     data = json.dumps({"type": "prefill", "instances": []}).encode()
     headers = {"Content-Type": "application/json"}
-    with open_url(urllib.request.Request(f"{url}/instances/add", data, headers), timeout=30) as answer:
+    with open_url(urllib.request.Request(f"{url}/instances/add", data, headers), timeout=scale(30)) as answer:
         found = json.load(answer)
     return {*found["current_prefill_instances"], *found["current_decode_instances"]}
 

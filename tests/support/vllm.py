@@ -18,6 +18,7 @@ import pytest
 
 from tests.support.cluster_file import ClusterFile, node_file
 from tests.support.node import RunningNode, open_url
+from tests.support.waiting import scale
 from yrnode.process import process_table
 from yrnode.process.instance import SHARED_MEMORY_PREFIXES, list_mapped_memory
 
@@ -73,7 +74,7 @@ def ask(base: str, seconds: float, **body: Any) -> dict[str, Any]:
 
 
 def page(base: str) -> bytes:
-    with open_url(f"{base}/metrics", timeout=10) as answer:
+    with open_url(f"{base}/metrics", timeout=scale(10)) as answer:
         return answer.read()
 
 
@@ -84,7 +85,7 @@ def series(text: bytes) -> dict[str, str]:
 
 
 def load(base: str) -> int:
-    with open_url(f"{base}/load", timeout=10) as answer:
+    with open_url(f"{base}/load", timeout=scale(10)) as answer:
         return json.load(answer)["server_load"]
 
 

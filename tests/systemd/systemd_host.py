@@ -22,6 +22,7 @@ import pytest
 from tests.support.cluster_file import ClusterFile
 from tests.support.etcd import ETCD
 from tests.support.node import BIN, RunningNode, open_url
+from tests.support.waiting import scale
 from yrnode.extras.deploy.on_host.environment import SERVICE_PATH
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -39,7 +40,7 @@ class SystemdHost:
         paths = dict.fromkeys(str(p) for p in (ROOT, Path(sys.base_prefix), *bind))
         env = {**os.environ, "YRNODE_BOX_BIND": " ".join(paths), "YRNODE_BOX_INIT": init}
         started = subprocess.run(
-            [SCRIPT, "start", self.dir], env=env, capture_output=True, text=True, timeout=60, check=False
+            [SCRIPT, "start", self.dir], env=env, capture_output=True, text=True, timeout=scale(60), check=False
         )
         if started.returncode:
             self.close()
@@ -57,7 +58,7 @@ class SystemdHost:
                 raise OSError(ctypes.get_errno(), "setns")
 
     def in_net(self, function: Callable[[], Any]) -> Any:
-        return self._net.submit(function).result(30)
+        return self._net.submit(function).result(scale(30))
 
     def run(self, *words: str, stdin: str = "", check: bool = True, timeout: float = 60) -> str:
         done = subprocess.run(
@@ -65,7 +66,7 @@ class SystemdHost:
             input=stdin,
             capture_output=True,
             text=True,
-            timeout=timeout,
+            timeout=scale(timeout),
             check=False,
         )
         assert not check or done.returncode == 0, f"{words}: {done.stderr}"
@@ -96,7 +97,7 @@ class SystemdHost:
     def close(self) -> None:
         if hasattr(self, "_net"):
             self._net.shutdown()
-        subprocess.run([SCRIPT, "stop", self.dir], capture_output=True, timeout=60, check=False)
+        subprocess.run([SCRIPT, "stop", self.dir], capture_output=True, timeout=scale(60), check=False)
         with contextlib.suppress(FileNotFoundError):
             self.dir.rmdir()
 
@@ -158,7 +159,7 @@ class Service(RunningNode):
             while not over.is_set():
                 request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
                 try:
-                    with open_url(request, timeout=10) as response:
+                    with open_url(request, timeout=scale(10)) as response:
                         answers.append("ok" if json.load(response)["choices"] else "empty")
                 except OSError as e:
                     answers.append(repr(e))
@@ -171,7 +172,7 @@ class Service(RunningNode):
             yield answers
         finally:
             over.set()
-            thread.join(20)
+            thread.join(scale(20))
 
     def close(self) -> None:
         self.box.close()

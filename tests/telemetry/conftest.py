@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import scale
+
 
 @pytest.fixture
 def run_in_journal():
@@ -18,7 +20,9 @@ def run_in_journal():
         status = os.fstat(write)
         env = {**os.environ, "JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}"}
         try:
-            subprocess.run([sys.executable, "-c", script, *args], stderr=write, env=env, timeout=20, check=True)
+            subprocess.run(
+                [sys.executable, "-c", script, *args], stderr=write, env=env, timeout=scale(20), check=True
+            )
         finally:
             os.close(write)
         with os.fdopen(read, "rb") as f:

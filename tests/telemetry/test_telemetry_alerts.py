@@ -18,6 +18,7 @@ from tests.support.prometheus import (
     needs_promtool,
     unknown,
 )
+from tests.support.waiting import scale
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
 
 PAGE = """# TYPE yrnode_peer_up gauge
@@ -30,7 +31,7 @@ yrnode_restarts_total{node="n0",reason="hung"} 0
 
 
 def run_promtool(*args):
-    return subprocess.run([PROMTOOL, *args], capture_output=True, text=True, timeout=300, check=False)
+    return subprocess.run([PROMTOOL, *args], capture_output=True, text=True, timeout=scale(300), check=False)
 
 
 @needs_promtool

@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.limits import MAX_TEXT_LENGTH
@@ -208,7 +209,7 @@ emit(EventType.RECOVERED)
 @pytest.mark.parametrize(("events", "delayed", "lost"), [(20, 20, 0), (150, 99, 51)])
 def test_delayed_events_are_written_when_a_full_disk_has_room_again(path, events, delayed, lost):
     argv = [sys.executable, "-c", _FULL_DISK, str(path), str(events)]
-    child = subprocess.run(argv, capture_output=True, text=True, timeout=30, check=False)
+    child = subprocess.run(argv, capture_output=True, text=True, timeout=scale(30), check=False)
     assert child.returncode == 0, child.stderr
     failure, recovery = child.stdout.splitlines()
     assert str(path) in failure
@@ -219,7 +220,7 @@ def test_delayed_events_are_written_when_a_full_disk_has_room_again(path, events
 
 async def take(subscription, count):
     events = (event async for event in subscription if event is not None)
-    return [await asyncio.wait_for(events.__anext__(), 30) for _ in range(count)]
+    return [await asyncio.wait_for(events.__anext__(), scale(30)) for _ in range(count)]
 
 
 async def test_subscribers_get_past_and_new_events():

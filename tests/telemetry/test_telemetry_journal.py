@@ -5,6 +5,7 @@ import socket
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.telemetry.events import EventLog, build_journal_fields
@@ -31,7 +32,7 @@ def decode(data: bytes) -> dict[str, str]:
 def journal(tmp_path):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as s:
         s.bind(str(tmp_path / "journal"))
-        s.settimeout(5)
+        s.settimeout(scale(5))
         yield s
 
 
@@ -62,7 +63,7 @@ def test_records_are_sent_again_after_a_restart_of_the_journal(tmp_path):
             s.bind(path)
             # The first record after a restart may find that the old socket is closed.
             assert sender.send({"MESSAGE": "again"}) or sender.send({"MESSAGE": "again"})
-            s.settimeout(5)
+            s.settimeout(scale(5))
             assert decode(s.recv(1000)) == {"MESSAGE": "again"}
         os.unlink(path)
         assert not sender.send({"MESSAGE": "dropped"})

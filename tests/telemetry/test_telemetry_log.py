@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import scale
+
 SCRIPT = """
 import logging
 from yrnode.telemetry.log import configure_logging
@@ -26,7 +28,9 @@ except KeyError:
 
 
 def run(script=SCRIPT, **options):
-    child = subprocess.run([sys.executable, "-c", script], stderr=subprocess.PIPE, timeout=20, check=False, **options)
+    child = subprocess.run(
+        [sys.executable, "-c", script], stderr=subprocess.PIPE, timeout=scale(20), check=False, **options
+    )
     assert child.returncode == 0, child.stderr
     return child.stderr.decode().splitlines()
 
@@ -76,7 +80,7 @@ def test_a_stderr_that_cannot_be_written_raises_nothing(stderr):
     os.close(read)
     try:
         argv = ["sh", "-c", f'exec "$0" -c "$1" {redirection}', sys.executable, f"{SCRIPT}\nprint('alive')"]
-        child = subprocess.run(argv, stdout=subprocess.PIPE, stderr=write, timeout=20, check=False)
+        child = subprocess.run(argv, stdout=subprocess.PIPE, stderr=write, timeout=scale(20), check=False)
     finally:
         os.close(write)
     assert (child.returncode, child.stdout) == (0, b"alive\n")
@@ -105,4 +109,4 @@ def test_a_reader_that_has_stopped_does_not_block_the_daemon(spawn):
     child.stdin.close()
     last = child.stderr.read().decode()
     assert re.search(r"INFO back \[\d+ lines before this one were dropped\]$", last.strip())
-    assert child.wait(30) == 0
+    assert child.wait(scale(30)) == 0

@@ -12,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.api.fake_node_handle import BAD, snapshot, view
 from tests.support.certs import make_certs
 from tests.support.prometheus import PROMTOOL, needs_promtool
+from tests.support.waiting import scale
 from yrnode.explain.status import restart_timing
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
@@ -202,7 +203,7 @@ def test_label_values_are_escaped():
 @needs_promtool
 def test_promtool_accepts_the_metrics(metrics):
     child = subprocess.run(
-        [PROMTOOL, "check", "metrics"], input=metrics.render(), capture_output=True, timeout=20, check=False
+        [PROMTOOL, "check", "metrics"], input=metrics.render(), capture_output=True, timeout=scale(20), check=False
     )
     assert (child.returncode, child.stdout, child.stderr) == (0, b"", b"")
 

@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.telemetry.systemd_notify import SystemdNotifier, get_watchdog_s, send_notification
 
 
@@ -95,7 +96,7 @@ def test_both_kinds_of_socket_addresses_work(tmp_path, monkeypatch, kind):
     name = str(tmp_path / "n.sock") if kind == "path" else f"\0yrnode-test-{os.getpid()}-{time.monotonic_ns()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as s:
         s.bind(name)
-        s.settimeout(5)
+        s.settimeout(scale(5))
         monkeypatch.setenv("NOTIFY_SOCKET", name.replace("\0", "@"))
         assert send_notification(READY="1", STATUS="two\nlines")
         assert s.recv(1000) == b"READY=1\nSTATUS=two lines"

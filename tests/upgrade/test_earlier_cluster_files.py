@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.pages import ROOT
 from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSIONS, build_release
+from tests.support.waiting import scale
 from tests.upgrade.file_variants import (
     BASE,
     LAYOUTS,
@@ -69,7 +70,7 @@ def render_files(python, source, revisions, file):
     """The directories of the installation are replaced, because each version names its own."""
     file.write_text(json.dumps(revisions))
     command = [python, "-I", Path(__file__).with_name("render_files.py"), file]
-    output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=300).stdout
+    output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=scale(300)).stdout
     return json.loads(output.replace(str(Path(python).parent), "BIN").replace(str(source), "SOURCE"))
 
 

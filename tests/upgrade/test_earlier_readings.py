@@ -15,6 +15,7 @@ from tests.support.cluster_file import cluster_file
 from tests.support.node import BIN
 from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_2_0, build_release
 from tests.support.revisions import apply_edit, edit_file, get_target, run_command
+from tests.support.waiting import scale
 from tests.upgrade.upgraded_node import start_old_cluster
 from yrnode.config.load import read_cluster_file
 from yrnode.config.vllm_switches import ON_BY_DEFAULT
@@ -65,7 +66,7 @@ KEPT = "args.enable-prefix-caching: this text keeps the reading of yrnode 0.1.0"
 
 
 def run(*words):
-    return subprocess.run(words, capture_output=True, text=True, check=True, timeout=300, cwd="/")
+    return subprocess.run(words, capture_output=True, text=True, check=True, timeout=scale(300), cwd="/")
 
 
 def render_rank(directory, file):

@@ -15,6 +15,7 @@ from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import name_nodes
 from tests.support.node import BIN
 from tests.support.releases import FORMAT_2, LAST_RELEASE, VERSIONS, build_release
+from tests.support.waiting import scale
 from yrnode.model.substitutes import SUBSTITUTES
 
 EVENT_KEYS = ("seq", "at", "target", "type", "reason", "message", "detail", "instance", "generation", "culprit")
@@ -40,7 +41,7 @@ class UpgradedNode(routed_node.Node):
     def _replace_daemon(self, program, ending):
         pids = self.pids()
         self.process.send_signal(ending)
-        self.process.wait(60)
+        self.process.wait(scale(60))
         self.program = program
         self.start()
         self.wait_for_etcd()

@@ -16,7 +16,7 @@ from tests.support.cluster_file import REMOVED, node_file
 from tests.support.etcd import WHEEL_ETCD, enable_auth, start_etcds
 from tests.support.node import yrnode
 from tests.support.pages import ROOT
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.store.etcd_member import EtcdMemberClient
 
@@ -59,7 +59,9 @@ def make_demo(checkout, version):
     env |= {"PATH": str(programs), "PYENV_ROOT": str(programs), "HOME": str(programs)}
     env["CONDA_PREFIX"] = str(VERSIONS / f"conda-{version}")
     argv = ["make", "demo", "ARGS=--once -o json"]
-    return subprocess.run(argv, cwd=checkout, env=env, capture_output=True, text=True, timeout=800, check=False)
+    return subprocess.run(
+        argv, cwd=checkout, env=env, capture_output=True, text=True, timeout=scale(800), check=False
+    )
 
 
 @pytest.mark.parametrize("version", ["3.10", "3.12"])

@@ -12,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.api.fake_node_handle import BAD, R0, rank, snapshot, view
 from tests.support.releases import FORMAT_1, build_release
+from tests.support.waiting import scale
 from yrnode.api.status import build_status
 from yrnode.cli.status_tables import build_check_table
 from yrnode.compat.deprecated import names
@@ -58,7 +59,7 @@ def old_release():
     bin_dir = build_release(FORMAT_1)
     script = Path(__file__).with_name("status_of_1140e47.py").read_text()
     argv = [bin_dir / "python", "-c", script]
-    return json.loads(subprocess.check_output(argv, cwd=bin_dir.parent / "source", timeout=110))
+    return json.loads(subprocess.check_output(argv, cwd=bin_dir.parent / "source", timeout=scale(110)))
 
 
 def get_status(state=STATE):

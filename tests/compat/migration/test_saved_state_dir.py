@@ -14,6 +14,7 @@ from tests.support.killed_migration import create_owner
 from tests.support.node import BIN
 from tests.support.pages import ROOT
 from tests.support.releases import FORMAT_1, FORMAT_2, VERSIONS
+from tests.support.waiting import scale
 from yrnode.compat.migration import event_log, records
 from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.model.cause import Reason
@@ -161,7 +162,7 @@ def test_the_next_start_completes_a_migration_that_was_killed_at_any_write(tmp_p
         rotate_events(directory / "state")
     old = read_tree(directories[0] / "state")
     argv = [sys.executable, "-m", "tests.support.killed_migration", "disk", *directories]
-    killed = int(subprocess.run(argv, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=500).stdout)
+    killed = int(subprocess.run(argv, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=scale(500)).stdout)
     assert killed > 2 * len(old)
     for directory in directories[:killed]:
         interrupted = read_tree(directory / "state")
@@ -299,7 +300,7 @@ def test_a_later_format_is_still_collected(tmp_path):
     (state_dir / "format.json").write_text('{"format": 3}')
     before = read_tree(state_dir)
     argv = [BIN / "yrnode", "collect", tmp_path / "node.tar.gz", "--config", tmp_path / "cluster.yaml"]
-    subprocess.run(argv, timeout=100, check=True)
+    subprocess.run(argv, timeout=scale(100), check=True)
     with tarfile.open(tmp_path / "node.tar.gz") as archive:
         assert any(name.endswith("state/format.json") for name in archive.getnames())
     assert read_tree(state_dir) == before

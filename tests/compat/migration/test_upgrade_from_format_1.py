@@ -16,6 +16,7 @@ from tests.support.earlier_stack import PAUSE_REASON, EarlierNode, build_fake_co
 from tests.support.node import RunningNode
 from tests.support.releases import FORMAT_1, FORMAT_2, build_release
 from tests.support.revisions import change_file
+from tests.support.waiting import scale
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -132,7 +133,7 @@ def test_750b868_runs_on_format_1_and_on_a_marked_directory_and_no_pause_comes_b
             assert {component["state"] for component in node.status()["components"].values()} == {"ready"}
             assert PAUSE_REASON not in node.cli("status").stdout
             node.process.send_signal(signal.SIGUSR1)
-            node.process.wait(60)
+            node.process.wait(scale(60))
         assert (node.home / "format.json").exists()
 
 

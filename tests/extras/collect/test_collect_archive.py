@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.extras.collect import archive, collector
 from yrnode.extras.collect.archive import create_archive
 from yrnode.extras.collect.collector import (
@@ -129,7 +130,7 @@ def test_a_source_that_hangs_is_left_out(tmp_path: Path) -> None:
     sources: dict[str, Source] = {f"good{i}": lambda: b"x" for i in range(20)}
     try:
         entries, files = collect(
-            tmp_path / "a.tar.gz", {"hanging": lambda: b"x" if released.wait(60) else b"", **sources}, 1.0
+            tmp_path / "a.tar.gz", {"hanging": lambda: b"x" if released.wait(scale(60)) else b"", **sources}, 1.0
         )
     finally:
         released.set()

@@ -18,7 +18,7 @@ import pytest
 
 from tests.support.commands import call_yrnode
 from tests.support.node import BIN
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.process import process_table
 
 
@@ -97,7 +97,7 @@ def test_the_demo_runs_until_ctrl_c() -> None:
     child = subprocess.Popen([str(BIN / "yrnode"), "demo"], stdin=theirs, stdout=theirs, stderr=theirs)
     os.close(theirs)
     os.set_blocking(ours, False)
-    text, deadline = "", time.monotonic() + 90
+    text, deadline = "", time.monotonic() + scale(90)
     config = None
     try:
         while time.monotonic() < deadline and child.poll() is None and "cluster demo: SERVING" not in text:
@@ -109,7 +109,7 @@ def test_the_demo_runs_until_ctrl_c() -> None:
         config = re.search(r"yrnode status --config (\S+)", text)[1]
         pasted = ["/bin/sh", "-c", re.search(r"terminal: (.*cluster.yaml)", text)[1]]
         beside = subprocess.run(pasted, cwd="/", env={"PATH": "/bin"}, capture_output=True, check=False)
-        with build_opener(ProxyHandler({})).open(re.search(r"http://[\d.:]+/", text)[0], timeout=30) as page:
+        with build_opener(ProxyHandler({})).open(re.search(r"http://[\d.:]+/", text)[0], timeout=scale(30)) as page:
             assert page.status == 200
         assert beside.returncode == 0
         state = str(Path(config).parent / "state")
@@ -119,11 +119,11 @@ def test_the_demo_runs_until_ctrl_c() -> None:
                 os.read(ours, 65536)
             except (BlockingIOError, OSError):
                 time.sleep(0.05)
-        assert child.wait(60) == 0
+        assert child.wait(scale(60)) == 0
     finally:
         if child.poll() is None:
             child.send_signal(signal.SIGTERM)
-            child.wait(60)
+            child.wait(scale(60))
         os.close(ours)
     assert list_components(state) == []
     assert list_demo_directories() == before
@@ -138,7 +138,7 @@ def test_the_demo_ends_with_all_processes_if_its_daemon_dies() -> None:
     state = str(new.pop() / "state")
     wait_until(lambda: list_components(state))
     os.kill(daemon.pid, signal.SIGKILL)
-    assert child.wait(60) == 1
+    assert child.wait(scale(60)) == 1
     assert [p for p in list_components(state) if p.state not in "ZX"] == []
     assert list_demo_directories() == before
 

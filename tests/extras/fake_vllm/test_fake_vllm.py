@@ -10,7 +10,7 @@ import pytest
 
 from tests.extras.fake_vllm.servers import Background, stat, unique
 from tests.support.etcd import free_port
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.extras.fake_vllm.text_model import continue_text
 
 FAST = ["--fake-load-time", 0]
@@ -218,7 +218,7 @@ def test_the_execution_timeout_ends_a_hung_worker(vllm_lab):
     worker = server.worker()
     os.kill(worker, signal.SIGSTOP)
     assert server.complete(unique())[0] == 500
-    assert server.proc.wait(30) == 0
+    assert server.proc.wait(scale(30)) == 0
     os.kill(worker, signal.SIGCONT)
     server.gone(5)
 
@@ -294,7 +294,7 @@ def test_a_busy_group_detects_a_death_at_once(vllm_lab):
     calls = [Background(lambda r=r: r.complete(max_tokens=400, ignore_eos=True)) for r in ranks[:2]]
     wait_until(lambda: all(r.load() == 1 for r in ranks[:2]), 30)
     os.killpg(ranks[2].pid, signal.SIGKILL)
-    assert [call.result(30)[0] for call in calls] == [500, 500]
+    assert [call.result(scale(30))[0] for call in calls] == [500, 500]
     assert [r.gone(5) for r in ranks[:2]] == [0, 0]
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from tests.extras.fake_vllm.servers import Background, unique
 from tests.support.etcd import free_port
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -70,7 +70,7 @@ class Store:
         argv = [DSCLI, "start", "-t", "60", "-d", self.dir, "-w", "--worker_address", self.address]
         argv += ["--etcd_address", f"127.0.0.1:{self.client}", "--shared_memory_size_mb", "128"]
         argv += ["--node_timeout_s", "5", "--node_dead_timeout_s", "10", "--max_log_size", "10"]
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(90), check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         self.pid = int(done.stdout.rpartition("PID:")[2])
 
@@ -78,7 +78,7 @@ class Store:
         for pid in (self.pid, self.etcd.pid):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self.etcd.wait(30)
+        self.etcd.wait(scale(30))
         with contextlib.suppress(ChildProcessError):
             wait_until(lambda: os.waitpid(self.pid, os.WNOHANG)[0], 30)
 
@@ -154,7 +154,7 @@ def test_a_frozen_or_dead_datasystem_worker_only_costs_cache_hits(vllm_lab, stor
     try:
         call = Background(lambda: server.complete(unique(50), timeout=60))
         wait_until(lambda: "Failed to check keys." in server.text(), 30)
-        assert call.result(60)[0] == 200
+        assert call.result(scale(60))[0] == 200
     finally:
         os.kill(store.pid, signal.SIGCONT)
     os.kill(store.pid, signal.SIGKILL)
@@ -189,7 +189,7 @@ def test_a_lost_cache_connection_blocks_only_requests_that_load(vllm_lab, store,
     for words in (5, 100):  # too short for a hit, and not there
         assert server.complete(unique(words))[0] == 200
     with pytest.raises(OSError, match="timed out"):
-        call.result(30)
+        call.result(scale(30))
     wait_until(lambda: server.metric("vllm:num_requests_waiting") == 0, 30)
     os.kill(server.worker(), signal.SIGUSR2)
     assert server.complete(prompt)[0] == 200

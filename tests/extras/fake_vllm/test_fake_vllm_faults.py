@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.extras.fake_vllm.servers import Background, unique
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.extras.fake_vllm.faults import Fault, Faults
 
 
@@ -102,4 +102,4 @@ def test_transfers_fail_hang_and_go_stale(vllm_lab):
     call = Background(lambda: send_through(known))
     wait_until(lambda: decode.metric("vllm:num_requests_waiting_by_reason", reason="deferred") == 1, 30)
     fault.unlink()
-    assert call.result(60) == 200
+    assert call.result(scale(60)) == 200

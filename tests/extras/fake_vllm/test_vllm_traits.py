@@ -20,7 +20,7 @@ from tests.extras.fake_vllm.servers import Background, stat, unique
 from tests.support.ascend_releases import NEWEST, RELEASES
 from tests.support.etcd import free_port
 from tests.support.exits import explain_exit
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.model.cause import Reason
 from yrnode.model.rank_start import StartPhase
 from yrnode.process.exit import ProcessExit
@@ -203,7 +203,7 @@ def test_gauges_during_a_request(shared_engine):
     wait_until(lambda: shared_engine.metric("vllm:kv_cache_usage_perc") > 0, 30)
     before = shared_engine.metric("vllm:generation_tokens_total")
     wait_until(lambda: shared_engine.metric("vllm:generation_tokens_total") > before, 30)
-    assert call.result(300)[0] == 200
+    assert call.result(scale(300))[0] == 200
 
 
 def test_the_prefix_cache_counts_tokens_by_whole_blocks(shared_engine):
@@ -218,7 +218,7 @@ def test_the_prefix_cache_counts_tokens_by_whole_blocks(shared_engine):
 
 
 def test_load_counts_active_requests(shared_engine):
-    assert shared_engine.in_flight().result(300)[0] == 200
+    assert shared_engine.in_flight().result(scale(300))[0] == 200
     wait_until(lambda: shared_engine.load() == 0, 30)
 
 
@@ -247,7 +247,7 @@ def test_a_frozen_engine_looks_healthy_but_completes_nothing(shared_engine, titl
                 == shared_engine.metric("vllm:num_requests_waiting")
                 == 0
             )
-    assert [call.result(30)[0] for call in calls] == [200] * 3
+    assert [call.result(scale(30))[0] for call in calls] == [200] * 3
 
 
 def test_without_statistics_and_load_tracking_it_shows_no_requests(vllm_lab):
@@ -350,7 +350,7 @@ def test_term_aborts_active_requests(vllm_lab):
     wait_until(lambda: not server.listening(), 30)
     assert has_exited_with_0(server)  # the real one may wait for the client, which gives up after 8 s
     try:
-        status, answer = call.result(30)
+        status, answer = call.result(scale(30))
     except (OSError, http.client.HTTPException):
         pass  # no answer at all
     else:
@@ -379,7 +379,7 @@ def test_with_a_shutdown_timeout_active_requests_finish(vllm_lab):
 
     wait_until(refused, 30)
     assert server.get("/health")[0] == 200
-    status, answer = call.result(60)
+    status, answer = call.result(scale(60))
     assert (status, answer["usage"]["completion_tokens"]) == (200, vllm_lab.long)
     assert has_exited_with_0(server)
     assert not server.leftovers()
@@ -431,7 +431,7 @@ def test_a_killed_leader_leaves_orphans_and_shared_memory(vllm_lab):
     server = vllm_lab.start().ready()
     engine, worker = server.engine(), server.worker()
     server.proc.kill()
-    assert server.proc.wait(30) == -signal.SIGKILL
+    assert server.proc.wait(scale(30)) == -signal.SIGKILL
     # vllm-ascend forks its processes, which inherit the socket.
     assert is_free(server.port) == (vllm_lab.ascend is None)
     time.sleep(1)  # Nothing should happen.
@@ -476,7 +476,7 @@ def test_the_ranks_of_a_group_become_ready_and_hang_together(vllm_lab):
         time.sleep(1)  # Nothing should happen.
         assert not any(call.done() for call in calls)
         assert [r.get("/health")[0] for r in ranks] == [200, 200]
-    assert [call.result(30)[0] for call in calls] == [200, 200]
+    assert [call.result(scale(30))[0] for call in calls] == [200, 200]
 
 
 @pytest.mark.parametrize("victim", [1, 0])
@@ -509,7 +509,7 @@ def test_an_orphan_can_keep_its_group_alive(vllm_lab):
     for r in ranks:
         r.ready()
     ranks[0].proc.kill()
-    ranks[0].proc.wait(30)
+    ranks[0].proc.wait(scale(30))
     assert ranks[1].serves()
     os.kill(ranks[0].engine(), signal.SIGKILL)
     assert ranks[1].fails()
@@ -557,7 +557,7 @@ def test_held_blocks_stop_a_prefill_rank_until_they_are_fetched(vllm_lab):
     assert prefill.metric("vllm:kv_cache_usage_perc") > 0.5
     assert prefill.metric("vllm:generation_tokens_total") == 1
     assert decode.complete(prompt, max_tokens=2, kv_transfer_params=blocks)[0] == 200
-    assert call.result(60)[0] == 200
+    assert call.result(scale(60))[0] == 200
 
 
 # signs of work and of success
@@ -602,7 +602,7 @@ def test_a_request_waits_while_the_engine_sleeps(vllm_lab):
     assert not call.done()
     assert server.get("/health")[0] == 200
     assert server.request("POST", "/wake_up?tags=scheduling")[0] == 200
-    assert call.result(60)[0] == 200
+    assert call.result(scale(60))[0] == 200
     assert server.metric("vllm:engine_sleep_state", sleep_state="awake") == 1
 
 
@@ -675,7 +675,7 @@ def test_a_frozen_headless_engine_blocks_the_head(vllm_lab):
         time.sleep(1)  # Nothing should happen.
         assert not any(call.done() for call in calls)
         assert head.get("/health")[0] == 200
-    assert [call.result(30)[0] for call in calls] == [200, 200]
+    assert [call.result(scale(30))[0] for call in calls] == [200, 200]
 
 
 def test_engines_of_a_dense_model_are_independent(vllm_lab):
@@ -685,7 +685,7 @@ def test_engines_of_a_dense_model_are_independent(vllm_lab):
         assert [head.complete(unique(), headers=RANK[0])[0] for _ in range(2)] == [200] * 2
         assert head.get("/health")[0] == 200
         assert not lost.done()
-    assert lost.result(30)[0] == 200
+    assert lost.result(scale(30))[0] == 200
 
 
 def test_a_headless_server_can_be_stopped_while_loading(vllm_lab):

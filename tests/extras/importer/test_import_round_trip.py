@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.cli.render import render_node
 from yrnode.config.load import parse_cluster_file
 from yrnode.extras.importer.cluster_file import ImportResult, import_scripts
@@ -107,7 +108,7 @@ class Bash:
             ["bash", "-c", '. "$0" "$@"; wait', str(script), *args],
             env=env,
             cwd=self.directory,
-            timeout=30,
+            timeout=scale(30),
             check=True,
             capture_output=True,
         )

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.extras.importer.model.import_notes import ImportNotes
 from yrnode.extras.importer.model.partial_values import format_unknown
 from yrnode.extras.importer.shell.processes import list_started_processes
@@ -28,7 +29,9 @@ def run_both(text: str, folder: Path) -> tuple[Calls, Calls, list[object]]:
         (folder / name).write_text(content)
         (folder / name).chmod(0o755)
     env = {"PATH": f"{folder}:{os.defpath}", "HOME": "${HOME}", "LC_ALL": "C.UTF-8"}
-    subprocess.run(["bash", "main.sh"], cwd=folder, env=env, input=b"", capture_output=True, timeout=60, check=False)
+    subprocess.run(
+        ["bash", "main.sh"], cwd=folder, env=env, input=b"", capture_output=True, timeout=scale(60), check=False
+    )
     records = (folder / "run.calls").read_text().split("\0END\0")[:-1]
     notes = ImportNotes()
     given = [str(folder / name) for name in files if name == "main.sh" or name in text]

@@ -85,7 +85,7 @@ class Container(RunningNode):
 
     def enter(self, *words: str) -> str:
         argv = ["nsenter", f"--target={self.init}", "--pid", "--mount", "--", *words]
-        return subprocess.run(argv, capture_output=True, text=True, timeout=30, check=True).stdout
+        return subprocess.run(argv, capture_output=True, text=True, timeout=scale(30), check=True).stdout
 
     def text(self) -> str:
         """The output of the init process and its daemons."""

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.process import process_table
 
 INIT = """
@@ -73,7 +73,7 @@ class InitUnderTest:
 
     def end(self) -> int:
         assert self.process is not None
-        return self.process.wait(20)
+        return self.process.wait(scale(20))
 
     def close(self) -> None:
         # While it is stopped, it cannot start another daemon.
@@ -103,7 +103,9 @@ def test_the_exit_code_of_a_first_daemon_is_returned_without_a_restart(lab: Init
 def test_a_program_that_cannot_be_started_gives_exit_code_127(tmp_path: Path) -> None:
     code = "from yrnode.node.container.init_process import InitProcess\n"
     code += "raise SystemExit(InitProcess(['/no/such']).run())"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=20, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=scale(20), check=False
+    )
     assert (done.returncode, done.stderr) == (127, "yrnode: cannot start /no/such: No such file or directory\n")
 
 

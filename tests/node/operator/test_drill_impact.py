@@ -15,6 +15,7 @@ import pytest
 
 from tests.policy.snapshots import DEATH, ME, TIERS, cluster_state, record, spec
 from tests.support.node_state import create_node_state
+from tests.support.waiting import scale
 from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
@@ -138,7 +139,7 @@ class FakeInstance:
 
     def close(self) -> None:
         self.child.kill()
-        self.child.wait(30)
+        self.child.wait(scale(30))
 
 
 class DrillTarget:
@@ -163,7 +164,7 @@ class DrillTarget:
     async def wait_for_etcd_restart(self) -> None:
         task = self.injector._etcd_restart
         assert task is not None
-        await asyncio.wait({task}, timeout=5)
+        await asyncio.wait({task}, timeout=scale(5))
         assert task.done()
 
     def set_component(self, name: str, **fields: Any) -> None:
@@ -182,7 +183,7 @@ async def test_an_injected_fault_emits_an_event_and_does_not_count(lab: DrillTar
     assert "seq" not in await lab.inject("kill", "rank/serve/0", dry_run=True)
     assert (lab.list_events(), lab.instance.child.poll()) == ([], None)
     answer = await lab.inject("kill", "rank/serve/0")
-    assert lab.instance.child.wait(30) == -9
+    assert lab.instance.child.wait(scale(30)) == -9
     assert lab.node_state.components["rank/serve/0"].fault_injected
     assert lab.list_events() == [("rank/serve/0", "drill")]
     message = lab.events.list_events_after(0)[0].message

@@ -16,6 +16,7 @@ from tests.support.node import BIN
 from tests.support.revisions import read_command_line, wait_for_target
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.steady_client import SteadyClient
+from tests.support.waiting import scale
 
 GROUPS = ("blue", "green")
 
@@ -84,7 +85,7 @@ class BlueGreen(RunningCluster):
         """A drain of blue does not end within the block."""
         body = {"model": "demo", "prompt": "long", "max_tokens": 20000, "ignore_eos": True, "stream": True}
         server = self.list_backends()["rank/blue/0"].removeprefix("http://")
-        with contextlib.closing(HTTPConnection(server, timeout=60)) as connection:
+        with contextlib.closing(HTTPConnection(server, timeout=scale(60))) as connection:
             connection.request("POST", "/v1/completions", json.dumps(body), {"Content-Type": "application/json"})
             with connection.getresponse() as response:
                 assert response.status == 200, response.read()

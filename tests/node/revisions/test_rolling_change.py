@@ -23,6 +23,7 @@ from tests.support.revisions import (
     wait_for_target,
 )
 from tests.support.routed_node import list_proxy_servers
+from tests.support.waiting import scale
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 needs_router = pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
@@ -58,7 +59,7 @@ def check_interrupted_rollout(nodes: BlueGreen) -> None:
                 nodes.wait_routed("green")
             second = stack.enter_context(nodes.begin_rollout("n1"))
             assert any("waiting until blue has restarted" in line for line in second.stdout or ())
-        output = second.communicate(timeout=180)[0]
+        output = second.communicate(timeout=scale(180))[0]
         assert second.returncode == 0, output
     assert nodes.read_flag("blue") == nodes.read_flag("green") == {66}
     assert [nodes.get_running_generation(group) for group in GROUPS] == [3, 3]
@@ -89,7 +90,7 @@ def test_a_rollout_is_withdrawn_if_the_other_group_dies_during_the_drain(nodes: 
     with nodes.keep_blue_busy(), nodes.begin_rollout("n1") as command:
         nodes.wait_routed("green")
         os.kill(nodes["n1"].pids()["rank/green/1"], signal.SIGKILL)
-        output = command.communicate(timeout=120)[0]
+        output = command.communicate(timeout=scale(120))[0]
         assert command.returncode == 1, output
         assert "withdrawn" in output
         nodes.wait_routed(*GROUPS)

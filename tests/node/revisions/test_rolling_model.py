@@ -16,6 +16,7 @@ from tests.support.cluster_file import REMOVED
 from tests.support.rank_client import ask
 from tests.support.revisions import apply_changes, change_file, read_command_line, run_command
 from tests.support.steady_client import SteadyClient
+from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(900), needs_router]
 PROMPT = "the same words " * 700
@@ -23,7 +24,7 @@ _HITS = re.compile(r"^vllm:external_prefix_cache_hits_total\S* (\S+)", re.MULTIL
 
 
 def count_hits(url: str) -> float:
-    with urllib.request.urlopen(f"{url}/metrics", timeout=60) as page:
+    with urllib.request.urlopen(f"{url}/metrics", timeout=scale(60)) as page:
         return sum(map(float, _HITS.findall(page.read().decode())))
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.node import RunningNode
+from tests.support.waiting import scale
 
 pytestmark = pytest.mark.long
 RECORDS = ("run/etcd.json", "run/worker.json", "run/rank-serve-0.json")
@@ -74,7 +75,7 @@ def test_a_lock_that_cannot_be_opened_rejects_the_start(node: RunningNode) -> No
     lock.mkdir()
     node.start()
     assert node.process is not None
-    assert node.process.wait(30) == 2
+    assert node.process.wait(scale(30)) == 2
     assert f"{lock} cannot be opened: Is a directory" in node.tail()
     lock.rmdir()
     node.start()

@@ -14,6 +14,7 @@ from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import change_file
 from tests.support.tmpfs import tmpfs
+from tests.support.waiting import scale
 from yrnode.model.check_result import CheckStatus
 from yrnode.programs.base.checks import disk
 
@@ -162,5 +163,5 @@ def test_a_first_start_on_a_full_disk_is_rejected() -> None:
         fill(folder)
         node.start()
         assert node.process is not None
-        assert node.process.wait(30) == 2
+        assert node.process.wait(scale(30)) == 2
         assert "disk full: 0 MB free" in node.tail()

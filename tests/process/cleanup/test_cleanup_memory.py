@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.python_builds import create_memory_file
+from tests.support.waiting import scale
 from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
 from yrnode.process import instance_record, process_table
 from yrnode.process.instance_record import InstanceRecord, ProcessId
@@ -174,10 +175,10 @@ def test_clients_retain_the_memory_of_an_ended_worker(tmp_path: Path) -> None:
             size, frozenset({"rank/serve/0", "rank/serve/1"})
         ) in worker_memory.find_retained_memory(need, owner)
         first.kill()
-        first.wait(10)
+        first.wait(scale(10))
         assert RetainedMemory(size, frozenset({"rank/serve/1"})) in worker_memory.find_retained_memory(need, owner)
         second.kill()
-        second.wait(10)
+        second.wait(scale(10))
         assert not [h for h in worker_memory.find_retained_memory(need, owner) if "rank/serve/1" in h.holders]
 
 

@@ -16,7 +16,7 @@ import pytest
 import pytest_asyncio
 
 from tests.process.process_lab import PATH, clean_up, gone, marks_of
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import process_table, termination
@@ -95,7 +95,7 @@ async def test_processes_that_cannot_be_ended_are_returned(
 
 
 async def test_ending_no_process_does_not_wait_for_the_grace_period(tmp_path: Path) -> None:
-    assert await asyncio.wait_for(end_orphans("c/n0/worker/", tmp_path, 3600.0), 60) == []
+    assert await asyncio.wait_for(end_orphans("c/n0/worker/", tmp_path, 3600.0), scale(60)) == []
 
 
 SELF = """
@@ -112,7 +112,7 @@ print(asyncio.run(end_processes(find(), find, 0.5)))
 async def test_yrnode_does_not_end_itself_if_it_inherited_the_marks(tmp_path: Path) -> None:
     env = {**os.environ, **marks_of(tmp_path, "c/n0/worker/1")}
     done = subprocess.run(
-        [sys.executable, "-c", SELF, tmp_path], env=env, capture_output=True, timeout=60, check=False
+        [sys.executable, "-c", SELF, tmp_path], env=env, capture_output=True, timeout=scale(60), check=False
     )
     assert (done.returncode, done.stdout) == (0, b"[]\n"), done.stderr.decode()
 
@@ -161,7 +161,7 @@ async def main():
     script = "i=0; while [ $i -lt 100 ]; do sleep 0.$((i % 10)) & setsid -f sleep 0.$((i % 10)); i=$((i + 1)); done"
     out = await asyncio.create_subprocess_exec("sh", "-c", script)
     most = 0
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + scale(20)
     while out.returncode is None or children():
         assert time.monotonic() < deadline, [str(p) for p in children()]
         most = max(most, len(children()))
@@ -174,7 +174,7 @@ asyncio.run(main())
 
 
 def test_two_hundred_orphans_are_reaped() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, timeout=60, check=False)
+    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, timeout=scale(60), check=False)
     assert done.returncode == 0, done.stderr.decode()
     found = json.loads(done.stdout)
     assert found["most"] >= 20, "they became children"

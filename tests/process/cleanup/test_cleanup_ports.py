@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from tests.support.etcd import free_port as unused_port
+from tests.support.waiting import scale
 from yrnode.process.cleanup import ports
 from yrnode.process.cleanup.ports import find_free_port, find_holder, find_port_conflict, read_ephemeral_range
 
@@ -146,6 +147,6 @@ def test_a_client_is_named_with_its_peer_also_after_it_has_closed(listen: Listen
     assert conflict is not None
     assert conflict.holder == ports.PortHolder(os.getpid(), f"127.0.0.1:{peer}")
     assert "ip_local_reserved_ports" in conflict.format_advice("port")
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + scale(30)
     while find_holder("127.0.0.1", port) != ports.PortHolder(None, f"127.0.0.1:{peer}", is_closed=True):
         assert time.monotonic() < deadline

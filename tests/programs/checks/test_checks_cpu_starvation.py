@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.waiting import scale
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.programs.base.checks import cpu_starvation
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -137,7 +138,7 @@ def measure_wait_ratio(pid: int, seconds: float) -> float:
 
 def test_the_kernel_counts_waiting_for_a_cpu_but_not_sleeping() -> None:
     with run_on_one_cpu("import time; time.sleep(60)", *[SPIN] * 10) as (sleeping, busy, *_):
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + scale(60)
         # Both wait for the CPU while they start.
         while measure_wait_ratio(busy.pid, 0.5) < 0.8 or measure_wait_ratio(sleeping.pid, 0.2) > 0:
             assert time.monotonic() < deadline

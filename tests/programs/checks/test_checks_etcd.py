@@ -15,7 +15,7 @@ import pytest_asyncio
 from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.programs.checks.fake_store import FakeStore
 from tests.support.etcd import Etcd, start_etcd
-from tests.support.waiting import until
+from tests.support.waiting import scale, until
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.etcd.member_checks import (
@@ -83,7 +83,7 @@ async def test_a_frozen_etcd_fails_within_the_timeout(etcd: Etcd, store: Store) 
         # The signal reaches the threads one after another.
         await until(lambda: all(" T " in (t / "stat").read_text() for t in threads.iterdir()))
         for probe in (read, write):
-            assert (await asyncio.wait_for(probe(store), 30)).status is FAIL
+            assert (await asyncio.wait_for(probe(store), scale(30))).status is FAIL
     finally:
         etcd.thaw()
 

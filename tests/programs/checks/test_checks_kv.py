@@ -17,6 +17,7 @@ import pytest_asyncio
 from tests.process.process_lab import gone
 from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.programs.checks.fake_sdk_python import FakeSdkPython
+from tests.support.waiting import scale
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.datasystem.worker_kv import HELPER, WorkerKvCheck
@@ -129,7 +130,7 @@ async def test_a_stopped_helper_is_killed(create: Create, python: FakeSdkPython)
     check = create("os.kill(os.getpid(), 19)")
     with pytest.raises(asyncio.TimeoutError):
         await probe(check, 0.5)
-    await asyncio.wait_for(check.close(), 30)
+    await asyncio.wait_for(check.close(), scale(30))
     assert python.has_ended
 
 
@@ -204,7 +205,7 @@ def run_helper(directory: Path, *requests: dict[str, Any], sdk: str = SDK) -> tu
         input="".join(json.dumps(request) + "\n" for request in requests).encode(),
         env={"PYTHONPATH": str(directory), "FLAG": str(directory / "flag")},
         capture_output=True,
-        timeout=30,
+        timeout=scale(30),
         check=True,
     )
     greeting, *answers = map(json.loads, done.stdout.splitlines())

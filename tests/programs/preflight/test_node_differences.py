@@ -12,6 +12,7 @@ import pytest
 import yrnode
 from tests.programs.preflight.contexts import create_context, list_severities
 from tests.support.etcd import ETCD_35, free_port, start_etcd
+from tests.support.waiting import scale
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.cluster import PROTOCOL_VERSION, NodeRegistration
 from yrnode.programs import node_differences, node_facts
@@ -163,7 +164,7 @@ def test_a_check_that_hangs_or_fails_does_not_affect_others(tmp_path: Path) -> N
     over = threading.Event()
 
     def hangs(at: PreflightContext) -> list[Finding]:
-        over.wait(60)
+        over.wait(scale(60))
         return []
 
     def breaks(at: PreflightContext) -> list[Finding]:

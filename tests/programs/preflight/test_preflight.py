@@ -17,6 +17,7 @@ import pytest
 
 from tests.process.process_lab import HOLD_PORT, PATH, marks_of
 from tests.support.etcd import ETCD_35, free_port, start_etcd
+from tests.support.waiting import scale
 from yrnode.config.load import load_cluster
 from yrnode.process.cleanup import inventory, orphans
 from yrnode.programs import specs as node
@@ -258,7 +259,7 @@ def list_blockers_without_privileges(place: Place) -> list[str]:
     place.host()
     argv = [setpriv, "--bounding-set=-dac_override,-dac_read_search", sys.executable, "-c", PRINT_BLOCKERS]
     argv += [str(place.dir / "cluster.yaml"), json.dumps(CALLER)]
-    done = subprocess.run(argv, capture_output=True, timeout=60, check=False)
+    done = subprocess.run(argv, capture_output=True, timeout=scale(60), check=False)
     assert done.returncode == 0, done.stderr.decode()
     found: list[str] = json.loads(done.stdout)
     return found

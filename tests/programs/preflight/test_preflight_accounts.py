@@ -14,6 +14,7 @@ import pytest
 from tests.support.accounts import opened, system_users
 from tests.support.cluster_file import node_file
 from tests.support.node import BIN, RunningNode
+from tests.support.waiting import scale
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.programs.base.preflight import accounts
@@ -105,7 +106,7 @@ def test_yrnode_refuses_to_start_without_the_capabilities() -> None:
         as_user = ["setpriv", f"--reuid={ordinary}", "--clear-groups", str(BIN / "yrnode"), "run", "--config"]
         words = [*opened(node), *as_user, str(node.config)]
         node.dir.chmod(0o777)
-        done = subprocess.run(words, capture_output=True, text=True, timeout=30, check=False)
+        done = subprocess.run(words, capture_output=True, text=True, timeout=scale(30), check=False)
     finally:
         node.close()
     assert done.returncode == 2, done

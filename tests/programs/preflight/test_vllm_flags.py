@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.guides import DEPLOYMENTS
 from tests.support.vllm import LAB, lab_env
-from tests.support.waiting import wait_until
+from tests.support.waiting import scale, wait_until
 from yrnode.extras.fake_vllm.options import parse_options
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
@@ -76,7 +76,7 @@ def test_check_and_start_reject_the_same_flags(flag: str) -> None:
     check = check_flags(new, build_rank())
     assert check.result is FlagResult.REJECTED
     assert flag in check.detail
-    assert subprocess.run(new.argv, env=new.env, check=False, timeout=60).returncode == 2
+    assert subprocess.run(new.argv, env=new.env, check=False, timeout=scale(60)).returncode == 2
 
 
 @pytest.mark.parametrize("deployment", DEPLOYMENTS)
