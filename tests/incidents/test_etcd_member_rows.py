@@ -9,6 +9,7 @@ import pytest
 from tests.incidents.lab import Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import ETCD_URL, Settings
 from tests.support.etcd import post
+from tests.support.waiting import repeat_for
 
 pytestmark = pytest.mark.heavy
 SETTINGS = Settings(changes={"etcd.nodes": ["n0", "n1", "n2"]}, cache=True)
@@ -28,6 +29,10 @@ def test_a_lost_quorum(lab: ObservedMachines) -> None:
     for name in ("n1", "n2"):
         lab.run(name, "stop", "etcd")
     lab.expect("unknown", Problem("etcd-unavailable"))
+    # Longer than a worker's node_dead_timeout.
+    pids = lab.pids("worker") | lab.pids("rank")
+    for _ in repeat_for(20):
+        assert lab.pids("worker") | lab.pids("rank") == pids
     for name in ("n1", "n2"):
         lab.run(name, "start", "etcd")
     lab.expect_recovery("n1 etcd", "n2 etcd")
