@@ -115,7 +115,7 @@ lint: $(VENV)/.dev
 unit: $(VENV)/.dev etcd
 	@$(SUITE) quick $(ARGS)
 
-# The other fast tests: commands, processes, checks, the API and the clients of etcd.
+# The other fast tests: cluster files, commands, processes, checks, the API and the clients of etcd.
 test-effects: $(VENV)/.dev parts
 	@$(SUITE) effects $(ARGS)
 

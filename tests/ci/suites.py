@@ -7,8 +7,6 @@ from tests.ci.acceptance import SCENARIOS
 KINDS = ("ascend", "vllm", "slow", "long")
 """A test without one of these marks is fast."""
 QUICK_PATHS = (
-    "tests/ci",
-    "tests/config",
     "tests/docs",
     "tests/explain",
     "tests/interface",

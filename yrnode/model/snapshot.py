@@ -88,7 +88,7 @@ class ComponentView:
     exit_unobserved: bool = False
     """It exited while yrnode did not run."""
     has_earlier_command: bool = False
-    """An earlier yrnode has started it with another command. For a rank, its group's record says that instead."""
+    """An earlier yrnode has started it with another command. For a rank, its group's record shows that instead."""
     last_fault: FaultReport | None = None
     """Of the last instance that was stopped."""
 
