@@ -161,7 +161,7 @@ async def main():
     script = "i=0; while [ $i -lt 100 ]; do sleep 0.$((i % 10)) & setsid -f sleep 0.$((i % 10)); i=$((i + 1)); done"
     out = await asyncio.create_subprocess_exec("sh", "-c", script)
     most = 0
-    deadline = time.monotonic() + scale(20)
+    deadline = time.monotonic() + 20
     while out.returncode is None or children():
         assert time.monotonic() < deadline, [str(p) for p in children()]
         most = max(most, len(children()))
