@@ -46,7 +46,7 @@ ETCD = _FOUND[0]
 ETCD_35 = next(program for program in _FOUND if read_version(program).startswith("3.5."))
 """The same, unless the host's etcd has another minor version."""
 ETCDCTL = Path(list_programs("etcdctl")[0])
-# Prefer the programs that `make test` unpacks (tests/tools/debian_parts.sh) to those of the system.
+# Prefer the programs that `make parts` unpacks (tests/tools/debian_parts.sh) to those of the system.
 PARTS = Path(os.environ.get("YRNODE_TEST_PARTS", "/usr/bin"))
 ETCD_34 = PARTS / "etcd"
 _FAST = ("--heartbeat-interval=10", "--election-timeout=100", "--unsafe-no-fsync", "--logger=zap")
