@@ -43,7 +43,7 @@ STILL = EngineReading(True, flops=1.0)
 
 
 def test_the_metrics_of_a_page() -> None:
-    assert parse_engine_metrics(PAGE) == EngineReading(True, 70, 1.5e12, 9, 3, 1, 11, 0, 2, 3, 1, 0.5)
+    assert parse_engine_metrics(PAGE) == EngineReading(True, 70, 1.5e12, 9, 3, 1, 11, 0, 2, 3, 1, 0.5, True)
     assert parse_engine_metrics(b"process_cpu_seconds_total 1\n") == EngineReading()
     assert parse_engine_metrics(b"vllm:request_render_duration_seconds_count 1\n") == EngineReading()
     own, other = parse_metrics_by_engine(PAGE, (0, 1))

@@ -20,6 +20,7 @@ from yrnode.timing import run_with_timeout
 
 READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)
 _RUNNING = b"vllm:num_requests_running{"
+_WAITING_REASONS = b"vllm:num_requests_waiting_by_reason{"
 _FINISHED = b"vllm:request_success_total{"
 _HTTP = b"http_requests_total{"
 
@@ -31,7 +32,7 @@ class EngineReading:
     `flops`: the only counter that rises in a chunked prefill. 0 without `--enable-mfu-metrics`. `answers`: responses
     with status 2xx, also to clients that have left; None if not known. `answered_wait_s`: the sum of all times to a
     first token. `deferred`: those of the waiting requests that wait for a KV transfer. `errors`: `engine_errors`, and
-    responses with status 5xx.
+    responses with status 5xx. `has_waiting_reasons`: without them, as in vLLM 0.18, `deferred` is always 0.
     """
 
     has_metrics: bool = False
@@ -46,6 +47,7 @@ class EngineReading:
     waiting: int = 0
     deferred: int = 0
     cache_usage: float = 0.0
+    has_waiting_reasons: bool = False
 
     @property
     def unfinished(self) -> int:
@@ -105,8 +107,9 @@ def _parse_engine(lines: list[bytes]) -> EngineReading:
         answered_wait_s=add(b"vllm:time_to_first_token_seconds_sum{"),
         running=int(add(_RUNNING)),
         waiting=int(add(b"vllm:num_requests_waiting{")),
-        deferred=int(add(b"vllm:num_requests_waiting_by_reason{", b'"deferred"')),
+        deferred=int(add(_WAITING_REASONS, b'"deferred"')),
         cache_usage=add(b"vllm:kv_cache_usage_perc{"),
+        has_waiting_reasons=any(line.startswith(_WAITING_REASONS) for line in lines),
     )
 
 

@@ -1,0 +1,25 @@
+"""Decide whether an engine has room for a long test prompt. The daemon and `yrnode verify` follow this rule.
+
+vLLM admits requests in their order. So a prompt that does not fit into the free blocks holds up all later ones.
+"""
+
+from __future__ import annotations
+
+from yrnode.policy.ranks.stall_limit import FULL_CACHE
+from yrnode.programs.vllm.client.engine_metrics import EngineReading
+
+
+def describe_lack_of_room(reading: EngineReading, *, are_requests_stuck: bool = False) -> str:
+    """Return why the engine must get no long prompt now, or an empty string.
+
+    Requests that wait for a KV transfer are no reason, because a test of the cache may show why they are stuck.
+    `are_requests_stuck`: earlier readings have shown that later requests overtake the waiting ones.
+    """
+    if reading.cache_usage >= FULL_CACHE:
+        return "the engine's KV cache is nearly full"
+    if reading.has_waiting_reasons:
+        has_queue = reading.waiting > reading.deferred
+    else:
+        # An engine that computes nothing and has free blocks lacks no capacity.
+        has_queue = reading.waiting > 0 and reading.running > 0 and not are_requests_stuck
+    return "requests wait in the engine's queue" if has_queue else ""
