@@ -181,13 +181,8 @@ def test_the_context_of_a_model_with_several_parts() -> None:
     assert model_files.get_max_context({"text_config": None}) is None
 
 
-def test_glm5_needs_no_pipeline_parallel(tmp_path: Path) -> None:
-    path = model(tmp_path / "glm")
-    (found,) = check(tmp_path, path, "{pipeline-parallel-size: 2}")
-    assert (found.severity, found.message) == ("blocker", "GLM-5 with pipeline parallel")
-    assert list_severities(check(tmp_path, path, "{pipeline-parallel-size: 1}")) == ["good"]
-    other = model(tmp_path / "other", {"model_type": "qwen3"})
-    assert list_severities(check(tmp_path, other, "{pipeline-parallel-size: 2}")) == ["good"]
+def test_glm5_may_use_pipeline_parallel(tmp_path: Path) -> None:
+    assert list_severities(check(tmp_path, model(tmp_path / "glm"), "{pipeline-parallel-size: 2}")) == ["good"]
 
 
 def test_the_digest_depends_on_config_and_file_sizes(tmp_path: Path) -> None:

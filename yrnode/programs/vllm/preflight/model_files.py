@@ -76,11 +76,6 @@ def evaluate_model_files(name: str, group: Group, node: str, path: Path) -> list
         message = f"{path} has no config.json that can be read"
         found.append(Finding.start_blocker(title, message, "config.json", _download_again(path)))
     found += [*_check_files(title, path, args), *_check_length(title, config, args)]
-    if is_glm5(config) and str(args.get("pipeline-parallel-size", "1")) not in ("1", "False"):
-        advice = f"remove pipeline-parallel-size from groups.{name}.args, and use data and tensor parallel"
-        found.append(
-            Finding.start_blocker(title, "GLM-5 with pipeline parallel", "no pipeline parallel for GLM-5", advice)
-        )
     model_type = config.get("model_type", "unknown type")
     return found or [Finding.ok(title, f"{path}: {model_type}, {len(list_model_files(path))} files, complete")]
 
