@@ -27,7 +27,7 @@ from yrnode.model.text import sanitize_text
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import node_differences, secret_files
 from yrnode.programs.base.checks.address import check_address
-from yrnode.programs.base.preflight.finding import Finding
+from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
 from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
 from yrnode.programs.etcd import host_checks
 from yrnode.programs.vllm.preflight import rank_devices
@@ -119,6 +119,8 @@ def _describe_finding(finding: Finding) -> FindingJson:
         "needed": finding.needed,
         "advice": finding.advice,
     }
+    if finding.note:
+        described["note"] = finding.note
     return {**described, "command": finding.command} if finding.command else described
 
 
@@ -126,7 +128,7 @@ def format_findings(findings: list[Finding]) -> list[str]:
     lines = []
     for finding in sorted(findings, key=lambda finding: _SEVERITIES.index(finding.severity.value)):
         title = f"{finding.severity.value:<{_WIDTH}}  {finding.name}: {sanitize_text(finding.message)}"
-        explanations = (("needed", finding.needed), ("advice", finding.advice))
+        explanations = (("needed", finding.needed), ("advice", finding.advice), ("note", finding.note))
         details = [f"{name}: {sanitize_text(text)}" for name, text in explanations if text]
         if finding.severity in ("good", "not here"):
             lines.append(f"{title} ({', '.join(details)})" if details else title)
@@ -178,7 +180,7 @@ def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> 
     """`is_node`: yrnode is meant to run here. On other hosts it is usual to check only the file."""
     create = Finding.blocker if is_node else Finding.warning
     found = [host_checks.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
-    return [*found, create("this host", f"only the file was checked: {problem}")]
+    return apply_warn_only([*found, create("this host", f"only the file was checked: {problem}")], cluster)
 
 
 def _check_other_nodes(cluster: Cluster, args: argparse.Namespace) -> list[Finding]:

@@ -42,13 +42,12 @@ def run(args: argparse.Namespace) -> int:
     with open_site(read_file_to_run(args.file or args.config), read_supplies(args), report) as site:
         findings = site.check_hosts(site.nodes)
         for found in site.compare_hosts():
-            if found.severity is Severity.BLOCKER:
-                advice = "make them equal, or pass --allow-differences"
-                findings.append(
-                    replace(found, severity=Severity.WARNING)
-                    if args.allow_differences
-                    else replace(found, advice=advice)
-                )
+            if found.severity is Severity.WARNING:
+                findings.append(found)
+            elif found.severity is Severity.BLOCKER and args.allow_differences:
+                findings.append(found.as_warning(""))
+            elif found.severity is Severity.BLOCKER:
+                findings.append(replace(found, advice="make them equal, or pass --allow-differences"))
         _reject_blockers(findings, "nothing was changed")
         plan = build_plan(site, is_unattended=args.yes)
         warnings = [*site.file.warnings, *(finding.line for finding in findings), *plan.warnings]

@@ -19,7 +19,7 @@ from yrnode.config.service import Service
 from yrnode.config.spares import Spares, SparesOrList
 from yrnode.model.limits import DAY_S
 from yrnode.model.revision import Effect
-from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION
+from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
 
 CHECK_PATTERN = r"^[a-z]+\.[a-z0-9_-]+$"
 """Only the form. The programs know which checks exist."""
@@ -188,6 +188,9 @@ class Cluster(Model):
     """Interruptions of the network, and duplicate addresses."""
     checks: Annotated[dict[_CheckName, CheckSettings], Effect.NOW] = Field(default={})
     """Settings of health checks, by kind of component and name, such as rank.canary."""
+    warn_only: Annotated[Seq[str], AddedIn(FOURTH_VERSION), Effect.NOW] = ()
+    """Checks of the host that give a warning in place of a blocker, by their names in `yrnode check`, such as
+    `[NPUs, vLLM for serve]`. Checks that protect data or security cannot be named."""
     notify: Annotated[Notify | None, AddedIn(SECOND_VERSION), Effect.NOW] = None
     """Messages to chats and programs. None when left out."""
     api: Annotated[Api, Effect.DAEMON_RESTART] = Api()

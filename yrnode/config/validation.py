@@ -20,6 +20,7 @@ from yrnode.config.peers import find_peer_problems
 from yrnode.config.router_problems import find_router_problems
 from yrnode.config.service import ADDRESS_PLACEHOLDER
 from yrnode.config.yaml import KeyPath, KeyProblem
+from yrnode.model.blockers import PROTECTIVE, list_reducible_names
 from yrnode.model.layout import KEEPALIVED, name_service
 
 RESERVED_NAMES = frozenset({"all", "cache", "etcd", "worker", "router"})
@@ -78,6 +79,7 @@ def _find_contradictions(cluster: Cluster) -> Iterator[KeyProblem]:
         yield from check(cluster)
     yield from _check_router(cluster)
     yield from _check_services(cluster)
+    yield from _check_warn_only(cluster)
     if cluster.notify:
         yield from find_receiver_problems(cluster.notify)
         yield from _check_names_exist(("notify", "nodes"), "node", cluster.notify.nodes, cluster.nodes)
@@ -102,6 +104,15 @@ def _check_names(cluster: Cluster) -> Iterator[KeyProblem]:
     for key, check in cluster.checks.items():
         if check.stall_timeout is not None and not key.startswith("rank."):
             yield ("checks", key, "stall_timeout"), "only a check of ranks has it; remove it"
+
+
+def _check_warn_only(cluster: Cluster) -> Iterator[KeyProblem]:
+    known = dict.fromkeys(list_reducible_names(cluster.groups, cluster.services))
+    for index, name in enumerate(cluster.warn_only):
+        if name in PROTECTIVE:
+            yield ("warn_only", index), f"the check {name!r} protects data or security, and always blocks; remove it"
+        elif name not in known:
+            yield ("warn_only", index), f"no check with the name {name!r} can block; {suggest_word(name, known)}"
 
 
 def _check_nodes(cluster: Cluster) -> Iterator[KeyProblem]:

@@ -14,7 +14,7 @@ from yrnode.model.errors import UsageError
 from yrnode.process.lock import is_node_locked
 from yrnode.programs import specs as components
 from yrnode.programs.base.preflight.directories import is_node_running
-from yrnode.programs.base.preflight.finding import Finding, HostCheck, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, HostCheck, PreflightContext, apply_warn_only
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.host_checks import run_all_checks
 from yrnode.programs.vllm.preflight import vllm_config
@@ -37,7 +37,7 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
     if not is_quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.
         findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))
-    return findings
+    return apply_warn_only(findings, context.host.cluster)
 
 
 def _create_host(cluster: Cluster, node: str, is_here: bool) -> Host:

@@ -25,6 +25,7 @@ from yrnode.programs.base.preflight.finding import (
     PreflightContext,
     Severity,
     Stage,
+    apply_warn_only,
 )
 from yrnode.programs.base.preflight.parallel import (
     QUICK_TIMEOUT_S,
@@ -82,13 +83,13 @@ def describe_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str
 
 
 def run_start_checks(context: PreflightContext) -> list[Finding]:
-    found = directories.check_directories(context)
+    found = apply_warn_only(directories.check_directories(context), context.host.cluster)
     is_usable = not any(finding.blocks_start for finding in found)
     for name, check in list_checks(Stage.START):
         # The other checks need usable directories.
         if is_usable or name == directories.NAME:
             found += check(context)
-    return drop_wrong_summaries(found)
+    return apply_warn_only(drop_wrong_summaries(found), context.host.cluster)
 
 
 def evaluate_start(
@@ -110,6 +111,7 @@ def evaluate_start(
     found += run_concurrently(list_checks(Stage.QUICK), context, QUICK_TIMEOUT_S)
     if not context.node_running:
         found += run_concurrently(list_checks(Stage.LAUNCH), context, FULL_TIMEOUT_S)
+    found = apply_warn_only(found, host.cluster)
     problems = [f for severity in (Severity.BLOCKER, Severity.WARNING) for f in found if f.severity is severity]
     reasons = list_reasons()
     return reasons, [finding.line for finding in problems if finding.line not in reasons]
@@ -143,15 +145,19 @@ def find_revision_problem(
 
 def _find_blockers(context: PreflightContext) -> list[Finding]:
     checks = [("start", run_start_checks), *list_checks(Stage.QUICK, Stage.REVISION, Stage.LAUNCH)]
-    return [f for f in run_concurrently(checks, context, FULL_TIMEOUT_S) if f.severity is Severity.BLOCKER]
+    found = apply_warn_only(run_concurrently(checks, context, FULL_TIMEOUT_S), context.host.cluster)
+    return [finding for finding in found if finding.severity is Severity.BLOCKER]
 
 
 def list_start_faults(context: PreflightContext) -> list[str]:
-    """Return the findings that may explain a failed start. The runner itself waits for ports and directories."""
+    """Return the findings that may explain a failed start, also those that `warn_only` names.
+
+    The runner itself waits for ports and directories.
+    """
     named = list_checks(Stage.START, Stage.QUICK, Stage.REVISION, Stage.FULL)
     checks = [(name, check) for name, check in named if name not in (ports.NAME, directories.NAME)]
     found = run_concurrently(checks, context, FULL_TIMEOUT_S)
-    return [f.line for f in found if f.blocks_start or f.is_hardware_fault]
+    return [f.line for f in found if f.blocks_start or f.may_fail_start]
 
 
 def run_all_checks(context: PreflightContext, compare_nodes: HostCheck | None = None) -> list[Finding]:

@@ -56,8 +56,8 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
     blockers = _find_blockers(machines, write(""))
     remaining = blockers and _find_blockers(machines, write("a trial"))
     if of_cache := [finding for finding in blockers if finding not in remaining]:
-        notes += (f"no external KV cache: {finding.line}" for finding in of_cache)
-    return Draft(write(sanitize_text(of_cache[0].line.partition(";")[0]) if of_cache else ""), notes, remaining)
+        notes += (f"no external KV cache: {finding.message}" for finding in of_cache)
+    return Draft(write(sanitize_text(of_cache[0].message.partition(";")[0]) if of_cache else ""), notes, remaining)
 
 
 def _survey_machine(machine: StagedMachine, choices: Choices) -> Survey:

@@ -37,9 +37,12 @@ def merge_findings(hosts: Iterable[tuple[StagedMachine, Iterable[Finding]]]) -> 
         for finding in findings
         if finding.severity in (Severity.WARNING, Severity.BLOCKER) and finding.name != node_differences.NAME
     )
-    return [
-        Finding(f.name, f.severity, f"{', '.join(names)}: {f.line}", command=f.command) for f, names in nodes.items()
-    ]
+    return [_name_nodes(finding, names) for finding, names in nodes.items()]
+
+
+def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:
+    message = f"{', '.join(nodes)}: {replace(finding, note='').line}"
+    return Finding(finding.name, finding.severity, message, command=finding.command, note=finding.note)
 
 
 def _advise(finding: Finding, machine: StagedMachine) -> Finding:

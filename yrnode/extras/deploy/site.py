@@ -19,7 +19,7 @@ from yrnode.extras.deploy.machine import StagedMachine, Supplies
 from yrnode.extras.deploy.node import DeployedNode
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.model.text import shorten_names
-from yrnode.programs.base.preflight.finding import Finding
+from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
 
 CLUSTER_FILE = Path(DEFAULT_FILE)
 
@@ -47,7 +47,8 @@ class Site:
         return merge_findings((node.machine, node.inspection.findings) for node in nodes)
 
     def compare_hosts(self) -> list[Finding]:
-        return compare_inspections({node.name: node.inspection for node in self.nodes})
+        found = compare_inspections({node.name: node.inspection for node in self.nodes})
+        return apply_warn_only(found, self.cluster)
 
 
 @contextlib.contextmanager

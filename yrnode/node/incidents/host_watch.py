@@ -16,7 +16,14 @@ from yrnode.node.incidents.host_faults import has_dead_mount
 from yrnode.node.state import NodeState
 from yrnode.policy.components.restart import HOST_CHECK
 from yrnode.programs.base.preflight import clock_sync
-from yrnode.programs.base.preflight.finding import Finding, HostCheck, PreflightContext, Severity, Stage
+from yrnode.programs.base.preflight.finding import (
+    Finding,
+    HostCheck,
+    PreflightContext,
+    Severity,
+    Stage,
+    apply_warn_only,
+)
 from yrnode.programs.base.preflight.parallel import run_concurrently
 from yrnode.programs.host_checks import FULL_TIMEOUT_S, list_checks
 from yrnode.telemetry.events import EventLog
@@ -39,9 +46,10 @@ class WatchedCheck:
         """It blocks. A tool without an answer may stay blocked in the driver, so it is started ever more rarely."""
         if now < self._due_at:
             return
-        found = [
-            f for context in contexts for f in run_concurrently([(self.name, self.check)], context, FULL_TIMEOUT_S)
-        ]
+        found: list[Finding] = []
+        for context in contexts:
+            results = run_concurrently([(self.name, self.check)], context, FULL_TIMEOUT_S)
+            found += apply_warn_only(results, context.host.cluster)
         self._timeouts = self._timeouts + 1 if any(_TIMEOUT.search(f.message) for f in found) else 0
         self._due_at = now + PERIOD_S * (2**self._timeouts - 1)
         # A single timeout proves nothing, neither a fault nor its end.
@@ -56,7 +64,7 @@ class WatchedCheck:
 
 def _is_serious(finding: Finding) -> bool:
     is_adrift = finding.name == clock_sync.NAME and finding.severity is Severity.WARNING
-    is_broken = finding.severity is Severity.BLOCKER or finding.is_hardware_fault
+    is_broken = finding.severity is Severity.BLOCKER or finding.may_fail_start
     return is_broken or is_adrift or bool(_TIMEOUT.search(finding.message))
 
 

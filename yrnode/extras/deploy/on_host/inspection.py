@@ -25,7 +25,7 @@ from yrnode.model.errors import UsageError
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.lock import LOCK_FILE, is_node_locked
-from yrnode.programs.base.preflight.finding import Finding
+from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
 from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.node_facts import collect_node_facts
@@ -100,7 +100,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     findings += unused_copies
     models = {group.model for group in cluster.groups.values() if os.path.isabs(group.model)}
     return Inspection(
-        findings=list(dict.fromkeys(findings)),
+        findings=list(dict.fromkeys(apply_warn_only(findings, cluster))),
         facts={name: value for name, value in collect_node_facts(context).items() if not name.startswith("model ")},
         models={model: _describe_files(Path(model)) for model in models if os.path.isdir(model)},
         env=env,

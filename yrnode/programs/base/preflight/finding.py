@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 
+from yrnode.config.cluster import Cluster
+from yrnode.model.blockers import PROTECTIVE, describe_reduction
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import read_text
 from yrnode.programs.base.spec.host import Host
@@ -44,10 +46,12 @@ class Finding:
     """It states that all is well, so it is left out if a program reports a problem under the same name."""
     component: str = ""
     """The component that cannot start, if the others may run without it."""
-    is_hardware_fault: bool = False
+    may_fail_start: bool = False
     """It does not keep yrnode from trying a start, but may explain why one has failed."""
     is_expiring: bool = False
     """Something ends soon, or has ended, by the calendar."""
+    note: str = ""
+    """How a blocker can be made a warning, or why it has become one."""
 
     @classmethod
     def summary(cls, name: str, message: str) -> Finding:
@@ -73,10 +77,28 @@ class Finding:
     def start_blocker(cls, name: str, message: str, needed: str = "", advice: str = "") -> Finding:
         return cls(name, Severity.BLOCKER, message, needed, advice, blocks_start=True)
 
+    def as_warning(self, note: str) -> Finding:
+        """Return a blocker as a warning that stops nothing. `note`: the reason."""
+        return replace(self, severity=Severity.WARNING, blocks_start=False, note=note)
+
     @property
     def line(self) -> str:
         message = f"{self.name}: {self.message} (needed: {self.needed})" if self.needed else self.message
-        return f"{message}; {self.advice}" if self.advice else message
+        line = f"{message}; {self.advice}" if self.advice else message
+        return f"{line} ({self.note})" if self.note else line
+
+
+def apply_warn_only(findings: Iterable[Finding], cluster: Cluster) -> list[Finding]:
+    """Make warnings of the blockers that `warn_only` names, and add to the others how to do that."""
+
+    def apply(finding: Finding) -> Finding:
+        if finding.severity is not Severity.BLOCKER or finding.name in PROTECTIVE:
+            return finding
+        if finding.name in cluster.warn_only:
+            return finding.as_warning(f"only a warning, because warn_only has {finding.name}")
+        return replace(finding, note=describe_reduction(finding.name, cluster.warn_only))
+
+    return list(map(apply, findings))
 
 
 @dataclass(frozen=True)

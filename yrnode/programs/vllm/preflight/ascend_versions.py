@@ -1,6 +1,7 @@
 """Check the versions of CANN and of the NPU driver (HDK), as written in the files that their installers leave.
 
-Unverified on hardware: the places and formats of the files are those of the public documents.
+Unverified on hardware: the places and formats of the files are those of the public documents. The minimal
+versions are from documents too, so these checks only warn.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ def check_cann_environment(context: PreflightContext) -> list[Finding]:
     advice = f"write env_from: [{', '.join(CANN_SCRIPTS)}]"
     if not all(rank.env.get(variable) for rank in ranks):
         needed = f"the variables of set_env.sh ({UNVERIFIED_ON_HARDWARE})"
-        return [Finding.blocker(CANN_ENVIRONMENT, f"the ranks get no {variable}", needed, advice)]
+        return [Finding.warning(CANN_ENVIRONMENT, f"the ranks get no {variable}", needed, advice)]
     if variable in context.host.caller_env and not context.host.cluster.env_from:
         message = f"{variable} is inherited from the caller; under systemd the ranks would not get it"
         return [Finding.warning(CANN_ENVIRONMENT, message, "", advice)]
@@ -107,4 +108,4 @@ def _evaluate_version(name: str, version: str, minimum: str, npu: bool, advice: 
         return Finding.warning(name, "the version was not found", needed, advice)
     if (is_recent := is_at_least(version, minimum)) is None:
         return Finding.warning(name, f"unknown version format: {version}", needed, advice)
-    return Finding.ok(name, version, needed) if is_recent else Finding.blocker(name, version, needed, advice)
+    return Finding.ok(name, version, needed) if is_recent else Finding.warning(name, version, needed, advice)

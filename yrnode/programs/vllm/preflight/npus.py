@@ -40,7 +40,28 @@ def _get_tool_env(context: PreflightContext) -> Mapping[str, str]:
 def has_npus(context: PreflightContext) -> bool:
     """Whether this host or container has NPUs."""
     tool = find_driver_tool(_get_tool_env(context), TOOL)
-    return tool is not None or any((context.root / "dev").glob("davinci[0-9]*"))
+    return tool is not None or _count_device_files(context) > 0
+
+
+def _count_device_files(context: PreflightContext) -> int:
+    return len(list((context.root / "dev").glob("davinci[0-9]*")))
+
+
+def are_npus_idle(env: Mapping[str, str]) -> bool:
+    """Whether npu-smi shows that no NPU is in use. In a container, only the memory shows the processes of others."""
+    tool = find_driver_tool(env, TOOL)
+    if tool is None:
+        return False
+    result = run_command([tool, "info"], env)
+    devices = parse_npu_info(result.output).values()
+    if result.error or not devices or not _is_complete(result.output):
+        return False
+    return not any(device.processes or device.lacks_memory(1.0) for device in devices)
+
+
+def _is_complete(table: str) -> bool:
+    """The list of processes follows the last device, so a table without it may lack devices."""
+    return "process" in table.lower()
 
 
 def get_required_devices(context: PreflightContext) -> dict[int, float]:
@@ -59,17 +80,22 @@ def check_npus(context: PreflightContext) -> list[Finding]:
     if path is None:
         advice = f"mount {TOOL} into the container, as in the deployment guide"
         return [Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice)]
-    return evaluate_npus(run_command([path, "info"], _get_tool_env(context)), required, context.node_running)
+    result = run_command([path, "info"], _get_tool_env(context))
+    return evaluate_npus(result, required, context.node_running, _count_device_files(context))
 
 
-def evaluate_npus(result: CommandResult, required: Mapping[int, float], node_running: bool) -> list[Finding]:
-    """`required`: see `get_required_devices`. The memory is not checked while this node's own ranks use it."""
+def evaluate_npus(
+    result: CommandResult, required: Mapping[int, float], node_running: bool, device_files: int = 0
+) -> list[Finding]:
+    """`required`: see `get_required_devices`. `device_files`: the number of NPUs in /dev.
+
+    The memory is not checked while this node's own ranks use it.
+    """
     devices = parse_npu_info(result.output)
-    # The list of processes follows the last device, so a table without it may lack devices.
-    if not devices or "process" not in result.output.lower():
+    if not devices or not _is_complete(result.output):
         message = f"{TOOL} info: {result.error or ('incomplete table' if devices else 'unknown output')}"
         return [Finding.warning(NAME, message, f"its table ({UNVERIFIED_ON_HARDWARE})", f"run {TOOL} info yourself")]
-    found = _find_missing_devices(devices, required)
+    found = _find_missing_devices(devices, required, device_files)
     for device in (devices[number] for number in sorted(required) if number in devices):
         found += _evaluate_device(device, 0.0 if node_running else required[device.number])
     names = ", ".join(sorted({device.name for device in devices.values() if device.number in required}))
@@ -77,7 +103,9 @@ def evaluate_npus(result: CommandResult, required: Mapping[int, float], node_run
     return found or [Finding.ok(NAME, f"{len(required)} devices ({names}), healthy{memory}", UNVERIFIED_ON_HARDWARE)]
 
 
-def _find_missing_devices(devices: Mapping[int, NpuDevice], required: Mapping[int, float]) -> list[Finding]:
+def _find_missing_devices(
+    devices: Mapping[int, NpuDevice], required: Mapping[int, float], device_files: int
+) -> list[Finding]:
     missing = required.keys() - devices.keys()
     if not missing:
         return []
@@ -85,18 +113,19 @@ def _find_missing_devices(devices: Mapping[int, NpuDevice], required: Mapping[in
     needed = f"devices {_format_numbers(required)} ({UNVERIFIED_ON_HARDWARE})"
     advice = "correct devices in the cluster file, or give the container these devices"
     # A container may number its devices differently, so it only needs enough of them.
-    create = Finding.blocker if len(devices) < len(required) else Finding.warning
+    # The files count too, because the table may have rows that the parser does not know.
+    create = Finding.blocker if max(len(devices), device_files) < len(required) else Finding.warning
     return [create(NAME, message, needed, advice)]
 
 
 def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
     found = []
     if device.health != "OK":
-        create = Finding.warning if device.health == "Warning" else Finding.blocker
         advice = f"see {TOOL} info -t health -i {device.card}, or do not use the device"
         message = f"device {device.number} is {device.health}"
         needed = f"health OK ({UNVERIFIED_ON_HARDWARE})"
-        found.append(replace(create(NAME, message, needed, advice), is_hardware_fault=device.health != "Warning"))
+        finding = Finding.warning(NAME, message, needed, advice)
+        found.append(replace(finding, may_fail_start=device.health != "Warning"))
     if device.lacks_memory(share):
         users = ", ".join(device.processes) or "an unknown process"
         message = f"device {device.number}: {device.used_mb} of {device.total_mb} MB used by {users}"
@@ -144,7 +173,7 @@ def evaluate_npu_links(results: Mapping[int, CommandResult]) -> Finding:
     message = ", ".join(f"device {device}: {status}" for device, status in problems.items())
     advice = f"run {LINK_TOOL} -i {next(iter(problems))} -link -g, and check its cable and switch"
     finding = Finding.warning(LINKS, message, f"link status UP ({UNVERIFIED_ON_HARDWARE})", advice)
-    return replace(finding, is_hardware_fault="DOWN" in problems.values())
+    return replace(finding, may_fail_start="DOWN" in problems.values())
 
 
 def check_npu_addresses(context: PreflightContext) -> list[Finding]:
@@ -163,5 +192,5 @@ def check_npu_addresses(context: PreflightContext) -> list[Finding]:
             found.append(Finding.warning(ADDRESSES, message, "", f"run {LINK_TOOL} -i {device} -ip -g"))
         elif actual[1] != written[device]:
             message = f"NPU {device} has the address {actual[1]}, but {ADDRESS_FILE} has {written[device]}"
-            found.append(Finding.blocker(ADDRESSES, message, "", f"correct address_{device} there"))
+            found.append(Finding.warning(ADDRESSES, message, "", f"correct address_{device} there"))
     return found or [Finding.ok(ADDRESSES, f"{len(devices)} are as in {ADDRESS_FILE}", UNVERIFIED_ON_HARDWARE)]

@@ -90,6 +90,5 @@ def _evaluate_transformers(installed: InstalledPackages) -> Finding:
     advice = f"pip install transformers=={FIRST_WITH_GLM5} --no-deps --force-reinstall, in the ranks' Python"
     if model_files.GLM5 in installed.model_types:
         return Finding.ok(TRANSFORMERS, version or "unknown version", needed)
-    if not version:
-        return Finding.warning(TRANSFORMERS, "not installed", needed, advice)
-    return Finding.blocker(TRANSFORMERS, version, needed, advice)
+    # Only a guide says that vLLM needs the model from there. If it does, its own check of the group fails.
+    return Finding.warning(TRANSFORMERS, version or "not installed", needed, advice)

@@ -7,6 +7,7 @@ from typing import Any
 
 from yrnode.config.arguments import merge_rank_args
 from yrnode.config.group import Group
+from yrnode.model.blockers import name_flag_check
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import ComponentSpec
@@ -29,7 +30,8 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
     modules = {find_module(rank) for rank in ranks}
     if modules == {""}:
         return [
-            Finding.not_applicable(_name_finding(name), "bin.vllm is not vLLM's own program") for name in first_ranks
+            Finding.not_applicable(name_flag_check(name), "bin.vllm is not vLLM's own program")
+            for name in first_ranks
         ]
     if VLLM_MODULE in modules:
         announce(
@@ -53,7 +55,7 @@ def _evaluate_switches(name: str, args: Mapping[str, Any], check: CheckedRank) -
 
 
 def evaluate_rank_check(name: str, group: Group, check: CheckedRank) -> Finding:
-    finding = _name_finding(name)
+    finding = name_flag_check(name)
     stage = check.stage.name.lower()
     detail = shorten_text(check.detail, MAX_MESSAGE_LENGTH)
     if check.result is FlagResult.ACCEPTED:
@@ -67,10 +69,6 @@ def evaluate_rank_check(name: str, group: Group, check: CheckedRank) -> Finding:
     if check.stage is FlagStage.CONFIGURATION and not group.model.startswith("/"):
         return Finding.not_applicable(finding, message)
     return Finding.warning(finding, message, "", "watch its first start with yrnode status")
-
-
-def _name_finding(group: str) -> str:
-    return f"vLLM for {group}"
 
 
 def _advise(name: str, group: Group, check: CheckedRank) -> str:

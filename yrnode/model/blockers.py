@@ -1,0 +1,78 @@
+"""The checks of the host that can block, each with what it observes. The manual's table is written from this.
+
+A check blocks only for what it has observed, or to protect data or security. A rule from a document gives a warning.
+Stored cluster files have these names under `warn_only`, so none may be removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+REDUCIBLE = {
+    "programs": "a program or the router's script is missing, or the script is another kind of proxy",
+    "directories": "a directory cannot be written, its disk is full, or its path is too long for a socket",
+    "ports": "a port cannot be bound, usually because another process has it",
+    "this host": "the host is meant to be a node, but has not exactly one node's address",
+    "address": "another machine answers for this node's address, or this machine has that of another node",
+    "network interface": "the host lacks an interface or address of the file, or has the address on another one",
+    "listen address": "a rank would listen where its clients cannot reach it, or its socket cannot be created",
+    "other nodes": "over ssh: the hosts differ in versions or in a model's files",
+    **dict.fromkeys(
+        ("etcd.user", "router.user", "relay.user", "groups.GROUP.user", "services.SERVICE.user"),
+        "a process of that user cannot read a file that its component needs",
+    ),
+    "users": "the file system of `run_dir` has no ACLs, through which ranks of another user reach the worker",
+    "models": "a model's path does not exist, or cannot be read",
+    "model of GROUP": "`config.json`, the weights or a file of their index is missing or unreadable",
+    "config file of vLLM": "the file of `--config` does not exist",
+    "NPUs": "both `npu-smi` and `/dev` show fewer devices than the node needs",
+    "devices of a rank": "a rank's flags need other NPUs than the file gives it",
+    "hash seed": "ranks that share cached blocks get different values of `PYTHONHASHSEED`",
+    "vLLM for GROUP": "the installed vLLM rejects the group's flags, configuration or connectors",
+    "vllm-ascend": "the installed source has no yuanrong backend, or one that rejects its caller's arguments",
+    "yr.datasystem": "the ranks' Python fails to import the SDK",
+    "vllm-ascend with datasystem": "the installed SDK lacks a method or keyword that the installed backend uses",
+    "datasystem client": "the installed SDK rejects a call of the worker's health checks",
+    "page size": "`dscli --version` reports that the datasystem's allocator does not support the host's page size",
+    **dict.fromkeys(("memory", "huge pages"), "the kernel reports less in total than `datasystem.shared_memory`"),
+    "liveness file": "a `liveness_check_path` of your own cannot be written, or is where dscli rejects it",
+    "router's imports": "the router's Python fails to import what its script needs",
+    "keepalived": "its `--config-test` reports an unknown keyword, or its files cannot express a name",
+}
+"""`warn_only` can name these. GROUP and SERVICE stand for a name of the cluster file."""
+PROTECTIVE = {
+    "etcd data": "the data belong to another node or cluster, are in use, or cannot be written",
+    "etcd version": "one of several members would run 3.5.0 to 3.5.2, which can lose data",
+    **dict.fromkeys(
+        ("etcd upgrade", "etcd downgrade"), "etcd does not support the step to the version of `bin.etcd`"
+    ),
+    "earlier yrnode": "processes of an earlier release run, which this one cannot adopt",
+    "certificates": "a certificate has expired, is not valid yet, or belongs to another node or CA",
+    "accounts": "a component's user does not exist, or yrnode cannot start processes as that user",
+    "writable programs": "every user can change a program that root runs",
+}
+"""These protect data or security, so they always block."""
+FROM_DOCUMENTS = ("CANN", "driver", "CANN's variables", "NPU addresses", "NPU links", "transformers")
+"""These only warn. `warn_only` accepts them, without an effect."""
+
+
+def list_reducible_names(groups: Collection[str], services: Collection[str]) -> list[str]:
+    """List the names that `warn_only` accepts in a file with these groups and services."""
+    names = list(FROM_DOCUMENTS)
+    for name in REDUCIBLE:
+        if "GROUP" in name:
+            names += (name.replace("GROUP", group) for group in groups)
+        elif "SERVICE" in name:
+            names += (name.replace("SERVICE", service) for service in services)
+        else:
+            names.append(name)
+    return names
+
+
+def name_flag_check(group: str) -> str:
+    return f"vLLM for {group}"
+
+
+def describe_reduction(name: str, warn_only: Iterable[str] = ()) -> str:
+    """Return the advice that ends a blocker. `warn_only`: the names that the file has already."""
+    return f"to make this a warning, write warn_only: [{', '.join((*warn_only, name))}] in the cluster file"
