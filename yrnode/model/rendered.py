@@ -23,6 +23,7 @@ class RestartSettings:
     restart_limit: int | None = None
     network_timeout_s: float = 45.0
     recovery_timeout_s: float = 90.0
+    only_exits: bool = False
 
 
 def name_process_digest(target: str) -> str:

@@ -60,14 +60,21 @@ def find_fault(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
     return cause or _find_lost_cache_connection(rank, snapshot)
 
 
+def find_exit_in_start(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return a cause if the server of a starting rank has outlived a process of its engine."""
+    processes = rank.checks.get("processes")
+    has_lost_process = processes and processes.failing and snapshot.now - processes.failing_since >= START_FAULT_S
+    if not has_lost_process or not rank.may_restart_for("processes"):
+        return None
+    detail = rank.get_result("processes").detail
+    return classify_rank_error(Cause(Reason.START_FAILED, "lost a process of its engine", detail, rank.name))
+
+
 def find_start_failure(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
     """Return why a start need not wait for its timeout. One that computes may be compiling, and has all that time."""
-    processes = rank.checks.get("processes")
+    if exited := find_exit_in_start(rank, snapshot):
+        return exited
     engine = rank.get_result("engine")
-    has_lost_process = processes and processes.failing and snapshot.now - processes.failing_since >= START_FAULT_S
-    if has_lost_process and rank.may_restart_for("processes"):
-        detail = rank.get_result("processes").detail
-        return classify_rank_error(Cause(Reason.START_FAILED, "lost a process of its engine", detail, rank.name))
     if engine.measurements.get("stopped_s", 0.0) >= START_FAULT_S and rank.may_restart_for("engine"):
         return Cause(Reason.HUNG, "hangs: it is frozen in its start", engine.detail, rank.name)
     symptom = _find_errors(rank, snapshot)
@@ -87,6 +94,8 @@ def _evaluate(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Caus
         outlook = "no restart: a check has mode observe"
     elif limit_s == math.inf:
         outlook = "no restart: the requests may be faulty"
+    elif symptom.lasted_s < limit_s and snapshot.settings.only_exits:
+        outlook = "no restart: restarts.only_exits is on"
     elif symptom.lasted_s < limit_s:
         outlook = f"restart after {limit_s:.0f} s" + (f", since {excuse.reason}" if excuse else "")
     else:
