@@ -92,6 +92,8 @@ def _describe_error(path: KeyPath, item: Any) -> str:
     text = "this value" if path[:1] == ("notify",) else format_value(value)
     if kind == "missing":
         return f"it is missing; write {path[-1]}: …"
+    if kind == "extra_forbidden" and path[2:-1] == ("kv_connector",) and str(path[-1]).startswith("kv_"):
+        return f"this key is unknown; to pass it to vLLM, write extra: {{{path[-1]}: …}}"
     if kind == "extra_forbidden":
         return f"this key is unknown; {suggest_word(path[-1], _get_fields(path[:-1]))}"
     if kind == "no_value":

@@ -22,7 +22,7 @@ from yrnode.config.fields import (
     require,
 )
 from yrnode.model.revision import Effect
-from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION
+from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
 
 FAULT_TOLERANCE_FLAGS = ("enable-fault-tolerance", "fault-tolerance-config")
 """In vLLM, each of them alone enables fault tolerance."""
@@ -69,6 +69,8 @@ class KvConnector(Model):
     """Transfer from prefill to decode ranks."""
     ascend_store: AscendStore | None = None
     """The external KV cache."""
+    extra: Annotated[dict[str, Any], AddedIn(FOURTH_VERSION)] = Field(default={})
+    """More keys at the top of vLLM's `--kv-transfer-config`, such as `kv_load_failure_policy: recompute`."""
 
 
 class GroupNode(Model):

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from yrnode.config.arguments import list_arg_tables
 from yrnode.config.cluster import Cluster
-from yrnode.config.group import Group, Mooncake
+from yrnode.config.group import Group, KvConnector, Mooncake
 from yrnode.config.layout import list_group_nodes, list_node_groups
 from yrnode.config.peers import find_peer, list_peers
 from yrnode.config.yaml import KeyPath, KeyProblem
@@ -20,6 +20,7 @@ _DERIVED_KEYS = {
     "kv_connector_module_path": "kv_connector.mooncake.module_path",
 }
 """Keys of vLLM's connectors, and the key of the group that they follow from."""
+_FAILURE_POLICY = "kv_load_failure_policy"
 
 
 def find_connector_problems(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProblem]:
@@ -31,6 +32,7 @@ def find_connector_problems(cluster: Cluster, name: str, group: Group) -> Iterat
         for key in _DERIVED_KEYS.keys() & (part.extra if part else {}).keys():
             text = f"it follows from groups.{name}.{_DERIVED_KEYS[key]}; remove it, and write that"
             yield (*path, connector, "extra", key), text
+    yield from _check_top_keys(name, group.kv_connector)
     if mooncake is not None:
         yield from _check_mooncake(cluster, name, mooncake)
     crowded = next((node for node, count in group.ranks.items() if count > 1), None)
@@ -58,6 +60,16 @@ def find_connector_differences(cluster: Cluster) -> Iterator[KeyProblem]:
             yield ("groups", name, "kv_connector", "mooncake"), text
 
 
+def find_misplaced_policies(cluster: Cluster) -> Iterator[KeyProblem]:
+    """Find a policy for failed loads among the settings of one connector. It gets a warning."""
+    for name, group in cluster.groups.items():
+        parts = {"mooncake": group.kv_connector.mooncake, "ascend_store": group.kv_connector.ascend_store}
+        for connector, part in parts.items():
+            if part and _FAILURE_POLICY in part.extra:
+                path = ("groups", name, "kv_connector", connector, "extra", _FAILURE_POLICY)
+                yield path, f"vLLM does not read it there; move it to groups.{name}.kv_connector.extra"
+
+
 def has_mixed_roles(group: Group) -> bool:
     """Whether a connector inside a MultiConnector has another role than the whole. The group must be valid."""
     own = [f"kv_{group.role}"] if "role" in group.model_fields_set else []
@@ -74,6 +86,20 @@ def _list_roles(config: object) -> Iterator[str]:
         connectors = extra.get("connectors") if isinstance(extra, dict) else None
         for connector in connectors if isinstance(connectors, list) else ():
             yield from _list_roles(connector)
+
+
+def _check_top_keys(name: str, connectors: KvConnector) -> Iterator[KeyProblem]:
+    """`extra` adds keys to the JSON, but replaces none that yrnode writes."""
+    path = ("groups", name, "kv_connector", "extra")
+    if connectors.extra and not (connectors.mooncake or connectors.ascend_store):
+        yield path, f"it needs mooncake or ascend_store; for another connector, write {KV_TRANSFER_KEY} in args"
+        return
+    for key in connectors.extra:
+        source = _DERIVED_KEYS.get(key)
+        if key == "kv_connector_extra_config":
+            yield (*path, key), "it belongs to one connector; write its keys in extra of mooncake or ascend_store"
+        elif source and (connectors.mooncake or "mooncake" not in source):
+            yield (*path, key), f"it follows from groups.{name}.{source}; remove it, and write that"
 
 
 def _check_mooncake(cluster: Cluster, name: str, own: Mooncake) -> Iterator[KeyProblem]:

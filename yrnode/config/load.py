@@ -17,7 +17,7 @@ from yrnode.config.decoding import clean_text, decode_leniently, decode_text
 from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.error_messages import format_validation_errors
 from yrnode.config.file_permissions import find_world_writable_files
-from yrnode.config.kv_connectors import find_connector_differences
+from yrnode.config.kv_connectors import find_connector_differences, find_misplaced_policies
 from yrnode.config.layout_flags import find_layout_flags
 from yrnode.config.limit_problems import find_exceeded_limit
 from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS, AboveLimit
@@ -92,6 +92,7 @@ def parse_cluster_file(
         *find_slash_differences(cluster),
         *find_name_differences(cluster),
         *find_connector_differences(cluster),
+        *find_misplaced_policies(cluster),
         *find_layout_flags(cluster),
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from yrnode.config.arguments import format_arguments, merge_node_args
@@ -18,8 +18,13 @@ _FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*)(?P<keys>(?:\.[^.=\s]+)*)(?:=(
 
 def parse_flags(args: Mapping[str, Any]) -> dict[str, Any]:
     """By flag, with JSON decoded. It parses the command line, because a list in `args` can contain further flags."""
+    return parse_command_line(format_arguments(args))
+
+
+def parse_command_line(words: Iterable[str]) -> dict[str, Any]:
+    """Return the value of each flag, with JSON decoded."""
     found: list[tuple[str, list[str], list[str]]] = []
-    for word in format_arguments(args):
+    for word in words:
         if flag := _FLAG.fullmatch(word):
             name = flag["name"].replace("_", "-")
             # vLLM accepts abbreviations. Any other one is an unknown flag, which errs on the safe side.

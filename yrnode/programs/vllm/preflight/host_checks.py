@@ -43,6 +43,7 @@ def list_checks(stage: Stage) -> Checks:
                 "network": rank_network.check_network_variables,
                 network.TIMEOUT: rank_network.check_stall_timeout,
                 kv_settings.CONNECTORS: kv_settings.check_connectors,
+                kv_settings.CLIENT: kv_settings.check_cache_clients,
                 "hash seed": kv_settings.check_hash_seed,
                 "copying": kv_settings.check_npu_copy,
                 "models": model_files.check_model_files,

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 
 from yrnode.config import npu_copy
 from yrnode.config.arguments import merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_distinct_servers
+from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.coupling import resolve_coupled_groups
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec import rank_spec
+from yrnode.programs.vllm.spec.cache_use import uses_datasystem
+from yrnode.programs.vllm.spec.datasystem_client import ADDRESS_VARIABLE, FILE_VARIABLE
+from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
 
 SEED = "hash seed"
 HASH_SEED_VARIABLE = "PYTHONHASHSEED"
 CONNECTORS = "connectors"
+CLIENT = "client of the store"
 COPYING = "copying"
 
 
@@ -25,6 +32,23 @@ def check_connectors(context: PreflightContext) -> list[Finding]:
     return [Finding.warning(CONNECTORS, f"group {group}: {note}", advice=advice) for group, note in notes]
 
 
+def check_cache_clients(context: PreflightContext) -> list[Finding]:
+    """Warn of ranks that may not find their worker. It depends on the release which variable they read."""
+    ranks = (spec for spec in context.select_specs("rank") if uses_datasystem(spec.argv))
+    return list(dict.fromkeys(finding for rank in ranks for finding in _check_cache_client(rank)))
+
+
+def _check_cache_client(rank: ComponentSpec) -> Iterator[Finding]:
+    file = rank.env.get(FILE_VARIABLE)
+    if not file and not rank.env.get(ADDRESS_VARIABLE):
+        message = f"group {rank.group}: its store has neither {FILE_VARIABLE} nor {ADDRESS_VARIABLE}"
+        yield Finding.warning(CLIENT, message, advice="set one in env, or let yrnode run the datasystem")
+    elif file and Path(file) not in rank.files and not os.path.isfile(rank.working_dir / file):
+        message = f"group {rank.group}: {FILE_VARIABLE} names {file}, which was not found"
+        advice = "create it; or remove the variable, and write its settings in kv_connector.ascend_store.client"
+        yield Finding.warning(CLIENT, message, advice=advice)
+
+
 def check_hash_seed(context: PreflightContext) -> list[Finding]:
     """Ranks with different seeds do not find each other's blocks in the external cache."""
     cluster = context.host.cluster
@@ -33,7 +57,11 @@ def check_hash_seed(context: PreflightContext) -> list[Finding]:
 
 def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
     """Groups that share blocks in the external cache: those of one model, and prefill and decode groups of a pair."""
-    models = {name: g.model.rstrip("/") for name, g in cluster.groups.items() if g.kv_connector.ascend_store}
+    models = {
+        name: group.model.rstrip("/")
+        for name, group in cluster.groups.items()
+        if any(connector.may_share_blocks for connector in list_group_connectors(group))
+    }
     peer_models: dict[str, list[str]] = {model: [] for model in models.values()}
     for name, model in models.items():
         if (peer := cluster.groups[name].peer) in models:

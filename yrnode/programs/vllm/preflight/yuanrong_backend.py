@@ -5,11 +5,9 @@ vLLM creates the backend only after it has loaded the weights.
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
 from pathlib import Path
 
 from yrnode.config.npu_copy import REMOTE_H2D
@@ -18,7 +16,7 @@ from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.preflight import backend_source, npus
-from yrnode.programs.vllm.spec.cache_use import KV_TRANSFER_FLAG
+from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
 QUERY = Query(Path(__file__).with_name("packages_query.py"), "describe_backend")
@@ -30,7 +28,6 @@ CONSTRUCTOR = "def __init__(self, parallel_config: ParallelConfig):"
 CURED_CONSTRUCTOR = "def __init__(self, parallel_config: ParallelConfig, lazy_init: bool = False):"
 """The argument only allows a backend to connect later, so it can be ignored."""
 GUIDE_PATCHES = "0001-Implement-yuanrong-backend.patch and the others for this release"
-_BACKEND_SETTING = re.compile(r'"backend"\s*:\s*"yuanrong"', re.IGNORECASE)
 _EFFECTS = {
     "__init__": "every engine fails at its start",
     "exists": "every lookup in the cache fails",
@@ -55,7 +52,7 @@ class InstalledBackend:
 
 
 def check_yuanrong_backend(context: PreflightContext) -> list[Finding]:
-    ranks = [spec for spec in context.select_specs("rank") if _uses_backend(spec.argv)]
+    ranks = [spec for spec in context.select_specs("rank") if uses_datasystem(spec.argv)]
     found = (f for batch in group_by_installation(ranks) for f in _check_installation(batch, npus.has_npus(context)))
     return list(dict.fromkeys(found))
 
@@ -64,10 +61,6 @@ def check_backend_before_start(context: PreflightContext) -> list[Finding]:
     """The same, without the delay for the fake vLLM, which has no backend."""
     ranks = [spec for spec in context.select_specs("rank") if find_module(spec) != FAKE_MODULE]
     return check_yuanrong_backend(replace(context, specs=ranks))
-
-
-def _uses_backend(argv: Sequence[str]) -> bool:
-    return any(flag == KV_TRANSFER_FLAG and _BACKEND_SETTING.search(value) for flag, value in pairwise(argv))
 
 
 def _check_installation(ranks: Sequence[ComponentSpec], has_npus: bool) -> list[Finding]:

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from yrnode.model.json_text import parse_object
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.vllm_arguments import parse_command_line
 from yrnode.programs.vllm.spec.connector_kinds import Connector, list_connectors
 
 KV_TRANSFER_FLAG = "--kv-transfer-config"
 
 
 def list_rank_connectors(argv: Sequence[str]) -> list[Connector]:
-    """Those of the rank with this command line."""
-    if KV_TRANSFER_FLAG not in argv[:-1]:
-        return []
-    # vLLM reports what is wrong with an invalid one.
-    config = parse_object(argv[argv.index(KV_TRANSFER_FLAG) + 1])
-    return list(list_connectors(config))
+    """Those of the rank with this command line, whether it has JSON or dotted flags."""
+    config = parse_command_line(argv).get(KV_TRANSFER_KEY, False)
+    # A flag without a value is true. vLLM reports what is wrong with it, as with invalid JSON.
+    return [] if isinstance(config, bool) else list(list_connectors(config))
+
+
+def uses_datasystem(argv: Sequence[str]) -> bool:
+    """Whether the rank with this command line has a store with the yuanrong backend."""
+    return any(connector.uses_datasystem for connector in list_rank_connectors(argv))
 
 
 def uses_external_cache(argv: Sequence[str]) -> bool:

@@ -59,6 +59,15 @@ class Connector:
         return self.kind in (ConnectorKind.HANDSHAKE, ConnectorKind.TRANSFER)
 
     @property
+    def may_share_blocks(self) -> bool:
+        """Whether other ranks may look its blocks up by their hashes."""
+        return self.kind in (ConnectorKind.STORE, ConnectorKind.UNKNOWN)
+
+    @property
+    def uses_datasystem(self) -> bool:
+        return str(self.extra.get("backend")).lower() == "yuanrong"
+
+    @property
     def reads_cache(self) -> bool:
         """A consumer receives its blocks from prefill ranks. It reads from a cache only if it is configured to."""
         by_role = self.role != "kv_consumer" or self.extra.get("consumer_is_to_load")

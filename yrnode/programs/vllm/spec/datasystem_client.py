@@ -7,31 +7,55 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from yrnode.config.arguments import format_arguments, merge_rank_args, merge_rank_env
 from yrnode.config.group import AscendStore
-from yrnode.config.layout import get_worker_address
+from yrnode.config.layout import Server, get_worker_address
 from yrnode.config.npu_copy import REMOTE_H2D
 from yrnode.programs.base.spec.host import Host
+from yrnode.programs.vllm.spec.cache_use import list_rank_connectors
 
+ADDRESS_VARIABLE = "DS_WORKER_ADDR"
+FILE_VARIABLE = "YR_CONFIG_PATH"
 _LAYERWISE = "use_layerwise"
 """The scheduler's client connects only if the file has the connector's value."""
 
 
-def build_client_variables(host: Host, rank: str) -> dict[str, str]:
+def build_client_variables(host: Host, server: Server, rank: str) -> dict[str, str]:
     """Depending on its version, vLLM Ascend reads DS_WORKER_ADDR or the file that YR_CONFIG_PATH names."""
+    if _find_store(host, server) is None:
+        return {}
+    # Only with this key does a change of Remote H2D need a rollout of the group.
+    follows_workers = host.cluster.groups[server.group].kv_connector.ascend_store is not None
     directory = host.get_working_dir(rank)
     return {
-        "DS_WORKER_ADDR": get_worker_address(host.cluster, host.node),
-        "YR_CONFIG_PATH": str(directory / "datasystem.json"),
+        ADDRESS_VARIABLE: get_worker_address(host.cluster, host.node),
+        FILE_VARIABLE: str(directory / "datasystem.json"),
         "DATASYSTEM_CLIENT_LOG_DIR": str(directory / "datasystem-logs"),
-        **({REMOTE_H2D: "1"} if host.cluster.datasystem.remote_h2d else {}),
+        **({REMOTE_H2D: "1"} if follows_workers and host.cluster.datasystem.remote_h2d else {}),
     }
 
 
-def build_client_files(host: Host, rank: str, store: AscendStore, env: Mapping[str, str]) -> dict[Path, str]:
+def build_client_files(host: Host, server: Server, rank: str, env: Mapping[str, str]) -> dict[Path, str]:
     """The configuration file, with the values of the rank's variables, which the cluster file may override."""
-    config: dict[str, Any] = {"worker_addr": env.get("DS_WORKER_ADDR", get_worker_address(host.cluster, host.node))}
+    store = _find_store(host, server)
+    if store is None:
+        return {}
+    config: dict[str, Any] = {"worker_addr": env.get(ADDRESS_VARIABLE, get_worker_address(host.cluster, host.node))}
     if env.get(REMOTE_H2D) == "1":
         config["enable_remote_h2d"] = True
     if _LAYERWISE in store.extra:
         config[_LAYERWISE] = store.extra[_LAYERWISE]
     return {host.get_working_dir(rank) / "datasystem.json": json.dumps(config | store.client) + "\n"}
+
+
+def _find_store(host: Host, server: Server) -> AscendStore | None:
+    """Return the store whose client yrnode configures: that of `kv_connector`, or one in `args` without a worker."""
+    cluster = host.cluster
+    group = cluster.groups[server.group]
+    if group.kv_connector.ascend_store is not None:
+        return group.kv_connector.ascend_store
+    own = {**host.engine_env, **merge_rank_env(cluster, group, host.node, server.first_rank)}
+    if not cluster.datasystem.enabled or ADDRESS_VARIABLE in own or FILE_VARIABLE in own:
+        return None
+    connectors = list_rank_connectors(format_arguments(merge_rank_args(group, host.node, server.first_rank)))
+    return next((AscendStore.model_construct(extra=dict(c.extra)) for c in connectors if c.uses_datasystem), None)

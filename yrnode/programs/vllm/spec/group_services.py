@@ -21,7 +21,6 @@ def join_group(host: Host, name: str, spec: ComponentSpec) -> ComponentSpec:
     share = rank_spec.get_memory_share(merge_rank_args(group, host.node, place.first_rank))
     has_server = bool(layout.list_group_servers(name, group, host.node))
     run_dir = host.get_run_dir(spec.name)
-    store = group.kv_connector.ascend_store
     return replace(
         spec,
         group=name,
@@ -31,7 +30,7 @@ def join_group(host: Host, name: str, spec: ComponentSpec) -> ComponentSpec:
         device_shares={} if has_server else dict.fromkeys(place.devices, share),
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
-        files=datasystem_client.build_client_files(host, spec.name, store, spec.env) if store else {},
+        files=datasystem_client.build_client_files(host, place, spec.name, spec.env),
     )
 
 

@@ -31,7 +31,7 @@ def build_transfer_config(
     config = multi if len(connectors) > 1 else connectors[0]
     if mooncake is not None and mooncake.engine_id is not None:
         config["engine_id"] = mooncake.engine_id
-    return config
+    return config | group.kv_connector.extra
 
 
 def _build_connector(name: str, group: Group, extra: dict[str, Any]) -> dict[str, Any]:

@@ -98,7 +98,6 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     run_dir = host.get_run_dir(name)
     head = layout.find_api_server(group, server)
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
-    store = group.kv_connector.ascend_store
     unknown = describe_unknown(list_rank_connectors(argv))
     unknown = unknown or decode_ranks.describe_unknown_prefills(cluster, server.group)
     spec = ComponentSpec(
@@ -126,7 +125,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
         api_socket=layout.get_server_socket(cluster, server),
-        files=datasystem_client.build_client_files(host, name, store, env) if store else {},
+        files=datasystem_client.build_client_files(host, server, name, env),
         url=layout.get_server_url(cluster, head),
         account=find_account(group.user),
         stack_dir=stack_dir,
@@ -192,7 +191,7 @@ def build_environment(host: Host, server: Server, name: str, program: tuple[str,
         "VLLM_RPC_BASE_PATH": str(host.get_run_dir(name)),
         # Otherwise vLLM's process titles overwrite the environment, which contains yrnode's mark.
         "SPT_NOENV": "1",
-        **(datasystem_client.build_client_variables(host, name) if group.kv_connector.ascend_store else {}),
+        **datasystem_client.build_client_variables(host, server, name),
     }
     env = environment.prepend_program_dir(env, program)
     env = environment.expand_variables(merge_rank_env(host.cluster, group, host.node, server.first_rank), env)
