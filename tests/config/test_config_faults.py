@@ -174,7 +174,6 @@ CONTRADICTIONS = {
     "write 1s or more",
     FILE + "datasystem: {shared_memory: 100KB}\n": "4: datasystem.shared_memory: the worker takes whole MB; "
     "write one such as 512MB",
-    FILE + "datasystem: {remote_h2d: [0]}\n": "4: datasystem.remote_h2d: it needs huge pages; write huge_pages: true",
     FILE
     + "datasystem: {huge_pages: true, remote_h2d: [1, 1]}\n": "4: datasystem.remote_h2d: a device is named twice; "
     "name each once",
@@ -298,9 +297,6 @@ CONTRADICTIONS = {
     HEAD + PAIR.replace("mooncake: {}", "mooncake: {extra: {prefill: {dp_size: 9}}}", 1): "4: "
     "groups.p.kv_connector.mooncake.extra.prefill: it follows from ranks and tensor_parallel of the two groups; "
     "remove it",
-    HEAD
-    + PAIR.replace("mooncake: {}", "ascend_store: {}", 1): "5: groups.d.kv_connector.mooncake: groups.p.kv_connector "
-    "has none, and one group transfers to the other; write it there too",
     group("ranks: {n0: 2}\n    kv_connector: {ascend_store: {extra: {lookup_rpc_port: 0}}}"): "7: "
     "groups.serve.kv_connector.ascend_store.extra.lookup_rpc_port: all ranks on n0 would have the same; remove it: "
     "each then gets its own number",
@@ -323,9 +319,6 @@ CONTRADICTIONS = {
     .replace("ranks: {n0: 1}", "ranks: {n0: 1}, tensor_parallel: 2", 1)
     .replace("[1]", "[2]"): "5: groups.d.kv_connector.mooncake.kv_port: port 30001 of n0 is used by Mooncake of p "
     "(groups.p.kv_connector.mooncake.kv_port) too; write another port",
-    FILE
-    + "env: {HCCL_IF_BASE_PORT: 80}\n": '4: env.HCCL_IF_BASE_PORT: "80" is no port that HCCL takes; write one from '
-    "1024 to 65520",
     HEAD
     + HCCL.replace("port: 7000", "port: 7000, env: {HCCL_IF_BASE_PORT: 61010}"): "5: groups.b.env.HCCL_IF_BASE_PORT: "
     "port 61010 of n0 is used by HCCL of a (groups.a) too; write another port",

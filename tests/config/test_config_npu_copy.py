@@ -1,4 +1,4 @@
-"""Variables for copying between host and NPU: invalid values are problems, values without an effect are notes."""
+"""Variables for copying between host and NPU: invalid values get warnings, values without an effect are notes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.config.load import load_cluster
+from yrnode.config.load import read_cluster_file
 from yrnode.config.npu_copy import COPY_SETTINGS, describe_unused_settings
-from yrnode.model.errors import UsageError
 
 HEAD = "cluster: demo\nnodes: {n0: {address: 10.0.0.1}, n1: {address: 10.0.0.2}}\n"
 GROUP = "groups: {g: {ranks: {n0: 1, n1: 1}, model: m}}\n"
@@ -17,15 +16,11 @@ GROUP = "groups: {g: {ranks: {n0: 1, n1: 1}, model: m}}\n"
 def faults(text: str, tmp_path: Path) -> list[str]:
     path = tmp_path / "c.yaml"
     path.write_text(text)
-    try:
-        load_cluster(path)
-    except UsageError as e:
-        return [line.removeprefix(f"{path}:") for line in e.lines]
-    return []
+    return [line.removeprefix(f"{path}:") for line in read_cluster_file(path).warnings]
 
 
 def env_faults(env: str, tmp_path: Path, more: str = "") -> list[str]:
-    """Return the problems of a file whose line 4 is `env`."""
+    """Return the warnings of a file whose line 4 is `env`."""
     found = faults(f"{HEAD}{GROUP}env: {{{env}}}\n{more}", tmp_path)
     assert all(line.startswith("4: env.") for line in found), found
     return [line.removeprefix("4: env.") for line in found]

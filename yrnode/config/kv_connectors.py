@@ -7,7 +7,7 @@ from yrnode.config.arguments import list_arg_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group, KvConnector, Mooncake
 from yrnode.config.layout import list_group_nodes, list_node_groups
-from yrnode.config.peers import find_peer, list_peers
+from yrnode.config.peers import list_peers
 from yrnode.config.yaml import KeyPath, KeyProblem
 
 KV_TRANSFER_KEY = "kv-transfer-config"
@@ -107,9 +107,6 @@ def _check_mooncake(cluster: Cluster, name: str, own: Mooncake) -> Iterator[KeyP
     group = cluster.groups[name]
     for key in own.extra.keys() & {"prefill", "decode"}:
         yield (*path, "extra", key), "it follows from ranks and tensor_parallel of the two groups; remove it"
-    peer = find_peer(cluster, name)
-    if peer in cluster.groups and cluster.groups[peer].kv_connector.mooncake is None:
-        yield path, f"groups.{peer}.kv_connector has none, and one group transfers to the other; write it there too"
     nodes = list_group_nodes(group) if group.role == "consumer" else ()
     neighbours = {other: node for node in reversed(nodes) for other in list_node_groups(cluster, node)}
     for other, node in neighbours.items():

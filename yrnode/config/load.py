@@ -14,6 +14,7 @@ from yrnode.compat.deprecated.cluster_file import translate_file_keys
 from yrnode.config import characters
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently, decode_text
+from yrnode.config.documented_rules import find_broken_rules
 from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.error_messages import format_validation_errors
 from yrnode.config.file_permissions import find_world_writable_files
@@ -93,6 +94,7 @@ def parse_cluster_file(
         *find_name_differences(cluster),
         *find_connector_differences(cluster),
         *find_misplaced_policies(cluster),
+        *find_broken_rules(cluster),
         *find_layout_flags(cluster),
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
@@ -101,15 +103,25 @@ def parse_cluster_file(
 
 
 def _validate_latest(documents: Mapping[str, Document], base: Path, is_stored: bool) -> tuple[str, Cluster]:
-    """Return the last reading in which the text is valid, because an earlier release may have run it so."""
+    """Return the last reading in which the text is valid, because an earlier release may have run it so.
+
+    Those releases rejected what breaks a rule from a document, so such a reading is the last choice.
+    """
     errors = []
+    doubtful = []
     for reading, document in reversed(list(documents.items())):
         try:
-            return reading, _validate_values(document, base, reading, is_stored)
+            cluster = _validate_values(document, base, reading, is_stored)
         except AboveLimit:
             raise
         except UsageError as error:
             errors.append(error)
+            continue
+        if not any(find_broken_rules(cluster)):
+            return reading, cluster
+        doubtful.append((reading, cluster))
+    if doubtful:
+        return doubtful[0]
     raise errors[0]
 
 

@@ -1,8 +1,8 @@
 """Check the variables that define how the datasystem's client copies between host and NPU.
 
 There are two ways to copy, `direct` and `ffts`, for each direction. `ffts` needs buffers: DS_DEVICE_ACL_SIZE on the
-NPU and DS_HOST_ACL_SIZE on the host. Settings that cannot work are problems of the file. Settings without an effect
-are only notes.
+NPU and DS_HOST_ACL_SIZE on the host. Settings that cannot work are warnings about the file. Settings without an
+effect are found on the host, where the variables of scripts are known.
 """
 
 from collections.abc import Iterator, Mapping
@@ -66,14 +66,14 @@ _VARIABLES = dict.fromkeys((*_POLICY_NAMES, *_NUMBERS)).keys()
 
 
 def find_copy_problems(cluster: Cluster) -> Iterator[KeyProblem]:
-    """Find contradictions between the variables of a group on a node. Their values are valid."""
+    """Find contradictions between the variables of a group on a node."""
     found: dict[KeyProblem, None] = {}
     for name, group in cluster.groups.items():
         for node in (node for node in list_group_nodes(group) if node in cluster.nodes):
             layers = list_env_layers(cluster, name, node)
             merged = {variable: (path, env[variable]) for path, env in layers for variable in env.keys() & _VARIABLES}
-            # The values of other variables are known only on the host.
-            env = {v: value for v, (_, value) in merged.items() if v not in group.unset and "${" not in value}
+            # A value that names another variable is known only on the host, and is left out like an invalid one.
+            env = _select_valid({v: value for v, (_, value) in merged.items() if v not in group.unset})
             for variable, text in _find_contradictions(cluster, env):
                 found[(*merged[variable][0], variable), text] = None
     yield from found
@@ -90,6 +90,10 @@ def describe_invalid_value(name: str, value: str) -> str:
         f"of {setting.minimum} or more" if setting.maximum is None else f"from {setting.minimum} to {setting.maximum}"
     )
     return f'"{value}" is out of range; write a whole number {limits}'
+
+
+def _select_valid(env: Mapping[str, str]) -> dict[str, str]:
+    return {n: v for n, v in env.items() if n in _POLICY_NAMES or (n in _NUMBERS and _NUMBERS[n].accepts(v))}
 
 
 def _find_contradictions(cluster: Cluster, env: Mapping[str, str]) -> Iterator[tuple[str, str]]:
@@ -114,7 +118,7 @@ def describe_unused_settings(given: Mapping[str, str], huge_pages: bool) -> list
 
     `huge_pages`: the worker uses them. Copying works anyway: H2D copies directly if `ffts` has no buffer.
     """
-    env = {n: v for n, v in given.items() if n in _POLICY_NAMES or (n in _NUMBERS and _NUMBERS[n].accepts(v))}
+    env = _select_valid(given)
     notes = [note for direction in DIRECTIONS for note in _find_unused_settings(direction, env)]
     if "H2D" in _list_ffts_directions(env):
         if _lacks_host_pool(env, huge_pages):

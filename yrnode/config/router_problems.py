@@ -129,8 +129,6 @@ def _check_pool(cluster: Cluster, names: tuple[str, ...]) -> Iterator[tuple[str,
             yield name, f"{name} cannot serve while {coupled} restarts; remove it from groups.{name}.restart_with"
         if collect_api_keys(cluster, group) != keys:
             yield name, f"{differ} api-key; write the same in the args of both groups"
-        if group.kv_connector.mooncake and group.tensor_parallel != first.tensor_parallel:
-            yield name, f"{differ} tensor_parallel, and Mooncake takes one size for each role; write the same"
 
 
 def _check_models(router: Router, roles: list[dict[frozenset[str], tuple[str, ...]]]) -> Iterator[tuple[str, str]]:

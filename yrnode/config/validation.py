@@ -7,7 +7,7 @@ from itertools import chain, islice
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from yrnode.config import group_problems, hccl, kv_connectors, layout, layout_flags, npu_copy, ports
+from yrnode.config import group_problems, kv_connectors, layout, layout_flags, ports
 from yrnode.config.arguments import list_arg_tables, list_env_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
@@ -87,7 +87,7 @@ def _find_contradictions(cluster: Cluster) -> Iterator[KeyProblem]:
     yield from group_problems.find_member_problems(cluster)
     for name, group in cluster.groups.items():
         yield from _check_group(cluster, name, group)
-    yield from list(_check_variables(cluster)) or list(npu_copy.find_copy_problems(cluster))
+    yield from _check_vllm_port(cluster)
 
 
 def _check_names(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -133,17 +133,12 @@ def _check_nodes(cluster: Cluster) -> Iterator[KeyProblem]:
             yield path, f"{run_dir} is too long for a socket in it; {text}"
 
 
-def _check_variables(cluster: Cluster) -> Iterator[KeyProblem]:
-    tables = list_env_tables(cluster)
-    # The value of another variable is known only on the host.
-    for key, value in (((*path, name), env[name]) for path, env in tables for name in env if "${" not in env[name]):
-        problem = npu_copy.describe_invalid_value(str(key[-1]), value)
-        if key[-1] == "VLLM_PORT" and not value.isdecimal():
-            problem = f'"{value}" is no port, and vLLM rejects it; write a number or remove it'
-        elif key[-1] == hccl.BASE_PORT:
-            problem = hccl.describe_invalid_port(value)
-        if problem:
-            yield key, problem
+def _check_vllm_port(cluster: Cluster) -> Iterator[KeyProblem]:
+    for path, env in list_env_tables(cluster):
+        value = env.get("VLLM_PORT")
+        # The value of another variable is known only on the host.
+        if value is not None and "${" not in value and not value.isdecimal():
+            yield (*path, "VLLM_PORT"), f'"{value}" is no port, and vLLM rejects it; write a number or remove it'
 
 
 def _check_etcd(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -183,8 +178,6 @@ def _check_datasystem(cluster: Cluster) -> Iterator[KeyProblem]:
     if datasystem.node_dead_timeout <= datasystem.node_timeout:
         text = "a worker is dead only after it was lost; write a longer duration than node_timeout"
         yield ("datasystem", "node_dead_timeout"), text
-    if datasystem.remote_h2d and not datasystem.huge_pages:
-        yield ("datasystem", "remote_h2d"), "it needs huge pages; write huge_pages: true"
     if datasystem.cluster_name == "yrnode":
         yield ("datasystem", "cluster_name"), "yrnode's own keys begin with it; write another name"
     if f"{datasystem.cluster_name}/".startswith(ETCD_TABLES):
