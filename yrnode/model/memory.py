@@ -9,6 +9,8 @@ from dataclasses import dataclass
 class MemoryRequirement:
     size_bytes: int
     huge_pages: bool = False
+    may_exceed_total: bool = False
+    """The start is tried even if the node seems to have less memory in total."""
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ def read_command_output(
         while open_pipes.get_map():
             remaining_s = deadline - time.monotonic()
             if remaining_s <= 0 or not (ready := open_pipes.select(remaining_s)):
-                raise subprocess.TimeoutExpired(child.args, timeout_s)
+                raise subprocess.TimeoutExpired(child.args, timeout_s, *map(bytes, outputs.values()))
             for key, _ in ready:
                 part = os.read(key.fd, 64 * 1024)
                 outputs[key.fd] += part

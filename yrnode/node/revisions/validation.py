@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from yrnode.config.load import read_text
 from yrnode.config.replacements import exchange_roles, list_distinct_nodes
+from yrnode.model.blockers import name_flag_check
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import CONFIG, EventType
@@ -37,6 +39,8 @@ from yrnode.timing import run_with_timeout
 FILE_PERIOD_S = 5.0
 RETRY_DELAY_S = 5.0
 FILE_TIMEOUT_S = 1.0
+
+log = logging.getLogger("yrnode.node")
 
 
 def list_proven_services(revisions: RevisionView, revision: str) -> list[str]:
@@ -135,7 +139,14 @@ class RevisionValidator:
         for name in changed:
             running = (view.spec for view in self._state.components.values())
             ranks = (spec for spec in running if spec.group == name and spec.rank is not None)
-            flags = {**flags, name: await self._flags_lane.run(heads[name], next(ranks, None))}
+            check = await self._flags_lane.run(heads[name], next(ranks, None))
+            if (
+                check.result is FlagResult.REJECTED
+                and name_flag_check(name) in self._library.current.cluster.warn_only
+            ):
+                log.warning("vLLM rejects the flags of %s: %s; warn_only allows the rollout", name, check.detail)
+                check = replace(check, result=FlagResult.NOT_CHECKED)
+            flags = {**flags, name: check}
             self._record_check(replace(self._state.revisions.check, flags=flags))
 
     def _list_new_models(self, revision: str, groups: Iterable[str]) -> dict[str, str]:

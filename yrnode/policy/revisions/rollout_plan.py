@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from yrnode.model.blockers import describe_reduction, name_flag_check
 from yrnode.model.derived import derive_once
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
@@ -196,7 +197,8 @@ def evaluate_checks(
             problems.append(f"node {node} rejects {name_revision(current)}: {check.problem}")
         for name in sorted(check.flags.keys() & {plan.target, *plan.joined}):
             if check.flags[name].result is FlagResult.REJECTED:
-                problems.append(f"vLLM on {node} rejects the flags of {name}: {check.flags[name].detail}")
+                problem = f"vLLM on {node} rejects the flags of {name}: {check.flags[name].detail}"
+                problems.append(f"{problem} ({describe_reduction(name_flag_check(name))})")
             elif check.flags[name].result is FlagResult.CHECKING:
                 unfinished.append(f"vLLM on {node} to check the flags of {name}")
     return problems, unfinished

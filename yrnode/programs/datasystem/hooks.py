@@ -33,7 +33,7 @@ class WorkerHooks(LifecycleHooks):
         if requirement is None:
             return None
         status = await asyncio.to_thread(read_available_memory, requirement.huge_pages)
-        if status is None:
+        if status is None or (requirement.may_exceed_total and status.total_bytes < requirement.size_bytes):
             return None
         if status.free_bytes < requirement.size_bytes:
             retained = await asyncio.to_thread(find_retained_memory, requirement, self._context.owner)

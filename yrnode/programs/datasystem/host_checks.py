@@ -9,7 +9,7 @@ from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
 from yrnode.programs.base.preflight.program_versions import check_version, create_unknown
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.datasystem import preflight_memory, preflight_worker
+from yrnode.programs.datasystem import page_size, preflight_memory, preflight_worker
 
 VERSION = "dscli version"
 
@@ -25,13 +25,14 @@ def list_checks(stage: Stage) -> Checks:
             return {directories.NAME: preflight_worker.check_socket_dir}
         case Stage.QUICK:
             return {
-                preflight_memory.PAGE_SIZE: preflight_memory.check_page_size,
                 "memory": preflight_memory.check_memory,
                 network.TIMEOUT: preflight_worker.check_network_timeout,
                 preflight_worker.RING_DELAY: preflight_worker.check_ring_delay,
                 preflight_worker.LIVENESS: preflight_worker.check_liveness_path,
                 accounts.NAME: preflight_worker.check_socket_access,
             }
+        case Stage.LAUNCH if page_size.read_page_size() > page_size.SMALLEST:
+            return {page_size.NAME: check_dscli_version}
         case Stage.FULL:
             return {"versions": check_dscli_version}
         case Stage.QUERY:
@@ -45,6 +46,7 @@ def check_dscli_version(context: PreflightContext) -> list[Finding]:
     return check_version(VERSION, list_executables(context.host), _evaluate_version)
 
 
-def _evaluate_version(result: CommandResult) -> Finding:
+def _evaluate_version(result: CommandResult) -> list[Finding]:
     match = re.search(r"dscli\s+(\d\S*)", result.output)
-    return Finding.ok(VERSION, match[1]) if match else create_unknown(VERSION, "dscli", result)
+    version = Finding.ok(VERSION, match[1]) if match else create_unknown(VERSION, "dscli", result)
+    return [version, page_size.evaluate_page_size(page_size.read_page_size(), result)]

@@ -1,9 +1,8 @@
-"""Check the memory for the worker's cache (huge pages, or free memory), and the page size."""
+"""Check the memory for the worker's cache: huge pages, or free memory."""
 
 from __future__ import annotations
 
-import os
-
+from yrnode.config.cluster import Cluster
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.process.control_group import read_numbers
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
@@ -15,11 +14,14 @@ START = "worker's start timeout"
 HUGE_PAGES_START_S = 600.0
 HUGE_PAGES_THRESHOLD = 21 * 1024**3
 """The deployment guide recommends huge pages for more shared memory than this."""
-PAGE_SIZE = "page size"
-WHEEL_PAGE_SIZE = 4096
-"""The datasystem's public wheels need 4 KiB pages."""
 _MIB = 1024**2
 _SIZE_KEY = "datasystem.shared_memory"
+
+
+def build_requirement(cluster: Cluster) -> MemoryRequirement:
+    settings = cluster.datasystem
+    name = HUGE if settings.huge_pages else PLAIN
+    return MemoryRequirement(settings.shared_memory, settings.huge_pages, may_exceed_total=name in cluster.warn_only)
 
 
 def check_memory(context: PreflightContext) -> list[Finding]:
@@ -90,17 +92,3 @@ def recommend_huge_pages(need: MemoryRequirement) -> list[Finding]:
     message = f"{need.size_bytes // _MIB} MiB of shared memory without huge pages"
     advice = "reserve huge pages, and write huge_pages: true under datasystem"
     return [Finding.warning(HUGE, message, f"huge pages above {HUGE_PAGES_THRESHOLD // _MIB} MiB", advice)]
-
-
-def check_page_size(context: PreflightContext) -> list[Finding]:
-    return [evaluate_page_size(os.sysconf("SC_PAGE_SIZE"))] if context.host.cluster.datasystem.enabled else []
-
-
-def evaluate_page_size(size: int) -> Finding:
-    """Only a warning, because yrnode cannot see for which page size the installed datasystem was built."""
-    if size <= WHEEL_PAGE_SIZE:
-        return Finding.ok(PAGE_SIZE, f"{size} bytes", f"{WHEEL_PAGE_SIZE} bytes")
-    advice = f"install a datasystem that was built for pages of {size // 1024} KiB, or boot a kernel with 4 KiB pages"
-    return Finding.warning(
-        PAGE_SIZE, f"{size} bytes", f"{WHEEL_PAGE_SIZE} bytes for the datasystem's public wheels", advice
-    )

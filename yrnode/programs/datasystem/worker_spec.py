@@ -21,7 +21,6 @@ from yrnode.model.check_params import PeersParams, WorkerParams
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
-from yrnode.model.memory import MemoryRequirement
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.programs.base.exit_causes import create_exit_cause, list_messages
 from yrnode.programs.base.process_check import build_process_check
@@ -30,6 +29,7 @@ from yrnode.programs.base.spec import environment, proxy_variables
 from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.python_programs import find_script_python
+from yrnode.programs.datasystem import page_size, preflight_memory
 from yrnode.programs.datasystem.worker_logs import find_log_line
 
 WORKER_COMPONENT = "worker"
@@ -90,7 +90,7 @@ def build_spec(host: Host) -> ComponentSpec:
         required_ports=(RequiredPort(host.address, settings.port, "datasystem.port"),),
         created_dirs=(socket_dir,),
         stale_paths=(directory / "datasystem/probe", socket_dir, liveness_file),
-        required_memory=MemoryRequirement(settings.shared_memory, settings.huge_pages),
+        required_memory=preflight_memory.build_requirement(host.cluster),
         url=address,
         clients=_list_client_users(host),
     )
@@ -194,6 +194,8 @@ def explain_exit(ended: UnexpectedExit) -> Cause:
     """Its output is that of dscli."""
     if not ended.was_ready:
         messages = [line.removeprefix("output: ") for line in list_messages(ended.lines)]
+        if any(page_size.ERROR in line for line in messages):
+            return create_exit_cause(ended, page_size.describe_abort(page_size.read_page_size()))
         rejected = [line for line in messages if _CONFIGURATION_ERRORS.search(line)]
         # The worker's errors first, then dscli's first one: its last one says only that the start has failed.
         errors = [line for line in messages if " | E | " in line]

@@ -26,7 +26,7 @@ def build_platform_variables() -> dict[str, str]:
 def check_etcd_version(context: PreflightContext) -> list[Finding]:
     members = len(list_etcd_nodes(context.host.cluster))
     executables = [Executable("bin.etcd", spec.program, spec.env) for spec in context.select_specs("etcd")]
-    return check_version(NAME, executables, lambda result: evaluate_etcd_version(result, members))
+    return check_version(NAME, executables, lambda result: [evaluate_etcd_version(result, members)])
 
 
 def can_lose_data(version: str) -> bool:

@@ -8,7 +8,7 @@ import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from yrnode.model.redaction import shorten_text
 from yrnode.process.command_output import OutputTooLong, read_command_output
@@ -26,6 +26,8 @@ class CommandResult:
 
     output: str
     error: str = ""
+    stderr: str = field(default="", compare=False)
+    """Its standard error, also after a success or a timeout."""
 
 
 def run_commands(
@@ -52,17 +54,20 @@ def run_command(argv: Sequence[str], env: Env = None, timeout_s: float = TIMEOUT
         return CommandResult("", f"{argv[0]}: {e.strerror}")
     try:
         out, err = read_command_output(process, timeout_s, MAX_OUTPUT_BYTES)
-    except (subprocess.TimeoutExpired, OutputTooLong) as e:
+    except subprocess.TimeoutExpired as e:
         kill_command(process)
-        return CommandResult("", str(e) if isinstance(e, OutputTooLong) else f"no answer within {timeout_s:g} s")
+        return CommandResult("", f"no answer within {timeout_s:g} s", (e.stderr or b"").decode("utf-8", "replace"))
+    except OutputTooLong as e:
+        kill_command(process)
+        return CommandResult("", str(e))
     finally:
         close_pipes(process)
     output = out.decode("utf-8", "replace")
     error = err.decode("utf-8", "replace").strip()
     if process.returncode == 0:
-        return CommandResult(output)
+        return CommandResult(output, stderr=error)
     message = (error or output.strip() or "no message").splitlines()[-1]
-    return CommandResult(output, f"exit code {process.returncode}: {shorten_text(message, 200)}")
+    return CommandResult(output, f"exit code {process.returncode}: {shorten_text(message, 200)}", error)
 
 
 def kill_command(process: subprocess.Popen[bytes]) -> None:

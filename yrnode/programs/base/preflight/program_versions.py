@@ -12,7 +12,7 @@ from yrnode.programs.base.preflight.finding import Executable, Finding
 
 
 def check_version(
-    name: str, executables: Sequence[Executable], evaluate: Callable[[CommandResult], Finding]
+    name: str, executables: Sequence[Executable], evaluate: Callable[[CommandResult], list[Finding]]
 ) -> list[Finding]:
     """`executables`: the program, if this node runs it. `evaluate` gets the output of its `--version`."""
     for executable in executables:
@@ -22,7 +22,7 @@ def check_version(
         # Missing programs are reported by another check.
         with suppress(UsageError):
             argv = resolve_program(executable.argv, env.get("PATH"))
-            return [evaluate(run_command([*argv, "--version"], env))]
+            return evaluate(run_command([*argv, "--version"], env))
     return [Finding.not_applicable(name, "not found, or not used on this node")]
 
 

@@ -37,12 +37,13 @@ class NoResult(Exception):
 
 @dataclass(frozen=True)
 class Query:
-    """`imports_vllm`: it runs at low priority, and only if it can be kept from opening an NPU."""
+    """`must_avoid_npus`: it runs only if it can be kept from opening an NPU."""
 
     file: Path
     function: str
     timeout_s: float = TIMEOUT_S
-    imports_vllm: bool = False
+    low_priority: bool = False
+    must_avoid_npus: bool = False
 
 
 def run_query(query: Query, python: Sequence[str], spec: ComponentSpec, **arguments: object) -> Any:
@@ -55,7 +56,9 @@ def run_query(query: Query, python: Sequence[str], spec: ComponentSpec, **argume
         "function": query.function,
         "arguments": arguments,
     }
-    output, errors = run_as_component(argv, spec, request, query.timeout_s, query.imports_vllm)
+    output, errors = run_as_component(
+        argv, spec, request, query.timeout_s, low_priority=query.low_priority, must_avoid_npus=query.must_avoid_npus
+    )
     # The exit status is not used: the daemon's Reaper may have taken it.
     try:
         return json.loads(output.splitlines()[-1])
@@ -69,12 +72,15 @@ def run_as_component(
     spec: ComponentSpec,
     request: object = None,
     timeout_s: float = TIMEOUT_S,
-    imports_vllm: bool = False,
+    *,
+    low_priority: bool = False,
+    must_avoid_npus: bool = False,
 ) -> tuple[bytes, bytes]:
     """Run the command with the component's environment and user. Return its standard output and standard error."""
     argv = [locate_word(command[0], (), spec.env), *command[1:]]
     try:
-        return _run_in_sandbox(_build_settings(argv, spec, timeout_s, imports_vllm), request, timeout_s)
+        settings = _build_settings(argv, spec, timeout_s, low_priority, must_avoid_npus)
+        return _run_in_sandbox(settings, request, timeout_s)
     except subprocess.TimeoutExpired:
         raise NoResult(f"no result within {timeout_s:g} s") from None
     except (OSError, OutputTooLong) as e:
@@ -86,7 +92,9 @@ def list_variables(spec: ComponentSpec) -> dict[str, str]:
     return {name: value for name, value in spec.env.items() if value != NIC_PLACEHOLDER}
 
 
-def _build_settings(argv: list[str], spec: ComponentSpec, timeout_s: float, imports_vllm: bool) -> dict[str, object]:
+def _build_settings(
+    argv: list[str], spec: ComponentSpec, timeout_s: float, low_priority: bool, must_avoid_npus: bool
+) -> dict[str, object]:
     account = spec.account
     if account is not None and account.uid < 0:
         raise NoResult(f"this host has no user {account.name}")
@@ -95,8 +103,8 @@ def _build_settings(argv: list[str], spec: ComponentSpec, timeout_s: float, impo
         "env": list_variables(spec),
         "uid": account.uid if account else os.geteuid(),
         "groups": [account.gid, *account.groups] if account else [os.getegid(), *os.getgroups()],
-        "npus": [str(path) for path in sorted(DEVICES.glob("davinci*")) if imports_vllm],
-        "low_priority": imports_vllm,
+        "npus": [str(path) for path in sorted(DEVICES.glob("davinci*")) if must_avoid_npus],
+        "low_priority": low_priority,
         "timeout_s": timeout_s + 5.0,
     }
 

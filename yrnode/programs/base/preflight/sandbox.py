@@ -85,7 +85,8 @@ def run_program(settings: dict[str, Any]) -> None:
     _call_libc("capset", struct.pack("Ii", _CAPABILITY_VERSION, 0), bytes(24))
     for npu in visible_npus:
         if os.access(npu, os.R_OK) or os.access(npu, os.W_OK):
-            sys.exit(f"user {os.geteuid()} can open {npu}, and the kernel has no Landlock to prevent it")
+            problem = f"user {os.geteuid()} can open {npu}, and the kernel has no Landlock to prevent it"
+            sys.exit(f"{problem}, so this check runs only while npu-smi shows that all NPUs are idle")
     os.execve(settings["argv"][0], settings["argv"], settings["env"])  # noqa: S606
 
 

@@ -14,9 +14,10 @@ from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.programs.base.preflight.query import NoResult, Query, list_variables, run_query
 from yrnode.programs.base.spec_secrets import list_spec_secrets
+from yrnode.programs.vllm.preflight.npus import are_npus_idle
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_python, group_by_installation
 
-QUERY = Query(Path(__file__).with_name("vllm_query.py"), "check_commands", timeout_s=240.0, imports_vllm=True)
+QUERY = Query(Path(__file__).with_name("vllm_query.py"), "check_commands", timeout_s=240.0, low_priority=True)
 MAX_DETAIL_LENGTH = 200
 EXAMPLE_RPC_PORT = "29550"
 
@@ -77,7 +78,9 @@ def _check_batch(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
     uid = first.account.uid if first.account else os.geteuid()
     try:
         python, module, _ = find_python(first)
-        results = run_query(QUERY, python, replace(first, env=common), module=module, commands=commands, uid=uid)
+        # An import of vLLM may open an NPU, which disturbs nothing while all of them are idle.
+        query = replace(QUERY, must_avoid_npus=not are_npus_idle(first.env))
+        results = run_query(query, python, replace(first, env=common), module=module, commands=commands, uid=uid)
     except (NoResult, UnknownProgram, OSError) as e:
         return [CheckedRank(FlagResult.NOT_CHECKED, FlagStage.FLAGS, str(e))] * len(ranks)
     return [
