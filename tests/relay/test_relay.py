@@ -11,6 +11,7 @@ from aiohttp import web
 from tests.support.relay import relay_before
 from tests.support.waiting import until
 from yrnode.model.traffic import RelayCounts
+from yrnode.relay import verdict
 from yrnode.relay.rank import marks
 
 DONE = b"data: [DONE]\n\n"
@@ -68,6 +69,30 @@ async def test_a_request_is_sent_again_until_it_has_an_answer_or_an_error_of_its
         async with relay.http.post(f"{relay.url}/v1/embeddings", json={"input": "a"}) as answer:
             assert (answer.status, await answer.text()) == (400, "too long")
         assert await relay.read_counts() == RelayCounts(answered=1, delayed=1)
+
+
+@pytest.mark.parametrize(("finds_fault", "sent", "status"), [(False, 2, 500), (True, 3, 200)])
+async def test_a_ranks_error_is_repeated_once_unless_the_daemon_finds_a_fault(finds_fault, sent, status):
+    requests = []
+
+    async def router(request):
+        requests.append(request)
+        if len(requests) > 2:
+            return await count_up(request)
+        return web.json_response({"error": {"message": "cannot fetch the image", "code": 500}}, status=500)
+
+    async with relay_before(router, hold_headers=60) as relay:
+        await relay.publish(**SERVING)
+        answer = relay.stream()
+        seconds_after_retry = 0
+        for _ in range(60):
+            if answer.done():
+                break
+            # The daemon needs longer for a rank that gives errors than for one that has died.
+            await relay.publish(is_complete=not (finds_fault and seconds_after_retry > verdict.NEWS_S))
+            await asyncio.wait([answer], timeout=1)
+            seconds_after_retry += len(requests) > 1
+        assert (len(requests), answer.result().status) == (sent, status)
 
 
 async def test_a_stream_continues_after_its_last_mark():

@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
-from tests.support.known_faults import expect, known_fault
 from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import FAKE, relayed
 from tests.support.routed_node import VLLM_ROUTER
@@ -83,12 +82,10 @@ async def test_bad_requests_get_their_errors_and_restart_nothing():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not VLLM_ROUTER, reason="YRNODE_VLLM_ROUTER is not set")
-@known_fault("the relay repeats bad requests for 25 s, so a replica that gets no others counts as broken")
 async def test_bad_requests_alone_make_no_replica_unhealthy():
     with relayed(REPLICAS, {"kind": "vllm-router", "args": {"policy": "round_robin"}}) as node:
         node.wait_for_state()
         async with open_client() as http:
             answers = await asyncio.gather(*(read_stream(http, node.url, body) for body in BAD_REQUESTS))
         assert all(answer.error for answer in answers)
-        blamed = [event["message"] for event in node.find_events("unhealthy")]
-        expect(not blamed, blamed)
+        assert node.find_events("unhealthy") == []

@@ -22,7 +22,11 @@ MAX_DELAY_S = 4.0
 HELD_PERIOD_S = 0.2
 MAX_FAILURES = 10
 """With one cause, and without progress in between."""
-LOWER_LIMITS = {"raised": 3, "hung": 3, verdict.UNEXPLAINED: 5}
+RANK_ERROR = "rank-error"
+"""A living rank has answered with an error. More than one repetition would make it look broken to the daemon."""
+LOWER_LIMITS = {RANK_ERROR: 2, "raised": 3, "hung": 3, verdict.UNEXPLAINED: 5}
+DIAGNOSIS_S = 10.0
+"""Before a client gets a rank's error, the daemon has this time to find that the rank is at fault."""
 START_S = 2.0
 """A request without a stream shows no progress, so it counts as begun after this time."""
 MAX_TURN_S = 60.0
@@ -157,8 +161,18 @@ class RelayDelivery:
         self._is_broken |= had_rank or cause != verdict.UNEXPLAINED
         if cause == "raised":
             self._turn_s = min(MAX_TURN_S, START_S + 2 * survived_s)
-        is_excused = cause == verdict.UNEXPLAINED and not self._is_complete
-        return "" if is_excused or attempt.events >= PROOF_EVENTS else cause
+        if attempt.events >= PROOF_EVENTS:
+            return ""
+        return await self._classify_unexplained(attempt) if cause == verdict.UNEXPLAINED else cause
+
+    async def _classify_unexplained(self, attempt: RelayAttempt) -> str:
+        """Such a failure counts only while the daemon knows of no fault."""
+        is_rank_error = attempt.has_rank_error and not attempt.saw_dead_engine
+        if is_rank_error and self._failures[RANK_ERROR]:
+            await self._news.wait_until(lambda: not self._is_complete, DIAGNOSIS_S)
+        if not self._is_complete:
+            return ""
+        return RANK_ERROR if is_rank_error else verdict.UNEXPLAINED
 
     async def _await_next_attempt(self, finding: asyncio.Task[str] | None) -> bool:
         if finding is not None:
