@@ -154,7 +154,10 @@ def format_text(report: VerificationReport) -> list[str]:
         rates = ("-" if rate is None else f"{rate:.0%}" for rate in rank["hit_rates"].values())
         rows.append((name, *(rank[key] for key in keys), *rates))
     router = [f"completion through the router: {report.router}"] if report.router != NOT_CONFIGURED else []
-    method = ["a long prompt was sent to one rank, then to the others; hits and queries are tokens"] if rows else []
+    was_sent = rows and not any(rank.withheld for rank in report.ranks)
+    method = (
+        ["a long prompt was sent to one rank, then to the others; hits and queries are tokens"] if was_sent else []
+    )
     titles = ("rank", *(key.replace("_", " ") for key in keys), "local", "ext", "eff")
     table = format_table(titles, rows) if rows else []
     gaps = [f"node {node} not reached: {reason}" for node, reason in sorted(report.gaps.items())]
@@ -167,7 +170,10 @@ def _list_notes(report: VerificationReport) -> list[str]:
     names: dict[str, list[str]] = {}
     for rank in report.ranks:
         cache = "" if rank.external_cache in ("", "ok") else f"external cache: {rank.external_cache}"
-        for note in filter(None, (rank.not_tested, cache)):
+        withheld = (
+            rank.withheld and f"a long prompt was not sent, because {rank.withheld}; repeat this at a lower load"
+        )
+        for note in filter(None, (rank.not_tested, withheld, cache)):
             names.setdefault(note, []).append(rank.name)
     return [sanitize_text(f"{shorten_names(ranks)}: {note}") for note, ranks in names.items()]
 

@@ -268,6 +268,7 @@ class VerifiedRankJson(TypedDict):
     hit_rates: Annotated[VerifiedRatesJson, Doc("the rates of these counts")]
     external_cache: Annotated[str, Doc("`ok`, `no hit for …` or `not tested, because …`; empty if it does not apply")]
     not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a connector, otherwise empty")]
+    long_prompt_withheld: Annotated[str, Doc("why the rank had no room for a long prompt, or empty")]
 
 
 class VerifiedStackJson(TypedDict):

@@ -34,11 +34,12 @@ NO_HIT = "no hit for a prompt that "
 @dataclass(frozen=True)
 class PromptResult:
     """`is_answered`: the rank has computed the prompt. It may also reject it without an `error`. `tokens`: 0 from
-    yrnode before 0.3.0, which ignores the requested length."""
+    yrnode before 0.3.0, which ignores the requested length. `withheld`: why it was not sent (`engine_room.py`)."""
 
     is_answered: bool = False
     error: str = ""
     tokens: int = 0
+    withheld: str = ""
 
 
 class PromptReceiver(Protocol):
@@ -55,7 +56,8 @@ class PromptReceiver(Protocol):
 
 @dataclass(eq=False)
 class Member:
-    """`error`: of a prompt. `hit`: of the last one that it got from `source`. `result`: of the external cache."""
+    """`error`: of a prompt. `hit`: of the last one that it got from `source`. `result`: of the external cache.
+    `withheld`: why it has had no room for a prompt."""
 
     rank: PromptReceiver
     error: str = ""
@@ -63,6 +65,16 @@ class Member:
     source: str = ""
     result: str = ""
     counts: CacheCounts = field(default_factory=CacheCounts)
+    withheld: str = ""
+
+    @property
+    def gets_prompts(self) -> bool:
+        return not self.error and not self.withheld
+
+    async def send_prompt(self, seed: int, words: int, timeout_s: float) -> PromptResult:
+        result = await self.rank.send_prompt(seed, words, timeout_s)
+        self.withheld = self.withheld or result.withheld
+        return result
 
 
 @dataclass(frozen=True)
@@ -124,7 +136,7 @@ class CacheVerification:
             busy_rounds += all(member.hit is not Hit.NONE for member in self._sources)
             length.record(words, stored[0].tokens or words, Hit.PROVEN if Hit.PROVEN in hits else Hit.NONE)
             # A node before 0.3.0 sends no longer prompts.
-            if any(member.error for member in self._sources) or not all(prompt.tokens for prompt in stored):
+            if not all(m.gets_prompts for m in self._sources) or not all(prompt.tokens for prompt in stored):
                 return
             receivers = self._sources
 
@@ -136,7 +148,7 @@ class CacheVerification:
         words = length.worked if length.is_proven else self._missed_words
         done = (Hit.PROVEN,) if length.is_proven else (Hit.PROVEN, Hit.POSSIBLE)
         for delay_s in STORE_DELAYS_S:
-            if pending := [member for member in self._members if member.hit not in done and not member.error]:
+            if pending := [member for member in self._members if member.hit not in done and member.gets_prompts]:
                 for member in pending:
                     member.hit = None
                 await self._exchange_prompts(pending, words, delay_s)
@@ -149,15 +161,15 @@ class CacheVerification:
 
         if stored:
             await asyncio.sleep(delay_s)
-            await asyncio.gather(*(self._retrieve_prompt(m, select_prompt(m)) for m in receivers if not m.error))
+            await asyncio.gather(*(self._retrieve_prompt(m, select_prompt(m)) for m in receivers if m.gets_prompts))
         return stored
 
     async def _store_prompt(self, member: Member, words: int) -> _Stored | None:
-        if member.error:
+        if not member.gets_prompts:
             return None
         seed = secrets.randbits(SEED_BITS)
         started_at = time.monotonic()
-        result = await member.rank.send_prompt(seed, words, LONG_PROMPT_TIMEOUT_S)
+        result = await member.send_prompt(seed, words, LONG_PROMPT_TIMEOUT_S)
         if result.is_answered:
             is_usable = result.tokens or words == FIRST_WORDS
             return _Stored(member, seed, words, result.tokens, time.monotonic() - started_at) if is_usable else None
@@ -165,7 +177,7 @@ class CacheVerification:
             self._length.record_no_answer(words, is_late=True)
         elif result.error:
             member.error = result.error
-        else:
+        elif not result.withheld:
             self._length.record_rejection(words)
         return None
 
@@ -207,7 +219,7 @@ class CacheVerification:
     async def _send_again(self, member: Member, prompt: _Stored) -> tuple[PromptResult, CacheCounts | None]:
         before = await member.rank.read_counts()
         # After a miss, the rank computes the whole prompt.
-        result = await member.rank.send_prompt(prompt.seed, prompt.words, LONG_PROMPT_TIMEOUT_S + 2 * prompt.seconds)
+        result = await member.send_prompt(prompt.seed, prompt.words, LONG_PROMPT_TIMEOUT_S + 2 * prompt.seconds)
         return result, await read_rise(member.rank.read_counts, before, result.tokens)
 
     def _describe(self, member: Member) -> str:
@@ -216,6 +228,8 @@ class CacheVerification:
             return "ok"
         if not self._is_testable or (any(source.error for source in self._sources) and not length.is_proven):
             return f"{NOT_TESTED}it needs two working ranks with the same model and block format"
+        if busy := next((m for m in (member, *self._sources) if m.withheld), None):
+            return f"{NOT_TESTED}{busy.rank.name} is busy"
         must_hit = length.is_proven or self._is_long_enough or (length.is_exhausted and self._longest_must_hit)
         # A rank that has got only the first prompt has the result of the two that have got all.
         has_own_result = length.is_proven or (must_hit and not length.is_exhausted) or member in self._sources

@@ -38,6 +38,8 @@ from yrnode.programs.vllm.client.completion import (
     request_token,
 )
 from yrnode.programs.vllm.client.connector import ServerConnector
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_engines
+from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE, send_test_request
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ENCODER
 from yrnode.store.http_responses import open_session
@@ -50,6 +52,7 @@ NOT_CONFIGURED = "not configured"
 NOT_REACHED = "node not reached"
 UNTESTABLE = f"not tested: {NO_HANDSHAKE}"
 TIMEOUT_S = 60.0
+METRICS_TIMEOUT_S = 10.0
 CHAT_TOKENS = 8
 
 
@@ -92,6 +95,8 @@ class RankToVerify:
         prompt = completion.create_long_prompt(words, seed)
         try:
             async with _open_session() as http:
+                if reason := await _find_lack_of_room(http, self.server):
+                    return PromptResult(withheld=reason)
                 request = request_completion(http, self.server, prompt, 2, chat=self.server.kind is CHAT)
                 status, body = await run_with_timeout(request, timeout_s)
         except asyncio.TimeoutError:
@@ -105,7 +110,8 @@ class RankToVerify:
 @dataclass(frozen=True)
 class RankReport:
     """The result of one rank. `counts`: tokens, counted while it received the long prompts, which a decode
-    rank does not get, and neither one that `generates` no text. `external_cache`: the result of its test."""
+    rank does not get, and neither one that `generates` no text. `external_cache`: the result of its test.
+    `withheld`: why a long prompt was not sent to it."""
 
     name: str
     health: str
@@ -117,6 +123,7 @@ class RankReport:
     group: str = ""
     external_cache: str = ""
     not_tested: str = ""
+    withheld: str = ""
 
     def redact(self, redact: Callable[[str], str]) -> RankReport:
         """Its texts have responses of other programs."""
@@ -155,6 +162,7 @@ class RankReport:
             "hit_rates": _get_hit_rates(self.counts),
             "external_cache": self.external_cache,
             "not_tested": self.not_tested,
+            "long_prompt_withheld": self.withheld,
         }
 
 
@@ -233,7 +241,9 @@ async def verify_ranks(
     for (blocks, is_external), members in sets.items():
         await CacheVerification(list(members.values()), is_external, blocks.doubt).run()
         for at, m in members.items():
-            reports[at] = replace(reports[at], completion=m.error or "ok", counts=m.counts, external_cache=m.result)
+            reports[at] = replace(
+                reports[at], completion=m.error or "ok", counts=m.counts, external_cache=m.result, withheld=m.withheld
+            )
     async with _open_session() as http:
         router_result = await _check_routers(http, routers) if routers else NOT_CONFIGURED
     return VerificationReport(tuple(reports), router_result)
@@ -241,6 +251,17 @@ async def verify_ranks(
 
 def _open_session() -> aiohttp.ClientSession:
     return open_session(ServerConnector(), TIMEOUT_S)
+
+
+async def _find_lack_of_room(http: aiohttp.ClientSession, server: ModelServer) -> str:
+    """Return why the server must get no long prompt now. A server without usable metrics gets it."""
+    try:
+        [reading] = await read_engines(http, server.url, server.ranks, METRICS_TIMEOUT_S)
+    except asyncio.TimeoutError:
+        return f"its metrics did not arrive within {METRICS_TIMEOUT_S:g} s"
+    except READ_ERRORS:
+        return ""
+    return describe_lack_of_room(reading)
 
 
 async def _check_routers(http: aiohttp.ClientSession, routers: Sequence[ModelServer]) -> str:
