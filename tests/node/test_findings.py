@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.programs.preflight.contexts import CLUSTER, create_context
 from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from yrnode import setbacks
@@ -13,7 +14,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.node.incidents.host_watch import WatchedCheck
 from yrnode.policy.published_health import limit_problems
-from yrnode.programs.base.preflight.finding import Finding
+from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.programs.etcd.preflight_certificates import evaluate_certificates
 from yrnode.saved_file import SavedFile
 
@@ -58,7 +59,9 @@ def test_problems_that_are_not_published_are_counted():
     assert limit_problems(problems, "a")[5].cause.message.endswith(": 3")
 
 
-GOOD, DOWN = Finding.ok("NPUs", "healthy"), Finding.blocker("NPUs", "device 3 is Alarm")
+GOOD = Finding.ok("NPUs", "healthy")
+DOWN = Finding("NPUs", Severity.WARNING, "device 3 is Alarm", may_fail_start=True)
+ACCEPTED = Finding.start_blocker("models", "does not exist")
 SILENT = Finding.warning("NPUs", "npu-smi info: no answer within 5 s")
 EXPIRING = evaluate_certificates(Path("node.crt"), 86400, 0, "renew it")
 
@@ -71,14 +74,16 @@ EXPIRING = evaluate_certificates(Path("node.crt"), 86400, 0, "renew it")
         ([DOWN, DOWN], []),
         ([EXPIRING], [EXPIRING]),
         ([GOOD, SILENT], []),
+        ([ACCEPTED], []),
         ([GOOD, DOWN, SILENT], [DOWN]),
         pytest.param([GOOD, SILENT, SILENT, GOOD, GOOD], [SILENT], id="a blocked tool is not started every minute"),
     ],
 )
-def test_which_findings_of_the_host_need_an_operator(findings, problems):
-    check = WatchedCheck("NPUs", lambda finding: [finding])
-    for minute, finding in enumerate(findings):
-        check.run([finding], 60 * minute)
+def test_which_findings_of_the_host_need_an_operator(tmp_path, findings, problems):
+    context = create_context(tmp_path, f"{CLUSTER}warn_only: [models]")
+    check = WatchedCheck("NPUs", lambda _: [findings[minute]])
+    for minute in range(len(findings)):
+        check.run([context], 60 * minute)
     assert check.problems == problems
 
 

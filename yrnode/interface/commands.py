@@ -20,6 +20,7 @@ class FindingJson(TypedDict):
     needed: Annotated[str, Doc("what is needed instead")]
     advice: Annotated[str, Doc("what helps")]
     command: NotRequired[Annotated[str, Doc("a shell command that fixes it, and is safe to repeat")]]
+    note: NotRequired[Annotated[str, Doc("how a blocker can be made a warning, or why it has become one")]]
 
 
 class FileCheckJson(TypedDict):

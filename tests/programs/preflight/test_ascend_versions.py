@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities
+from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities, write_files
 from yrnode.programs.base.preflight.command import CommandResult
+from yrnode.programs.host_checks import list_start_faults
 from yrnode.programs.vllm.preflight import ascend_versions, npus
 from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 
@@ -40,6 +41,7 @@ A2 = (
     + "| 1       0                 | 20480         | VLLMWorker_TP            | 58039                   |\n"
     + RULE
 )
+IDLE = A2.partition(USERS)[0].replace("61201", "3162").replace("Alarm", "OK") + USERS
 A3 = (
     HEAD
     + "| Chip  Phy-ID              | Bus-Id        | AICore(%)   Memory-Usage(MB)  HBM-Usage(MB)        |\n"
@@ -144,7 +146,7 @@ def test_missing_unhealthy_and_busy_devices() -> None:
     assert evaluate(A3, {3: 0.0}) == [("warning", "device 3 is Warning")]
     assert evaluate(A2, {0: 0.9, 7: 0.9}) == [("warning", "npu-smi shows devices 0, 1, not 7")]
     assert evaluate(A2, {0: 0.9, 6: 0.9, 7: 0.9}) == [("blocker", "npu-smi shows devices 0, 1, not 6, 7")]
-    assert evaluate(A2, {1: 0.0}) == [("blocker", "device 1 is Alarm")]
+    assert evaluate(A2, {1: 0.0}) == [("warning", "device 1 is Alarm")]
     # The driver's own memory is no obstacle, but that of a small process is.
     assert evaluate(A2, {0: 0.95})[0][0] == evaluate(A2, {0: 1.0})[0][0] == "good"
     assert evaluate(A2.replace("3162 /", "12000/"), {0: 0.95})[0][0] == "warning"
@@ -206,7 +208,7 @@ def test_versions_in_the_files_of_installers() -> None:
     ("version", "npu", "verdict"),
     [
         ("8.5.0", True, "good"),
-        ("8.3.RC1", True, "blocker"),
+        ("8.3.RC1", True, "warning"),
         ("8.3.RC1", False, "not here"),
         ("", True, "warning"),
         ("", False, "not here"),
@@ -223,9 +225,9 @@ def test_the_version_of_cann(version: str, npu: bool, verdict: str) -> None:
     ("version", "h2d", "verdict"),
     [
         ("25.2.3", False, "good"),
-        ("25.2.3", True, "blocker"),
+        ("25.2.3", True, "warning"),
         ("25.5.0", True, "good"),
-        ("25.0.rc1", False, "blocker"),
+        ("25.0.rc1", False, "warning"),
     ],
 )
 def test_the_version_of_the_driver(version: str, h2d: bool, verdict: str) -> None:
@@ -247,7 +249,7 @@ def test_cann_is_found_in_several_places(tmp_path: Path, monkeypatch: pytest.Mon
     (tmp_path / "dev").mkdir()
     (tmp_path / "dev/davinci0").write_text("")
     found = ascend_versions.check_ascend_versions(create_context(tmp_path, root=tmp_path))
-    assert [(f.severity.value, f.message) for f in found] == [("blocker", "8.2.RC1"), ("good", "25.2.3")]
+    assert [(f.severity.value, f.message) for f in found] == [("warning", "8.2.RC1"), ("good", "25.2.3")]
     # The newer location is preferred, and the environment overrides both.
     (home / "cann").mkdir()
     (home / "cann/version.cfg").write_text(CFG)
@@ -286,6 +288,28 @@ def test_the_tools_are_run(tmp_path: Path) -> None:
     ]
 
 
+def test_an_alarm_only_warns_and_may_explain_a_failed_start(tmp_path: Path) -> None:
+    tool(tmp_path / "bin", "npu-smi", f"echo '{A3.replace('Warning', 'Alarm')}'")
+    context = create_context(tmp_path, node_running=True, path=str(tmp_path / "bin"))
+    assert list_severities(npus.check_npus(context)) == ["warning"]
+    assert any("device 3 is Alarm" in line for line in list_start_faults(context))
+
+
+@pytest.mark.parametrize(("files", "severity"), [(2, "blocker"), (4, "warning")])
+def test_too_few_npus_block_only_if_the_device_files_agree(tmp_path: Path, files: int, severity: str) -> None:
+    tool(tmp_path / "bin", "npu-smi", f"echo '{IDLE}'")
+    write_files(tmp_path, {f"dev/davinci{name}": "" for name in (*range(files), "_manager")})
+    context = create_context(tmp_path, root=tmp_path, path=str(tmp_path / "bin"))
+    assert list_severities(npus.check_npus(context)) == [severity]
+
+
+def test_another_address_in_hccn_conf_only_warns(tmp_path: Path) -> None:
+    tool(tmp_path / "bin", "hccn_tool", "echo ipaddr:192.0.2.1")
+    write_files(tmp_path, {"etc/hccn.conf": "address_0=192.0.2.9"})
+    (found,) = npus.check_npu_addresses(create_context(tmp_path, TWO, root=tmp_path, path=str(tmp_path / "bin")))
+    assert (found.severity, "has 192.0.2.9" in found.message) == ("warning", True)
+
+
 def test_a_host_without_npus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(npus, "TOOL_PATH", "/nowhere")
     here = create_context(tmp_path, TWO, root=tmp_path)
@@ -311,6 +335,6 @@ def test_a_table_that_is_cut_off_is_no_blocker() -> None:
 def test_ranks_with_npus_need_the_variables_of_cann(tmp_path: Path) -> None:
     tool(tmp_path / "bin", "npu-smi", "")
     (tmp_path / "set_env.sh").write_text("export ASCEND_HOME_PATH=/opt/cann\n")
-    for more, expected in (("", "blocker"), ("env_from: [./set_env.sh]", "good")):
+    for more, expected in (("", "warning"), ("env_from: [./set_env.sh]", "good")):
         context = create_context(tmp_path, CLUSTER + more, path=f"{tmp_path}/bin:{os.defpath}")
         assert list_severities(ascend_versions.check_cann_environment(context)) == [expected]

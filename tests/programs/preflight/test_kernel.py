@@ -1,4 +1,4 @@
-"""Page size, memory, ports, interfaces, clock, file systems and variables of ranks."""
+"""Memory, ports, interfaces, clock, file systems and variables of ranks."""
 
 from __future__ import annotations
 
@@ -19,13 +19,6 @@ from yrnode.programs.vllm.preflight import kv_settings, rank_memory, rank_networ
 
 MIB = 1024**2
 GIB = 1024**3
-
-
-@pytest.mark.parametrize(("size", "verdict"), [(4096, "good"), (16384, "warning"), (65536, "warning")])
-def test_large_pages_are_a_warning(size: int, verdict: str) -> None:
-    found = memory.evaluate_page_size(size)
-    assert (found.severity, str(size) in found.message) == (verdict, True)
-    assert ("64 KiB" in found.advice) is (size == 65536)
 
 
 # memory

@@ -129,12 +129,12 @@ def test_uncertain_problems_do_not_block_the_start(place: Place, monkeypatch: py
     assert refused == []
     for words in ("CANN: 8.3.RC1", "driver: 24.1.0", "PYTHONHASHSEED is not fixed"):
         assert any(words in line for line in said), said
-    # `yrnode check` fails for them.
+    # `yrnode check` fails only for what it has observed.
     found = {
         f.name: f.severity.value
         for f in run_concurrently(list_checks(Stage.QUICK), PreflightContext(host, specs), 5.0)
     }
-    assert [found[name] for name in ("CANN", "driver", "hash seed")] == ["blocker"] * 3
+    assert [found[name] for name in ("CANN", "driver", "hash seed")] == ["warning", "warning", "blocker"]
 
 
 def test_a_missing_program_does_not_block_a_running_node(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,7 +49,7 @@ def test_transformers_must_have_the_model_whatever_its_version(tmp_path: Path) -
     for name in ("vllm", "transformers"):
         install_distribution(tmp_path / "site", name, "9.0")
     (tmp_path / "site/transformers").mkdir()
-    assert check() == {"vllm": "good", "transformers": "blocker"}
+    assert check() == {"vllm": "good", "transformers": "warning"}
     (tmp_path / "site/transformers/models/glm_moe_dsa").mkdir(parents=True)
     assert check() == {"vllm": "good", "transformers": "good"}
 
@@ -98,7 +98,7 @@ def test_versions_of_etcd_that_lose_data(version: str, members: int, verdict: st
 def test_the_versions_of_installed_programs(tmp_path: Path) -> None:
     text = CLUSTER.replace("bin: {", f"bin: {{etcd: {WHEEL_ETCD}, ")
     (etcd,) = preflight_version.check_etcd_version(create_context(tmp_path, text))
-    (dscli,) = check_dscli_version(create_context(tmp_path, text))
+    dscli, _ = check_dscli_version(create_context(tmp_path, text))
     assert (etcd.severity, dscli.severity) == ("warning", "good")
     assert etcd.message.startswith("3.5.1")
     assert dscli.message.startswith("0.")

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.programs.preflight.test_ascend_versions import A2, IDLE, USERS, tool
 from tests.support.guides import DEPLOYMENTS
 from tests.support.vllm import LAB, lab_env
 from tests.support.waiting import scale, wait_until
@@ -183,16 +184,42 @@ def test_network_devices_and_writes_are_denied(tmp_path: Path, code: str) -> Non
 def test_without_landlock_the_user_is_excluded_from_npus(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, account: Account | None, owner: int, mode: int, expected: str
 ) -> None:
-    npu, sandbox = tmp_path / "davinci0", tmp_path / "sandbox.py"
+    os.chown(use_old_kernel(tmp_path, monkeypatch, mode), owner, owner)
+    program = ("/usr/bin/env", "sh", "-c", "echo user $(id -u), groups $(id -G). >&2", *FAKE)
+    assert expected in check_flags(replace(build_rank(program=program), account=account), None).detail
+
+
+@pytest.mark.parametrize(
+    ("script", "is_asked"),
+    [
+        pytest.param(f"echo '{IDLE}'", True, id="idle"),
+        pytest.param(f"echo '{A2.replace('61201', '3162')}'", False, id="a process"),
+        pytest.param(f"echo '{IDLE.replace('3162', '61201', 1)}'", False, id="memory of another container"),
+        pytest.param(f"echo '{IDLE.removesuffix(USERS)}'", False, id="an incomplete table"),
+        pytest.param(f"echo '{IDLE}'; exit 1", False, id="an error"),
+        pytest.param("echo no process", False, id="unknown output"),
+    ],
+)
+def test_without_landlock_vllm_is_asked_while_the_npus_are_idle(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, is_asked: bool
+) -> None:
+    use_old_kernel(tmp_path, monkeypatch, 0o666)
+    tool(tmp_path, "npu-smi", script)
+    check = check_flags(install_package(tmp_path, "raise ValueError('a wrong flag')"), None)
+    assert check.result is (FlagResult.REJECTED if is_asked else FlagResult.NOT_CHECKED)
+    assert ("Landlock" in check.detail) is not is_asked
+
+
+def use_old_kernel(directory: Path, monkeypatch: pytest.MonkeyPatch, mode: int) -> Path:
+    """Return the file of its NPU, which has this mode."""
+    npu, sandbox = directory / "davinci0", directory / "sandbox.py"
     npu.touch()
     npu.chmod(mode)
-    os.chown(npu, owner, owner)
     # A system call that does not exist, as in an old kernel.
     sandbox.write_text(query.SANDBOX.read_text().replace("_CREATE_RULESET = 444", "_CREATE_RULESET = 9999"))
     monkeypatch.setattr(query, "SANDBOX", sandbox)
-    monkeypatch.setattr(query, "DEVICES", tmp_path)
-    program = ("/usr/bin/env", "sh", "-c", "echo user $(id -u), groups $(id -G). >&2", *FAKE)
-    assert expected in check_flags(replace(build_rank(program=program), account=account), None).detail
+    monkeypatch.setattr(query, "DEVICES", directory)
+    return npu
 
 
 def test_no_process_or_file_is_left(tmp_path: Path) -> None:

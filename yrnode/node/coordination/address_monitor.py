@@ -2,6 +2,7 @@
 
 One packet from a second machine would divert the real node's traffic. Its lease would expire, and the second machine
 would get its name. A daemon that has adopted running components is the real one, so it only reports the conflict.
+So does one with this check under `warn_only`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def start_address_checks(cluster: Cluster, store: Store, state: NodeState, event
         while True:
             result = await asyncio.to_thread(check_address, cluster, state.node_name)
             record_node_check(state, events, "address", result)
-            if result.status is not CheckStatus.FAIL:
+            if result.status is not CheckStatus.FAIL or "address" in cluster.warn_only:
                 _allow_address(store, state, True)
             await asyncio.sleep(PERIOD_S)
 

@@ -1,0 +1,111 @@
+"""`warn_only` makes a warning of a blocker, wherever that would stop something."""
+
+import ast
+import importlib
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.programs.preflight.contexts import CLUSTER, create_context, write_files
+from tests.support.cluster_file import node_file
+from tests.support.node import change_file, yrnode
+from yrnode.config.newer_settings import find_newer_settings
+from yrnode.model.blockers import PROTECTIVE, REDUCIBLE, list_reducible_names
+from yrnode.model.errors import UsageError
+from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
+from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
+from yrnode.programs.host_checks import evaluate_start, find_revision_problem, list_start_faults
+
+ROOT = Path(__file__).parents[3]
+PLAIN = CLUSTER.replace("{shared_memory: 64MB}", "false").replace("ascend_store: {}", "")
+
+
+def read_setting(line: str) -> str:
+    return re.findall(r"write (warn_only: \[.*\]) in the cluster file", line)[0]
+
+
+@pytest.mark.parametrize("name", [name for name in list_reducible_names(["serve"], []) if name != "ports"])
+def test_the_setting_in_the_message_reduces_that_blocker(tmp_path: Path, name: str) -> None:
+    found = [Finding.start_blocker(each, "wrong") for each in (name, "ports", "model of other")]
+    first = apply_warn_only(found, create_context(tmp_path, f"{PLAIN}warn_only: [ports]").host.cluster)[0]
+    assert first.blocks_start
+    after = apply_warn_only(found, create_context(tmp_path, PLAIN + read_setting(first.line)).host.cluster)
+    assert [(f.severity, f.blocks_start) for f in after] == [
+        ("warning", False),
+        ("warning", False),
+        ("blocker", True),
+    ]
+
+
+@pytest.mark.parametrize("name", PROTECTIVE)
+def test_a_check_of_data_or_security_always_blocks(tmp_path: Path, name: str) -> None:
+    found = [Finding.blocker(name, "wrong")]
+    assert apply_warn_only(found, create_context(tmp_path, PLAIN).host.cluster) == found
+    with pytest.raises(UsageError, match="protects data or security"):
+        create_context(tmp_path, f"{PLAIN}warn_only: [{name}]")
+
+
+@pytest.mark.parametrize(("name", "meant"), [("page_size", "page size"), ("vLLM for server", "vLLM for serve")])
+def test_a_misspelled_name_is_an_error(tmp_path: Path, name: str, meant: str) -> None:
+    with pytest.raises(UsageError, match=f"did you mean {meant}"):
+        create_context(tmp_path, f"{PLAIN}warn_only: [{name}]")
+
+
+def test_every_blocker_with_a_fixed_name_is_listed() -> None:
+    names = set()
+    for file in (file for file in ROOT.glob("yrnode/programs/**/*.py") if "Finding" in file.read_text()):
+        constants = vars(importlib.import_module(".".join(file.relative_to(ROOT).with_suffix("").parts)))
+        for call in ast.walk(ast.parse(file.read_text())):
+            if isinstance(call, ast.Call) and re.search(r"Finding\.\w*blocker", ast.unparse(call.func)):
+                name = call.args[0]
+                names.add(name.value if isinstance(name, ast.Constant) else constants.get(ast.unparse(name)))
+    assert {"models", "etcd version"} < names - {None} <= {*REDUCIBLE, *PROTECTIVE}
+
+
+def test_it_allows_a_start_and_a_rollout_and_still_explains_a_failure(tmp_path: Path) -> None:
+    # The temporary directory is too long for sockets.
+    text = PLAIN.replace("model: m", "model: /no/model") + "warn_only: [directories, ports]"
+    strict = create_context(tmp_path, text)
+    (reason,), _ = evaluate_start(strict.host, strict.specs)
+    assert find_revision_problem(strict, None, ()) == reason
+    text = text.partition("warn_only")[0] + read_setting(reason)
+    reduced = create_context(tmp_path, text)
+    reasons, warnings = evaluate_start(reduced.host, reduced.specs)
+    assert (reasons, find_revision_problem(reduced, strict, ())) == ([], "")
+    assert any("/no/model" in line and "warn_only has models" in line for line in warnings)
+    assert any("/no/model" in line for line in list_start_faults(reduced))
+    assert find_newer_settings(reduced.host.cluster, text, THIRD_VERSION, {}) == {"warn_only": FOURTH_VERSION}
+
+
+def test_reduced_directories_do_not_hide_foreign_data_of_etcd(tmp_path: Path) -> None:
+    write_files(tmp_path, {"log": "", "state/etcd/member/wal": ""})
+    context = create_context(tmp_path, f"{PLAIN}warn_only: [directories]")
+    (reason,), _ = evaluate_start(context.host, context.specs)
+    assert "was not made by yrnode" in reason
+
+
+@pytest.mark.long
+def test_it_allows_the_rollout_of_flags_that_vllm_rejects() -> None:
+    with yrnode(node_file(1), ready=True) as node:
+        node.wait_for_etcd()
+        pids = node.pids()
+        change_file(node, {"groups.serve.args.max-num-seqz": 1})
+        refused = node.cli("apply", "--rollout", "--yes")
+        assert read_setting(refused.stdout + refused.stderr) == "warn_only: [vLLM for serve]"
+        change_file(node, {"warn_only": ["vLLM for serve"]})
+        assert node.cli("apply", "--yes").returncode == 0
+        assert node.pids() == pids
+        node.cli("rollout", "--yes", timeout=120)
+        assert node.pids().get("rank/serve/0") != pids["rank/serve/0"]
+
+
+@pytest.mark.long
+def test_it_lets_the_worker_try_with_too_little_memory(tmp_path: Path) -> None:
+    dscli = tmp_path / "dscli"
+    dscli.write_text('#!/bin/sh\necho "Error: it was tried"; exit 1\n')
+    dscli.chmod(0o755)
+    changes = {"bin.dscli": dscli, "datasystem.shared_memory": "900TB", "warn_only": ["memory"]}
+    with yrnode(node_file(1, cache=True).changed(changes)) as node:
+        node.wait("the attempt", lambda: "it was tried" in json.dumps(node.component("worker")))
