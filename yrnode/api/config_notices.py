@@ -1,6 +1,6 @@
 """Turn `config` of the status into notices for the command line and the web page: what is open, and the next command.
 
-There is none while everything runs the current revision, and etcd is protected.
+There is none while everything runs the current revision, etcd is protected, and restarts are not limited.
 `explain/incidents/chinese.py` has the Chinese texts.
 """
 
@@ -67,6 +67,7 @@ NOTICES = {
         "restart it there",
         "yrnode restart router",
     ),
+    "only-exits": ("restarts.only_exits is on: only an exit or a lost machine causes a restart",),
     "lossy-etcd": (
         "etcd on {nodes} is {version}, which can lose committed data; "
         "install the latest 3.5, name it as bin.etcd, and roll it out",
@@ -111,6 +112,10 @@ def describe_lossy_etcd(versions: Mapping[str, str], apply_command: str) -> Noti
     notice = _create_notice("lossy-etcd", values, [], sorted(versions))
     notice["commands"] = [apply_command if command == _APPLY else command for command in notice["commands"]]
     return notice
+
+
+def describe_only_exits() -> NoticeJson:
+    return _create_notice("only-exits", {}, [])
 
 
 def describe_open_etcd(*, is_external: bool) -> NoticeJson:

@@ -5,7 +5,12 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from yrnode.api.config_notices import describe_lossy_etcd, describe_open_etcd, list_config_notices
+from yrnode.api.config_notices import (
+    describe_lossy_etcd,
+    describe_only_exits,
+    describe_open_etcd,
+    list_config_notices,
+)
 from yrnode.config.diff import format_config_change
 from yrnode.explain.incidents.commands import choose_apply_command
 from yrnode.model.layout import ETCD_COMPONENT, ROUTER
@@ -58,6 +63,8 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
     config["notices"] = list_config_notices(
         config, snapshot.node_name, choose_apply_command(snapshot), earlier_routers
     )
+    if snapshot.settings.only_exits:
+        config["notices"].append(describe_only_exits())
     if snapshot.lossy_etcd_members:
         config["notices"].append(describe_lossy_etcd(snapshot.lossy_etcd_members, choose_apply_command(snapshot)))
     rendered = revisions.rendered.get(revisions.current)

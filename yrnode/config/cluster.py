@@ -113,6 +113,9 @@ class Restarts(Model):
     limit: Annotated[int, Field(ge=0)] | None = None
     """After this many consecutive restarts, the next failure leaves a component or group `failed` until an operator
     restarts it. No limit when left out."""
+    only_exits: Annotated[bool, AddedIn(FOURTH_VERSION)] = False
+    """Restart only after a process has exited or a machine is lost. Hangs, failed checks and late starts are
+    reported, and wait for an operator. For the first days on new hardware."""
     read_ahead: bool = True
     """Read the weights of a local model into free memory while its group stops and starts."""
     compile_dir: FilePath | None = None

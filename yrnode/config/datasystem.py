@@ -58,7 +58,8 @@ class Datasystem(Model):
     """A worker without a heartbeat for this time is removed from the ring, and ends itself when its peers reach etcd.
     Whole seconds, more than `node_timeout`."""
     start_timeout: WholeSeconds = Field(default="90s", validate_default=True)
-    """The longest time that a worker may take to become ready. Whole seconds."""
+    """How long a worker may take to become ready, in whole seconds. When left out, at least 2 s for each GB of
+    `shared_memory`. The limit grows like that of a group."""
     huge_pages: bool = False
     """Use huge pages for the shared memory."""
     remote_h2d: Devices = ()

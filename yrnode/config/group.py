@@ -137,7 +137,8 @@ class Group(Model):
     kv_connector: KvConnector = KvConnector()
     """KV connectors."""
     start_timeout: PositiveDuration = Field(default="30m", validate_default=True)
-    """The longest time that the group may take to become ready."""
+    """How long the group may take to become ready. When left out, a larger `VLLM_ENGINE_READY_TIMEOUT_S` of its ranks
+    counts. A start that was still working then gets twice the time at its next attempt, up to 8 times this."""
     standby: bool = False
     """Keep a process with vLLM already imported for the next start of each rank. Each needs up to 1 GB of memory."""
     restart_with: Annotated[Seq[str], Effect.NOW] = ()

@@ -49,7 +49,7 @@ class Service(Model):
     """The group with which it starts, stops and restarts, as Ray's daemons must. It gets the variables and the NPUs
     that the group has on its node. `<head_address>` stands for the address of the group's first node."""
     start_timeout: PositiveDuration = Field(default="60s", validate_default=True)
-    """The longest time that it may take to become ready."""
+    """How long it may take to become ready. The limit grows like that of a group."""
 
     @property
     def port(self) -> int | None:

@@ -52,6 +52,7 @@ RECORD_KEYS: dict[type, dict[str, Doc]] = {
         "detail": Doc("what was seen, such as the last line of a log"),
         "component": Doc("the component to which it happened"),
         "node": Doc("its node"),
+        "worked_s": Doc("for a start that was still working, the limit that it has reached"),
         "stalled_s": Doc("for a hang that may have been long work, the limit that it has reached"),
         "exit_code": Doc("the exit code of the process"),
         "signal": Doc("the signal that ended the process"),

@@ -70,6 +70,7 @@ class Reason(OpenEnum):
     NOT_ROUTED = "not-routed"  # the router does not pass requests to a ready group
     NO_REMEDY = "no-remedy"  # requests through the router fail, and no further remedy is tried
     PAUSED = "paused"  # an operator has paused healing
+    RESTART_WITHHELD = "restart-withheld"  # a restart is due, and `restarts.only_exits` leaves it to an operator
     REPEATED_FAILURES = "repeated-failures"  # several failures without a stable period
     RESTART_LIMIT = "restart-limit"  # there are no more restarts until an operator requests one
     RECOVERING = "recovering"  # the engines of a group recover without a restart
@@ -106,6 +107,7 @@ REASON_SUBSTITUTES = {
     Reason.IDLE_REPLICA: Reason.CHECK_WARNING,
     Reason.DEADLY_REQUEST: Reason.CHECK_WARNING,
     Reason.NOTIFY_FAILED: Reason.CHECK_WARNING,
+    Reason.RESTART_WITHHELD: Reason.CHECK_WARNING,
 }
 """For each reason that version 0.1.0 does not know: one with which it decides the same (`substitutes.py`)."""
 
@@ -156,6 +158,7 @@ class Cause(Extensible):
     With a `component` or a `node`, `message` says what happened to it, so that `describe` can put its name in front:
     "was killed by SIGKILL". `node` is empty for this node. `detail` is what was seen, such as the last line of a log.
     `stalled_s`: only for a hang that may have been long work, the limit that it has reached.
+    `worked_s`: only for a start that was still working, the limit that it has reached.
     `is_symptom`: a fault of any other rank of the group has the same effect, such as a timeout.
     `still_answers`: the ranks still answer requests that do not need the external cache.
     `error`: the name of the error that a rank's output shows (`known_errors.py`).
@@ -172,6 +175,7 @@ class Cause(Extensible):
     is_symptom: bool = False
     still_answers: bool = False
     error: Name = ""
+    worked_s: Delay = 0.0
 
     def __post_init__(self) -> None:
         truncate_fields(self, "message", "detail")

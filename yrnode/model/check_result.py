@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 CheckName = Literal[
     "answers", "cache", "canary", "completion", "engine", "generate", "health", "kv", "liveness", "peers",
-    "processes", "progress", "quorum", "ring", "sleep",
+    "process", "processes", "progress", "quorum", "ring", "sleep",
 ]  # fmt: skip
 """The checks that a decision reads by name, so that mypy finds a misspelled one. No other check is listed here."""
 
@@ -37,7 +37,7 @@ class Measurements(TypedDict, total=False):
     timed_out: float  # flag of any check: its probe was ended at the timeout
     no_verdict: float  # flag of any check: yrnode could not carry it out, or has discarded its result
     answered: float  # flag of a check of a URL: it fails although the server has answered
-    resting_s: float  # `processes`: for how long a starting rank has not loaded or compiled, in steps of 5 s
+    resting_s: float  # `process`, `processes`: for how long a start has not loaded or computed, in steps of 5 s
     missed: float  # `canary`: test requests in a row without an answer
     refused: float  # flag of `canary`: the server rejects the test request, but answers
     invalid_body: float  # flag of `canary`: the status is 200, but the body is no answer

@@ -71,6 +71,8 @@ class GroupRecord(Extensible):
     """The lowest version of yrnode on its nodes at its start, whose commands all ranks get. 0.1.0 leaves it empty."""
     left_blocks: tuple[BlockKind, ...] = ()
     """What its earlier generations may have left in the external cache."""
+    longest_start_s: Delay = 0.0
+    """The longest limit at which a start was still working (`policy/components/start_limit.py`)."""
 
     @property
     def needs_reports(self) -> bool:
@@ -122,7 +124,7 @@ class Phase(OpenEnum):
 class PhaseReport:
     """The phase that a node has published. `detail`: what it waits for. `ended`: how the last generation ended
     there, while the record needs reports. `awaits_probes`, `fails_probes`: of the check `answers`, until the revision
-    is the good one. `is_stuck`: see `policy/ranks/stuck_starts.py`."""
+    is the good one. `is_stuck`: see `policy/ranks/stuck_starts.py`. `is_working`: a starting member computes."""
 
     generation: Count
     phase: Phase
@@ -133,6 +135,7 @@ class PhaseReport:
     awaits_probes: bool = False
     fails_probes: bool = False
     is_stuck: bool = False
+    is_working: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "detail")

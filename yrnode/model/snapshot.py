@@ -91,6 +91,8 @@ class ComponentView:
     """An earlier yrnode has started it with another command. For a rank, its group's record shows that instead."""
     last_fault: FaultReport | None = None
     """Of the last instance that was stopped."""
+    longest_start_s: float = 0.0
+    """The longest limit at which a start was still working. For a rank, its group's record counts instead."""
 
     @property
     def name(self) -> str:

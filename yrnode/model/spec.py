@@ -148,6 +148,8 @@ class ComponentSpec:
     """Its process may change its directory, so that is no sign by which it can be adopted."""
     standby: bool = False
     start_timeout_s: float = 60.0
+    start_timeout_key: str = ""
+    """In the cluster file, if it has one."""
     stop_grace_s: float = 10.0
     checks: tuple[CheckSpec, ...] = ()
     required_ports: tuple[RequiredPort, ...] = ()
@@ -169,7 +171,7 @@ class ComponentSpec:
     clients: tuple[int, ...] = ()
     private_key: Path | None = None
     program_length: int = 1
-    """For a rank and etcd: how many words of `argv` are those of `bin`."""
+    """For a rank, the worker and etcd: how many words of `argv` are those of `bin`."""
     program_choices: tuple[str, ...] = ()
     """For etcd, if it is searched by its name: the programs among which each start chooses."""
     stack_dir: Path | None = None

@@ -9,6 +9,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.snapshot import Failure
 from yrnode.node.state import NodeState
+from yrnode.policy.withheld_restarts import find_withheld_restarts
 from yrnode.setbacks import list_setbacks
 from yrnode.telemetry.events import EventLog
 
@@ -31,3 +32,11 @@ async def record_setbacks(state: NodeState, events: EventLog) -> None:
         for subject, message, setback in list_setbacks(time.monotonic())
     }
     record_findings(state, events, "setbacks", found)
+
+
+async def record_withheld_restarts(state: NodeState, events: EventLog) -> None:
+    now = time.monotonic()
+    withheld = find_withheld_restarts(state.create_snapshot(now))
+    record_findings(
+        state, events, "withheld restarts", {name: Failure(now, cause) for name, cause in withheld.items()}
+    )

@@ -22,7 +22,7 @@ from yrnode.model.snapshot import ComponentView, Connection, GroupView, MountOut
 from yrnode.node import transitions
 from yrnode.node.rejected_writes import RejectedWrites
 from yrnode.policy.cluster import operator_requests
-from yrnode.policy.components import health, phase
+from yrnode.policy.components import health, phase, start_limit
 
 
 @dataclass
@@ -103,7 +103,9 @@ class NodeState(NodeView):
         previous = view.checks[check]
         history = health.add_result(previous, self.redact_result(result, previous.last_result), now, spec)
         waiting = view.state is ComponentState.STARTING and result.measurements.get("waits")
-        deadline = now + view.spec.start_timeout_s if waiting and view.deadline is not None else view.deadline
+        deadline = view.deadline
+        if waiting and deadline is not None:
+            deadline = now + start_limit.get_limit(view, self.groups)
         self._set(replace(view, checks={**view.checks, check: history}, deadline=deadline))
         return transitions.get_decision_inputs(history) != transitions.get_decision_inputs(previous)
 
@@ -269,7 +271,8 @@ class NodeState(NodeView):
                 generation = group.record.generation
                 self._set_group(replace(group, started_generation=generation, stopped_on_purpose=False))
             group_generation = self.groups[cache_group].record.generation if cache_group else 0
-            view = replace(view, generation=generation, group_generation=group_generation)
+            deadline = now + start_limit.get_limit(view, self.groups)
+            view = replace(view, generation=generation, group_generation=group_generation, deadline=deadline)
         self._set(view)
         if action.operation is ComponentOperation.STOP:
             if before.spec.group is not None and not (group := self.groups[before.spec.group]).should_run:

@@ -43,16 +43,16 @@ def apply_operation(before: ComponentView, action: ComponentAction, now: float) 
         case ComponentOperation.START:
             # With a restart request, it would be stopped at once to be started again.
             view = replace(view, restart_request=None, fault_injected=False, ready_at=None, start_duration_s=None)
-            deadline = now + view.spec.start_timeout_s
             restart_count = view.restart_count + bool(view.generation)
             checks = create_check_histories(view.spec)
-            return replace(view, deadline=deadline, restart_count=restart_count, checks=checks)
+            return replace(view, restart_count=restart_count, checks=checks)
         case ComponentOperation.MARK_READY:
             return replace(view, ready_at=now, start_duration_s=now - before.since)
         case ComponentOperation.MARK_RECOVERED:
             return replace(view, fault_injected=False)
         case ComponentOperation.STOP:
             view = replace(view, fully_stopped=False, stop_cause=cause, restart_request=None)
+            view = replace(view, longest_start_s=max(view.longest_start_s, cause.worked_s))
             return _update_failures(view, cause, now)
         case ComponentOperation.BACK_OFF:
             view = replace(view, deadline=now + action.delay_s, failure_count=action.failure_count)

@@ -64,10 +64,15 @@ def sort_problems(problems: list[Problem]) -> tuple[Problem, ...]:
 
 def limit_problems(problems: tuple[Problem, ...], node: str) -> tuple[Problem, ...]:
     """Return those to publish, and the count of the others."""
-    if not (omitted := problems[MAX_PUBLISHED_PROBLEMS:]):
+    kept = problems[:MAX_PUBLISHED_PROBLEMS]
+    # Without these, other nodes would announce a restart.
+    kept += tuple(p for p in problems[MAX_PUBLISHED_PROBLEMS:] if p.cause.reason is Reason.RESTART_WITHHELD)
+    if not (
+        omitted := [p for p in problems[MAX_PUBLISHED_PROBLEMS:] if p.cause.reason is not Reason.RESTART_WITHHELD]
+    ):
         return problems
     cause = Cause(Reason.DEGRADED, f"further problems, which yrnode status shows there: {len(omitted)}", node=node)
-    return *problems[:MAX_PUBLISHED_PROBLEMS], Problem(cause, omitted[0].since)
+    return *kept, Problem(cause, omitted[0].since)
 
 
 def get_outline(health: NodeHealth) -> object:

@@ -120,9 +120,11 @@ def find_marked_record(spec: ComponentSpec, owner: InstanceOwner) -> InstanceRec
 
 
 def _has_arguments(pid: int, argv: tuple[str, ...]) -> bool:
-    """Whether the process was started with these arguments. An interpreter may precede them."""
+    """Whether the process was started with these arguments. An interpreter may precede them, and the launch may have
+    changed a number, such as a timeout."""
     try:
         words = os.fsdecode(process_table.read_proc_file(f"/proc/{pid}/cmdline")).split("\0")
     except OSError:
         return False
-    return words[-len(argv) : -1] == list(argv[1:])
+    found = [word for word in words[-len(argv) : -1] if not word.isdigit()]
+    return found == [word for word in argv[1:] if not word.isdigit()]

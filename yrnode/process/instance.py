@@ -178,9 +178,15 @@ class Instance:
         remaining = await termination.terminate_processes(processes, self.list_processes, grace_s, repeat=is_loading)
         return await termination.kill_processes(remaining, self.list_processes, kill_s)
 
-    async def kill(self) -> list[ProcessInfo]:
-        """End all processes without a graceful shutdown. Returns those that remain."""
-        remaining = await termination.kill_all_but_trackers(await self.record_leftovers(), self.list_processes)
+    async def kill(self, delay_s: float = 0.0) -> list[ProcessInfo]:
+        """End all processes without a graceful shutdown. Returns those that remain.
+
+        `delay_s`: the time that their handlers of SIGTERM get first.
+        """
+        remaining = await self.record_leftovers()
+        if delay_s:
+            remaining = await termination.terminate_all(remaining, self.list_processes, delay_s)
+        remaining = await termination.kill_all_but_trackers(remaining, self.list_processes)
         return await termination.kill_processes(remaining, self.list_processes, termination.KILL_TIMEOUT_S)
 
     async def record_leftovers(self, table: ProcessTable | None = None) -> list[ProcessInfo]:

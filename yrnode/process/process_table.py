@@ -45,6 +45,12 @@ class ProcessInfo:
     """Its user, or root if the kernel protects the process from its own user."""
     has_terminal: bool = field(default=False, compare=False)
     is_kernel_thread: bool = field(default=False, compare=False)
+    reaped_ticks: int = field(default=0, compare=False)
+    """CPU time of its descendants that have ended."""
+
+    @property
+    def total_ticks(self) -> int:
+        return self.cpu_ticks + self.reaped_ticks
 
     @property
     def has_exited(self) -> bool:
@@ -84,6 +90,7 @@ def read_process(pid: int) -> ProcessInfo | None:
         has_terminal=int(fields[4]) != 0,
         is_kernel_thread=bool(int(fields[6]) & _PF_KTHREAD),
         cpu_ticks=int(fields[11]) + int(fields[12]),
+        reaped_ticks=int(fields[13]) + int(fields[14]),
         start_ticks=int(fields[19]),
         uid=uid,
     )

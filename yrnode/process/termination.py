@@ -53,6 +53,12 @@ async def terminate_processes(
         signal_processes([p for p in remaining if p.pid in leaders], signal.SIGTERM)
 
 
+async def terminate_all(processes: list[ProcessInfo], find: FindProcesses, grace_s: float) -> list[ProcessInfo]:
+    """Send SIGTERM to each process, because their leader may hang. Returns those that remain after `grace_s`."""
+    signal_processes(processes, signal.SIGTERM)
+    return await _wait_for_exit(find, time.monotonic() + grace_s, _are_stopped)
+
+
 async def kill_processes(processes: list[ProcessInfo], find: FindProcesses, timeout_s: float) -> list[ProcessInfo]:
     """Send SIGKILL until no process is left, or for `timeout_s`. Returns the processes that remain."""
     deadline = time.monotonic() + timeout_s

@@ -255,7 +255,6 @@ def test_unknown_settings_of_a_connector_are_kept(import_texts: ImportTexts) -> 
         ("vllm serve /m --data-parallel-size 4", "mode", "headless"),
         ("export ASCEND_RT_VISIBLE_DEVICES=8,9\nvllm serve /m -tp 2", "devices", {"n0": [8, 9]}),
         ("export ASCEND_RT_VISIBLE_DEVICES=8,9\nvllm serve /m -tp 4", "env", {"ASCEND_RT_VISIBLE_DEVICES": "8,9"}),
-        ("export VLLM_ENGINE_READY_TIMEOUT_S=3600\nvllm serve /m", "start_timeout", "3600s"),
         ("nohup env A=1 vllm serve /m > log 2>&1 &", "env", {"A": 1}),
         ("A=1 vllm serve /m", "env", {"A": 1}),
         ("export P=/a:$LD_LIBRARY_PATH\nvllm serve /m", "env", {"P": "/a:${LD_LIBRARY_PATH}"}),

@@ -152,8 +152,8 @@ ADVICE = {
     ),
     Reason.START_STUCK: _watch(
         "启动受阻",
-        "read the log on {node}; the start ends at its start_timeout at the latest",
-        "如持续如此，请在 {node} 上查看日志；本次启动最迟在 start_timeout 到期时结束。",
+        "read the log on {node}; the start counts as failed at its time limit",
+        "如持续如此，请在 {node} 上查看日志；本次启动到达时限后即视为失败。",
         "A rank cannot start",
         _LOGS,
     ),
@@ -394,6 +394,13 @@ ADVICE = {
         "需要处理：请修正接收方的配置或 {node} 的网络，然后在该节点上发送测试消息。",
         "YrnodeNotificationFails",
         "yrnode notify --test",
+    ),
+    Reason.RESTART_WITHHELD: _act(
+        "等待手动重启",
+        "restarts.only_exits is on; restart {target} yourself, unless it is only slow",
+        "需要处理：已开启 restarts.only_exits；如果 {target} 并非只是运行缓慢，请手动重启。",
+        "A restart is left to you",
+        _RESTART,
     ),
     Reason.PAUSED: _act(
         "自愈已暂停",

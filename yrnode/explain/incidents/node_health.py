@@ -33,6 +33,9 @@ def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
 def _list_findings(snapshot: Snapshot) -> Iterator[Problem]:
     for finding in (finding for found in snapshot.findings.values() for finding in found.values()):
         problem = create_problem(finding.cause, "", finding.at, snapshot)
+        if finding.cause.reason is Reason.RESTART_WITHHELD:
+            yield replace(problem, blocks=(finding.cause.component,))
+            continue
         # A finding about a group is not about the node that has made it.
         layout = snapshot.group_layouts.get(finding.cause.component)
         yield replace(problem, cause=replace(problem.cause, node=layout.nodes[0])) if layout else problem

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.extras.importer.addresses import ALL_ADDRESSES, is_loopback
-from yrnode.extras.importer.flags import format_flag_value, get_flag_words, parse_number
+from yrnode.extras.importer.flags import format_flag_value, get_flag_words
 from yrnode.extras.importer.kv_connectors import ConnectorSettings, convert_connectors, list_connectors
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes
@@ -30,7 +30,6 @@ from yrnode.model.grouping import group_pairs
 
 YamlTable: TypeAlias = dict[str, Any]
 
-DEFAULT_START_TIMEOUT_S = 1800
 _ROLE_ORDER = ("producer", "consumer", "both")
 _SIDES = {"producer": "prefill", "consumer": "decode"}
 
@@ -121,9 +120,6 @@ class GroupEntry:
                     entry["per_rank"][server.first_rank]["port"] = server.port
         entry["per_rank"] = dict(sorted(entry["per_rank"].items()))
         entry["nodes"] = {name: entry["nodes"][name] for name in self._by_node if name in entry["nodes"]}
-        ready_timeout_s = parse_number(head.env.get("VLLM_ENGINE_READY_TIMEOUT_S")) or 0
-        if ready_timeout_s > DEFAULT_START_TIMEOUT_S:
-            entry["start_timeout"] = f"{ready_timeout_s}s"
         return {key: value for key, value in entry.items() if value}
 
     def _check_consistency(self) -> None:

@@ -102,6 +102,8 @@ class FaultInjector:
             raise UsageError(f"drill {drill} is for etcd, not for {target}")
         if drill in ("hang", "spin") and component.tier is not Tier.ENGINE:
             raise UsageError(f"drill {drill} is for a rank, not for {target}")
+        if drill in ("freeze", "hang", "spin") and self._node_state.settings.only_exits:
+            raise RequestRejected(f"drill {drill}: {target} would not restart, because restarts.only_exits is on")
         if component.state is not ComponentState.READY:
             raise RequestRejected(f"{target} is {component.state.value}; a drill needs it ready")
         runs = should_run(component, self._node_state.create_snapshot(0.0))

@@ -171,6 +171,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
             restart_limit=restarts.limit,
             network_timeout_s=cluster.network.timeout,
             recovery_timeout_s=restarts.recovery_timeout,
+            only_exits=restarts.only_exits,
         ),
         etcd_nodes=layout.list_etcd_nodes(loaded.cluster),
         is_etcd_open=needs_warning(cluster),

@@ -68,7 +68,7 @@ class RunnerContext:
     report_removed: Callable[[str, str, str, int], None]
     """Counts removed leftovers, by component, tier and kind. It may be called in a thread."""
     stop_traffic: Callable[[str, bool], Awaitable[None]]
-    """Called before a running instance is stopped, with the component's name and whether it is killed at once."""
+    """Called before a running instance is stopped, with the component's name and whether it is killed."""
     prepare_hand_over: Callable[[ComponentSpec], HandOver | None]
     """Finds a waiting process that can become the next instance."""
     check_offsets: Iterator[float] = field(default_factory=spread_offsets)
@@ -318,7 +318,7 @@ class ComponentRunner:
     async def _end_processes(self, instance: Instance, must_kill: bool, grace_s: float) -> list[ProcessInfo]:
         """Return the processes that remain."""
         try:
-            return await (instance.kill() if must_kill else instance.stop(grace_s))
+            return await (instance.kill(self.hooks.kill_delay_s) if must_kill else instance.stop(grace_s))
         except Exception as e:
             background.report_error(f"{self.name} stop", e, "ending its processes directly")
         processes = await asyncio.to_thread(instance.list_processes)

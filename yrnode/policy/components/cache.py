@@ -36,12 +36,14 @@ def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
     if expected and expected != found:
         message = "etcd lost its data, and with it the workers' ring"
         return Cause(Reason.ETCD_DATA_LOST, message, f"data ID {found} instead of {expected}")
+    if snapshot.settings.only_exits:
+        return None
     for name in group.members:
         worker = snapshot.components[name]
-        history = worker.checks.get(RING_CHECK)
         is_working = worker.state in PAST_STARTUP and mounts.find_blocking_mount(worker, snapshot) is None
-        if is_working and history is not None and history.failing:
-            return Cause(Reason.RING_LOST, "is missing in the workers' ring", history.last_result.detail, name)
+        if is_working and worker.has_failed(RING_CHECK):
+            detail = worker.get_result(RING_CHECK).detail
+            return Cause(Reason.RING_LOST, "is missing in the workers' ring", detail, name)
     return None
 
 

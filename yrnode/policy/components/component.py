@@ -15,7 +15,17 @@ from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, Co
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.cluster import operator_requests, replacements
-from yrnode.policy.components import cache, etcd_member, etcd_nodes, mounts, remedy_steps, restart, routers, services
+from yrnode.policy.components import (
+    cache,
+    etcd_member,
+    etcd_nodes,
+    mounts,
+    remedy_steps,
+    restart,
+    routers,
+    services,
+    start_limit,
+)
 from yrnode.policy.components.hang import find_hang
 from yrnode.policy.components.start_blockers import find_revision_blocker
 from yrnode.policy.ranks import delivery, wrong_answers
@@ -163,19 +173,38 @@ def find_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
     cause = component.exit_cause or etcd_member.find_membership_failure(component)
     if cause is not None:
         return cause
+    if snapshot.settings.only_exits:
+        return _find_lost_process(component, snapshot)
+    return _find_malfunction(component, snapshot)
+
+
+def find_withheld_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return why the running instance would be replaced, if only `restarts.only_exits` prevents that."""
+    if not snapshot.settings.only_exits or component.state not in RUNNING or find_failure(component, snapshot):
+        return None
+    return _find_malfunction(component, snapshot)
+
+
+def _find_lost_process(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+    if mounts.find_blocking_mount(rank, snapshot) is not None:
+        return None
+    if rank.state is ComponentState.STARTING:
+        return None if _is_start_complete(rank) else delivery.find_exit_in_start(rank, snapshot)
+    has_lost_process = rank.has_failed(PROCESSES_CHECK) and rank.may_restart_for(PROCESSES_CHECK)
+    return _explain_failed_check(rank, PROCESSES_CHECK) if has_lost_process else None
+
+
+def _find_malfunction(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return what justifies a restart although the main process runs."""
     if mounts.find_blocking_mount(component, snapshot) is not None:
         return None
     if component.state is ComponentState.STARTING:
         # Checks that pass at the last moment count.
-        is_late = component.deadline is not None and snapshot.now >= component.deadline
         if _is_start_complete(component):
             return None
-        if not is_late:
-            return delivery.find_start_failure(component, snapshot) if component.tier is Tier.ENGINE else None
-        message = f"did not become ready within {component.spec.start_timeout_s:g} s"
-        missing = [f"{name}: {component.checks[name].last_result.detail}" for name in component.missing_gates]
-        detail = missing[0] if missing else "its main process was not found"
-        return Cause(Reason.START_TIMEOUT, message, detail, component.name, is_symptom=bool(component.spec.group))
+        if component.deadline is not None and snapshot.now >= component.deadline:
+            return start_limit.explain_timeout(component, snapshot)
+        return delivery.find_start_failure(component, snapshot) if component.tier is Tier.ENGINE else None
     cause = find_health_problem(component, snapshot) or remedy_steps.find_component_restart(component, snapshot)
     return cause if cause is not None and cause.is_failure and _may_restart(component, cause, snapshot) else None
 
@@ -195,12 +224,15 @@ def _find_failed_check(component: ComponentView) -> Cause | None:
         history = component.checks[check.name]
         restarts_alone = check.triggers_restart and not check.needs_corroboration
         if restarts_alone and check.runs_when_ready and history.failing:
-            detail = history.last_result.detail
-            if check.name == PROCESSES_CHECK:
-                cause = Cause(Reason.EXITED, "lost a process of its engine", detail, component.name)
-                return classify_rank_error(cause)
-            return Cause(Reason.CHECK_FAILED, f"failed check {check.name}", detail, component.name)
+            return _explain_failed_check(component, check.name)
     return None
+
+
+def _explain_failed_check(component: ComponentView, check: str) -> Cause:
+    detail = component.checks[check].last_result.detail
+    if check == PROCESSES_CHECK:
+        return classify_rank_error(Cause(Reason.EXITED, "lost a process of its engine", detail, component.name))
+    return Cause(Reason.CHECK_FAILED, f"failed check {check}", detail, component.name)
 
 
 def _is_start_complete(component: ComponentView) -> bool:

@@ -11,7 +11,7 @@ from yrnode.model.group import GroupKind, GroupState, Phase, PhaseReport
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy.components import component
+from yrnode.policy.components import component, start_limit
 from yrnode.policy.ranks import wrong_answers
 from yrnode.policy.ranks.stuck_starts import is_stuck_here
 
@@ -23,7 +23,10 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
     phase, detail = _determine_phase(group, snapshot)
     report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail)
     if phase is Phase.STARTING:
-        return replace(report, is_stuck=is_stuck_here(group, snapshot))
+        is_working = group.kind is GroupKind.SERVING and any(
+            map(start_limit.is_working, snapshot.list_members(group))
+        )
+        return replace(report, is_stuck=is_stuck_here(group, snapshot), is_working=is_working)
     if phase is not Phase.READY or not group.record.rollout.may_return:
         return report
     fails_probes = wrong_answers.find_failed_trial(group, snapshot) is not None

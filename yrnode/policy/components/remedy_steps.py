@@ -20,4 +20,7 @@ def find_component_restart(component: ComponentView, snapshot: Snapshot) -> Caus
 
 
 def _list_published_steps(snapshot: Snapshot) -> list[Step]:
+    if snapshot.settings.only_exits:
+        # A step may be older than the setting.
+        return []
     return [node.ladder.step for node in list_present_routers(snapshot).values() if node.ladder.step]

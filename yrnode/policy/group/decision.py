@@ -315,5 +315,6 @@ def _create_next_record(
         failures=failures,
         backoff_s=backoff_s,
         longest_stall_s=stall_limit.update_longest_stall(group.record, cause),
+        longest_start_s=max(group.record.longest_start_s, cause.worked_s),
         began_at=snapshot.to_node_time(snapshot.now),
     )

@@ -15,7 +15,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy.cluster import cluster_sync
-from yrnode.policy.components import component, memory, mounts
+from yrnode.policy.components import component, memory, mounts, start_limit
 from yrnode.policy.components.phase import BEFORE_READY
 from yrnode.policy.ranks.engine_recovery import get_tolerant_ranks
 
@@ -67,11 +67,14 @@ def _find_missing_member(member: ComponentView, group: GroupView) -> Cause | Non
 
 def _find_late_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
     """Return a cause if a node is present, but neither ready in time nor able to report the timeout itself."""
+    if snapshot.settings.only_exits:
+        return None
     timeouts = [member.spec.start_timeout_s for member in snapshot.list_members(group)]
     if layout := snapshot.group_layouts.get(group.name):
         # This node may have only a service of the group.
         timeouts.append(layout.start_timeout_s)
-    timeout_s = max(timeouts, default=0.0) + START_TIMEOUT_MARGIN_S
+    limit_s = start_limit.compute_limit(max(timeouts, default=0.0), group.record.longest_start_s)
+    timeout_s = limit_s + START_TIMEOUT_MARGIN_S
     if snapshot.now < group.record_read_at + timeout_s:
         return None
     # An outage of a mount extends the members' own deadlines.
@@ -86,7 +89,8 @@ def _find_late_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
         is_current = report.generation == group.record.generation and node in group.record.nodes
         # A new daemon may adopt ranks as starting that have served for a long time.
         is_late = snapshot.now >= group.starting_since.get(node, group.record_read_at) + timeout_s
-        if is_current and is_late and report.phase in BEFORE_READY:
+        # A node with working members applies their limit itself, which its scripts of `env_from` may have raised.
+        if is_current and is_late and report.phase in BEFORE_READY and not report.is_working:
             message = f"did not become ready within {timeout_s:g} s"
             return Cause(Reason.START_TIMEOUT, message, report.detail or f"phase {report.phase.value}", node=node)
     return None

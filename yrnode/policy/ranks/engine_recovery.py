@@ -38,6 +38,15 @@ Step = EngineRecovery | Cause | None
 
 def decide_step(group: GroupView, failure: Cause | None, snapshot: Snapshot) -> Step:
     """`failure`: what would restart a group without fault tolerance."""
+    step = _choose_step(group, failure, snapshot)
+    if not snapshot.settings.only_exits or not isinstance(step, Cause) or step.reason is not Reason.ENGINE_FAULT:
+        return step
+    follows_exit = failure is not None or group.record.recovery.ranks_to_remove
+    # After a failed attempt, an operator may still make the engines continue.
+    return step if follows_exit else complete_recovery(group, snapshot)
+
+
+def _choose_step(group: GroupView, failure: Cause | None, snapshot: Snapshot) -> Step:
     if not get_tolerant_ranks(group, snapshot):
         return failure or (_find_timeout(group, snapshot) if group.record.recovery.is_active else None)
     if any(member.fault_injected for member in snapshot.list_members(group)):

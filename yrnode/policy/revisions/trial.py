@@ -16,7 +16,7 @@ from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy.components.component import find_exemption
+from yrnode.policy.components.component import find_exemption, find_withheld_failure
 from yrnode.policy.ranks import wrong_answers
 from yrnode.policy.ranks.stuck_starts import find_stuck_trial
 
@@ -50,9 +50,11 @@ def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: 
         is_early = cause.reason in _START_FAILURES or any(member.ready_at is None for member in members)
         is_last = record.failures >= MAX_FAILURES or record.state is GroupState.FAILED
         return cause if is_counted and (is_early or is_last) else None
-    workers = members if group.kind is GroupKind.CACHE else ()
+    if group.kind is GroupKind.SERVING:
+        current = (member for member in members if not group.must_stop(member))
+        return next(filter(None, (_find_failed_start(member, snapshot) for member in current)), None)
     # A worker may still show its failure in an earlier attempt with the same revision.
-    tried = (w for w in workers if w.stop_cause is None or w.group_generation >= group.record.generation)
+    tried = (w for w in members if w.stop_cause is None or w.group_generation >= group.record.generation)
     if group.record.rollout.has_served:
         # A worker that joins a running cache may fail its first start, and a return would empty the cache.
         tried = (w for w in tried if w.failure_count >= MAX_FAILURES or w.state is ComponentState.FAILED)
@@ -61,6 +63,8 @@ def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: 
 
 def find_component_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
     """For a component that restarts alone."""
+    if failed := _find_failed_start(component, snapshot):
+        return failed
     cause = component.stop_cause or component.cleanup_blocker
     state = component.state
     if cause is None or state not in _AFTER_FAILURE or snapshot.revisions.is_outdated(component.spec.rollout_target):
@@ -70,3 +74,12 @@ def find_component_failure(component: ComponentView, snapshot: Snapshot) -> Caus
         return None
     has_failed = component.ready_at is None or component.failure_count >= MAX_FAILURES or has_given_up
     return replace(cause, component=component.name) if has_failed else None
+
+
+def _find_failed_start(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """With `restarts.only_exits` such a start is not repeated, but its revision still returns."""
+    if component.state is not ComponentState.STARTING or snapshot.revisions.is_outdated(
+        component.spec.rollout_target
+    ):
+        return None
+    return None if find_exemption(component, snapshot) else find_withheld_failure(component, snapshot)

@@ -72,6 +72,15 @@ def decide_change(snapshot: Snapshot) -> Change | None:
     return change if change is not None and change.ladder != ladder else None
 
 
+def preview_steps(snapshot: Snapshot) -> tuple[Step, ...]:
+    """Return the step that is due, if any."""
+    change = decide_change(snapshot)
+    if change is not None and change.event is None:
+        # A new detail of the failure is recorded first.
+        change = decide_change(replace(snapshot, ladder=change.ladder))
+    return change.ladder.steps[len(snapshot.ladder.steps) :] if change else ()
+
+
 def is_refuted(snapshot: Snapshot) -> bool:
     """Whether clients have got answers long after the test began to fail. Ranks take a direct test for a client."""
     history = _get_history(snapshot)
@@ -217,6 +226,8 @@ def find_obstacle(snapshot: Snapshot) -> str:
         return "no remedy has helped"
     if check is None or not check.triggers_restart:
         return "router.completion only observes"
+    if snapshot.settings.only_exits:
+        return "restarts.only_exits is on"
     if any(is_paused(name, snapshot) for name in targets):
         return "healing is paused"
     if ladder.passed_with != _get_revisions(snapshot):

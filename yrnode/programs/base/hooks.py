@@ -66,6 +66,9 @@ class StartCondition:
 class LifecycleHooks:
     """Those of one component, in the order of their calls. A program overrides those that it needs."""
 
+    kill_delay_s = 0.0
+    """With `must_kill`: the time between SIGTERM and SIGKILL. Without any, no SIGTERM is sent."""
+
     def __init__(self, name: str, context: HookContext) -> None:
         self._name = name
         self._context = context
@@ -115,7 +118,7 @@ class LifecycleHooks:
         return next((line.strip() for line in reversed(lines) if _ERROR_LINE.match(line)), "")
 
     def must_kill(self) -> bool:
-        """Whether the instance that is being stopped gets no grace period."""
+        """Whether the instance that is being stopped gets no time to finish its requests."""
         return False
 
     async def close(self) -> None:

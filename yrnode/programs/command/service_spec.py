@@ -60,6 +60,7 @@ def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
         starts_without=(Tier.ETCD, Tier.CACHE),
         may_leave_working_dir=True,
         start_timeout_s=service.start_timeout,
+        start_timeout_key=f"services.{key}.start_timeout",
         checks=build_checks(url),
         required_ports=(RequiredPort(address, service.port, f"services.{key}.check"),) if service.port else (),
         url=url,

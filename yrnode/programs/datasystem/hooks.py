@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause
 from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.spec import ComponentSpec
 from yrnode.policy.components.cache import is_stopping_for_new_ring
 from yrnode.policy.components.memory import find_shortage
 from yrnode.process.instance import Instance
@@ -17,7 +18,7 @@ from yrnode.process.stalled_connections import end_stalled_connections, limit_si
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
 from yrnode.programs.base.spec.memory import read_available_memory
 from yrnode.programs.datasystem.worker_memory import find_retained_memory
-from yrnode.programs.datasystem.worker_spec import has_secondary_cache, list_etcd_ports
+from yrnode.programs.datasystem.worker_spec import has_secondary_cache, lift_launcher_timeout, list_etcd_ports
 
 log = logging.getLogger("yrnode.node")
 
@@ -40,6 +41,9 @@ class WorkerHooks(LifecycleHooks):
             since = previous.insufficient_since if previous is not None else time.monotonic()
             status = replace(status, retained=retained, insufficient_since=since)
         return find_shortage(self._context.node_state.record_memory(self._name, status))
+
+    def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
+        return lift_launcher_timeout(spec)
 
     async def maintain_instance(self, instance: Instance) -> None:
         """The worker stays with a silent member of etcd until its lease has expired, although others answer."""

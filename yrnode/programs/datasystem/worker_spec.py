@@ -16,6 +16,7 @@ from yrnode.config.arguments import format_arguments
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CERTIFICATE_DNS_NAME, Tls
 from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_node_groups
+from yrnode.config.start_timeouts import compute_worker_timeout
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import PeersParams, WorkerParams
 from yrnode.model.derived import derive_once
@@ -33,6 +34,7 @@ from yrnode.programs.datasystem import page_size, preflight_memory
 from yrnode.programs.datasystem.worker_logs import find_log_line
 
 WORKER_COMPONENT = "worker"
+UNLIMITED_S = 10**9
 _CONFIGURATION_ERRORS = re.compile(
     "unknown command line flag|illegal value|is missing a value|Missing required|must be greater than|"
     r"Invalid address|Start failed: \[Errno 2\]"
@@ -69,7 +71,8 @@ def build_spec(host: Host) -> ComponentSpec:
         flags["cluster_name"] = settings.cluster_name
     flags |= settings.args
     numa = format_arguments(settings.numa.model_dump(exclude_none=True))
-    launcher_args = ["-t", f"{settings.start_timeout:.0f}", "-d", str(directory), *numa]
+    timeout_s = compute_worker_timeout(settings)
+    launcher_args = ["-t", f"{timeout_s:.0f}", "-d", str(directory), *numa]
     env = proxy_variables.bypass_proxies(cluster, environment.filter_environment(host.caller_env))
     env = environment.prepend_program_dir(env, argv)
     return ComponentSpec(
@@ -84,7 +87,9 @@ def build_spec(host: Host) -> ComponentSpec:
         restarts_groups=settings.on_worker_restart == "group",
         uses_launcher=True,
         keeps_state_in_etcd=True,
-        start_timeout_s=settings.start_timeout + 10.0,
+        start_timeout_s=timeout_s + 10.0,
+        start_timeout_key="datasystem.start_timeout",
+        program_length=len(argv),
         stop_grace_s=20.0,
         checks=tuple(_build_checks(host, find_script_python(argv), env, liveness_file)),
         required_ports=(RequiredPort(host.address, settings.port, "datasystem.port"),),
@@ -94,6 +99,13 @@ def build_spec(host: Host) -> ComponentSpec:
         url=address,
         clients=_list_client_users(host),
     )
+
+
+def lift_launcher_timeout(spec: ComponentSpec) -> ComponentSpec:
+    """dscli would kill the worker at its own timeout, although yrnode may give the start more time."""
+    argv = list(spec.argv)
+    argv[argv.index("-t", spec.program_length) + 1] = str(UNLIMITED_S)
+    return replace(spec, argv=tuple(argv))
 
 
 def list_etcd_ports(spec: ComponentSpec) -> list[int]:

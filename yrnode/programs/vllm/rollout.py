@@ -9,6 +9,7 @@ from yrnode.config.declarations import dump_for_digest
 from yrnode.config.group import Group
 from yrnode.config.peers import find_peer, list_peers
 from yrnode.config.ports import list_group_port_usages
+from yrnode.config.start_timeouts import compute_group_timeout
 from yrnode.model.flag_check import FlagCheck
 from yrnode.model.layout import GroupLayout, name_service
 from yrnode.model.lifecycle import Tier
@@ -107,7 +108,7 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
         key_name=get_key_name(group, blocks),
         stores_in_workers=stores_in_workers(cluster, blocks),
         served_names=frozenset(map(str, served if isinstance(served, tuple) else (served,))),
-        start_timeout_s=group.start_timeout,
+        start_timeout_s=compute_group_timeout(cluster, name),
     )
 
 

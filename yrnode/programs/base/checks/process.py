@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
+from yrnode.process.process_tree import ProcessTree
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
+from yrnode.programs.base.checks.work_meter import WorkMeter, add_rest
 
 BLOCKED_LIMIT_S = 3.0
 """A process in state D without CPU time for this long has failed. Short waits for a disk are normal."""
@@ -17,6 +21,7 @@ class ProcessStateCheck(Check):
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
         self._blocked: dict[int, tuple[tuple[object, ...], float]] = {}
+        self._tree = ProcessTree()
 
     def get_blocked_s(self, process: process_table.ProcessInfo) -> float:
         """0 for a running process, and for one that a debugger has stopped (state t)."""
@@ -31,7 +36,24 @@ class ProcessStateCheck(Check):
 
 
 class ProcessCheck(ProcessStateCheck):
+    """measurements: `resting_s`, during a start."""
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._meter = WorkMeter()
+        self._worked_at = self.get_time()
+
     async def probe(self, subject: CheckSubject) -> CheckResult:
+        result = self._check_state(subject)
+        if subject.is_ready:
+            return result
+        processes = await asyncio.to_thread(self._tree.read_processes, subject.pid)
+        now = self.get_time()
+        if self._meter.detect_work(processes, now):
+            self._worked_at = now
+        return add_rest(result, now - self._worked_at)
+
+    def _check_state(self, subject: CheckSubject) -> CheckResult:
         if subject.pid is None:
             return unknown("main process not known yet")
         process = process_table.read_process(subject.pid)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections import deque
 from dataclasses import replace
@@ -10,6 +11,8 @@ from yrnode.model.check_params import ProcessesParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
+from yrnode.process.process_table import ProcessInfo
+from yrnode.process.process_tree import add_descendants
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.base.checks.process import ProcessStateCheck
 from yrnode.programs.vllm.checks.rank_check import RankCheck
@@ -26,9 +29,9 @@ API_SERVER_TITLE = "VLLM::API"
 
 
 class EngineCheck(ProcessStateCheck, RankCheck):
-    """measurements: `no_cpu`, 1 if the engine processes together have used no CPU time for ten periods. This is not a
-    failure, because an idle engine uses none. It is omitted if a rank on another node may be the one that computes,
-    or with `server_busy`.
+    """measurements: `no_cpu`, 1 if the engine processes and their children have used no CPU time for ten periods.
+    This is not a failure, because an idle engine uses none. It is omitted if a rank on another node may be the one
+    that computes, or with `server_busy`.
     """
 
     params: ProcessesParams
@@ -41,6 +44,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
         self._server_ticks: deque[int] = deque(maxlen=BUSY_PERIODS + 1)
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
+        tree = await asyncio.to_thread(self._tree.read_processes, subject.pid)
         activity = self.get_activity(subject)
         now = self.get_time()
         engines = [p for k in activity.engine_processes if (p := process_table.find_process(k.pid, k.start_ticks))]
@@ -50,6 +54,9 @@ class EngineCheck(ProcessStateCheck, RankCheck):
         is_busy = now - self._busy_at < BUSY_HOLD_PERIODS * self.spec.period_s
         # Once it is ready, a stopped API server fails `process` and `health`.
         engines += () if subject.is_ready else main
+        engine_pids = {process.pid for process in engines}
+        helpers = [process for process in tree if process.pid not in engine_pids]
+        engines = [_add_time_of_children(process, helpers) for process in engines]
         activity.process_stopped = any(p.state == "T" for p in engines)
         blocked = [(p, s) for p in engines if (s := self.get_blocked_s(p)) >= self._get_limit_s(p)]
         if not engines:
@@ -63,7 +70,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
             measurements["stopped_s"] = max(stopped)
         return replace(result, measurements=measurements)
 
-    def _is_server_busy(self, servers: list[process_table.ProcessInfo], subject: CheckSubject) -> bool:
+    def _is_server_busy(self, servers: list[ProcessInfo], subject: CheckSubject) -> bool:
         """One that answers nothing is busy if it uses any CPU time, because the host may have little of it."""
         self._server_ticks.append(sum(process.cpu_ticks for process in servers))
         used_s = (self._server_ticks[-1] - self._server_ticks[0]) / process_table.TICKS_PER_S
@@ -72,7 +79,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
             return used_s > 0
         return used_s >= BUSY_SHARE * BUSY_PERIODS * self.spec.period_s
 
-    def _check_cpu(self, engines: list[process_table.ProcessInfo], is_server_busy: bool, now: float) -> CheckResult:
+    def _check_cpu(self, engines: list[ProcessInfo], is_server_busy: bool, now: float) -> CheckResult:
         cpu_ticks = sum(p.cpu_ticks for p in engines)
         if cpu_ticks != self._cpu_ticks or is_server_busy:
             self._cpu_ticks = cpu_ticks
@@ -84,8 +91,15 @@ class EngineCheck(ProcessStateCheck, RankCheck):
         detail = f"no CPU time for {unused_s:.0f} s: {_describe_processes([str(p) for p in engines])}"
         return ok(detail, no_cpu=1) if self.params["alone"] else ok(detail)
 
-    def _get_limit_s(self, process: process_table.ProcessInfo) -> float:
+    def _get_limit_s(self, process: ProcessInfo) -> float:
         return (STOPPED_PERIOD_LIMIT if process.state == "T" else BLOCKED_PERIOD_LIMIT) * self.spec.period_s
+
+
+def _add_time_of_children(engine: ProcessInfo, helpers: list[ProcessInfo]) -> ProcessInfo:
+    """Compilers are programs of their own. A stopped process does not wait for them, so they do not excuse it."""
+    if engine.state == "T":
+        return engine
+    return replace(engine, cpu_ticks=sum(process.total_ticks for process in add_descendants([engine], helpers)))
 
 
 def _describe_processes(processes: list[str]) -> str:

@@ -7,9 +7,7 @@ processes depends on the executor and the version of vLLM, so they are collected
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Iterable
-from dataclasses import replace
 from pathlib import Path
 
 from yrnode.model.cause import MAX_DETAIL_LENGTH
@@ -19,7 +17,9 @@ from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
+from yrnode.process.process_tree import ProcessTree
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
+from yrnode.programs.base.checks.work_meter import add_rest
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.checks.start_work import StartWork
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, read_failure_output
@@ -27,8 +27,6 @@ from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, read_f
 TITLE = "VLLM::"
 WORKER_TITLE = "VLLM::Worker"
 ROLE_LENGTH = len("VLLM::Eng")
-REST_STEP_S = 5
-"""Each change of a measurement costs a reconcile."""
 
 
 class EngineProcessesCheck(RankCheck):
@@ -40,22 +38,20 @@ class EngineProcessesCheck(RankCheck):
         super().__init__(spec, context)
         self._expected: dict[int, ProcessInfo] = {}
         self._ended_in_start: set[int] = set()
-        self._foreign_pids: set[int] = set()
+        self._tree = ProcessTree()
         self._start_work = StartWork(self.get_time())
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         if self._is_complete:
             return await self._compare_processes(subject)
-        session = await asyncio.to_thread(self._list_session, subject.pid)
-        self._discover(subject, session)
-        result = await self._compare_processes(subject)
-        resting_s = self._measure_rest_s(subject, session) // REST_STEP_S * REST_STEP_S
-        return replace(result, measurements={"resting_s": resting_s}) if resting_s else result
+        tree = await asyncio.to_thread(self._tree.read_processes, subject.pid)
+        self._discover(subject, {process.pid: process for process in tree if process.session_id == subject.pid})
+        return add_rest(await self._compare_processes(subject), self._measure_rest_s(subject, tree))
 
-    def _measure_rest_s(self, subject: CheckSubject, session: dict[int, ProcessInfo]) -> float:
+    def _measure_rest_s(self, subject: CheckSubject, tree: list[ProcessInfo]) -> float:
         """The API server is left out, because it works for yrnode's checks."""
         is_visible = self._expected and not self.params.get("uses_ray")
-        children = [process for pid, process in session.items() if pid != subject.pid and is_visible]
+        children = [process for process in tree if process.pid != subject.pid and is_visible]
         engines = [self.get_engine_activity(subject, rank) for rank in self.params.get("ranks") or (None,)]
         return self._start_work.measure_rest_s(children, engines, self.get_time())
 
@@ -89,14 +85,6 @@ class EngineProcessesCheck(RankCheck):
             self._is_complete = True
             self._reading_log = None
         self.get_activity(subject).engine_processes = list(self._expected.values())
-
-    def _list_session(self, session_id: int | None) -> dict[int, ProcessInfo]:
-        """No process can join a session later, so each foreign one is read only once."""
-        pids = {int(name) for name in os.listdir("/proc") if name.isdigit()}
-        found = filter(None, map(process_table.read_process, pids - self._foreign_pids))
-        session = {process.pid: process for process in found if process.session_id == session_id}
-        self._foreign_pids = pids - session.keys()
-        return session
 
 
 def _is_engine_process(process: ProcessInfo, parent: ProcessInfo | None) -> bool:

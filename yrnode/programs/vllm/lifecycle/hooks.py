@@ -30,6 +30,9 @@ _EXPERT_KEY_SUFFIX = "_experts"
 
 
 class RankHooks(DeviceHooks):
+    # On SIGTERM, a worker of vllm-ascend uninstalls its static kernels.
+    kill_delay_s = 2.0
+
     def __init__(self, name: str, context: HookContext) -> None:
         super().__init__(name, context)
         self._extra_arguments: tuple[str, ...] = ()

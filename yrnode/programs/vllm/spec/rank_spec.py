@@ -17,6 +17,7 @@ from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.layout import Server
 from yrnode.config.peers import find_peer
+from yrnode.config.start_timeouts import compute_group_timeout
 from yrnode.config.vllm_arguments import is_encoder_group, parse_flags, parse_number
 from yrnode.config.yaml import format_key_path
 from yrnode.model.cause import Cause, Reason
@@ -116,7 +117,8 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         starts_without=() if has_store(argv) or "DS_WORKER_ADDR" in env else (Tier.CACHE,),
         program_length=len(program),
         standby=group.standby,
-        start_timeout_s=group.start_timeout,
+        start_timeout_s=compute_group_timeout(cluster, server.group, env),
+        start_timeout_key=f"groups.{server.group}.start_timeout",
         stop_grace_s=_get_number(args, "shutdown-timeout", SHUTDOWN_TIMEOUT_S) + 10.0,
         required_ports=tuple(_list_required_ports(host, server, group, args)),
         device_shares=dict.fromkeys(server.devices, get_memory_share(args)),

@@ -1,0 +1,50 @@
+"""List the restarts that `restarts.only_exits` leaves to an operator: those that would be decided without it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import GroupKind, GroupState
+from yrnode.model.layout import ROUTER
+from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.policy.components import cache, component
+from yrnode.policy.group import serving
+from yrnode.policy.ranks import engine_recovery
+from yrnode.policy.routing import ladder
+
+
+def find_withheld_restarts(snapshot: Snapshot) -> dict[str, Cause]:
+    """By the target of `yrnode restart`, which is also the component of the cause."""
+    if not snapshot.settings.only_exits:
+        return {}
+    usual = replace(snapshot, settings=replace(snapshot.settings, only_exits=False))
+    found: dict[str, Cause] = {}
+    for target, cause in (*_list_failures(snapshot, usual), *_list_remedies(usual)):
+        message = f"would be restarted without restarts.only_exits: {cause.describe(target)}"
+        found.setdefault(target, Cause(Reason.RESTART_WITHHELD, message, cause.detail, target))
+    return found
+
+
+def _list_failures(snapshot: Snapshot, usual: Snapshot) -> Iterator[tuple[str, Cause]]:
+    for view in snapshot.components.values():
+        if cause := component.find_withheld_failure(view, snapshot):
+            yield view.restart_unit, cause
+    for group in snapshot.groups.values():
+        if (cause := _find_group_failure(group, usual)) and not _find_group_failure(group, snapshot):
+            yield group.name, cause
+
+
+def _find_group_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
+    if group.record.state is not GroupState.RUNNING or not group.members:
+        return None
+    if group.kind is GroupKind.CACHE:
+        return cache.find_failure(group, snapshot)
+    step = engine_recovery.decide_step(group, serving.find_failure(group, snapshot), snapshot)
+    return step if isinstance(step, Cause) else None
+
+
+def _list_remedies(usual: Snapshot) -> Iterator[tuple[str, Cause]]:
+    for step in ladder.preview_steps(usual):
+        yield from ((target, step.cause) for target in step.generations or (ROUTER,))
