@@ -101,6 +101,11 @@ def unknown(detail: str, *, passes_gate: bool = False, **measurements: Unpack[Me
     return CheckResult(CheckStatus.UNKNOWN, detail, measurements=measurements, passes_gate=passes_gate)
 
 
+def untestable(detail: str) -> CheckResult:
+    """yrnode lacks the means for this check. That holds up no start, and becomes a problem if it lasts."""
+    return unknown(detail, passes_gate=True, no_verdict=1)
+
+
 @dataclass(frozen=True)
 class CheckHistory:
     """The latest result of a check and counts of the previous ones. Times are monotonic seconds.

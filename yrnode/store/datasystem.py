@@ -5,6 +5,7 @@ Up to version 0.9.1.rc2 the workers keep their ring under the key `ring`, later 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -14,6 +15,9 @@ from yrnode.store.keys import check_name
 MEMBER_STATES: dict[object, str] = dict(
     enumerate(("INITIAL", "JOINING", "ACTIVE", "PRE_LEAVING", "LEAVING", "FAILED"))
 )
+UNKNOWN_STATE = "unknown"
+_REGISTRATION = re.compile(rb"\d*;([a-z_]+)(;|$)")
+_ADDRESS = re.compile(r".+:\d+")
 # Field numbers of the protobuf messages.
 _MEMBERS = 2
 _MAP_KEY = 1
@@ -48,8 +52,11 @@ class DatasystemKeys:
 
 
 def parse_worker_state(registration: bytes) -> str:
-    """The state in `<epoch-ns>;<state>[;…]`, such as `ready`. Empty for another format."""
-    return "".join(registration.decode("utf-8", "replace").split(";")[1:2])
+    """The state in `<epoch-ns>;<state>[;…]`, such as `ready`. Raises ValueError for another format."""
+    found = _REGISTRATION.match(registration)
+    if found is None:
+        raise ValueError(f"unknown format {registration[:40]!r}")
+    return found[1].decode()
 
 
 @dataclass(frozen=True)
@@ -71,15 +78,18 @@ def parse_ring(value: bytes) -> dict[str, RingMember]:
 
 
 def parse_topology(value: bytes) -> dict[str, RingMember]:
-    """The members by their address. Raises ValueError if the value is no protobuf message."""
+    """The members by their address. Raises ValueError for another format."""
     states = {address: dict(_list_fields(member)).get(_STATE, 0) for address, member in _list_members(value)}
-    return {address: RingMember(MEMBER_STATES.get(state, "unknown")) for address, state in states.items()}
+    return {address: RingMember(MEMBER_STATES.get(state, UNKNOWN_STATE)) for address, state in states.items()}
 
 
-def _list_members(value: bytes) -> Iterator[tuple[str, bytes]]:
-    for number, entry in _list_fields(value):
-        if number == _MEMBERS and isinstance(entry, bytes):
-            yield _get_bytes(entry, _MAP_KEY).decode(), _get_bytes(entry, _MAP_VALUE)
+def _list_members(value: bytes) -> list[tuple[str, bytes]]:
+    entries = (entry for number, entry in _list_fields(value) if number == _MEMBERS and isinstance(entry, bytes))
+    members = [(_get_bytes(entry, _MAP_KEY).decode(), _get_bytes(entry, _MAP_VALUE)) for entry in entries]
+    # A message of another kind is valid protobuf too.
+    if value and not any(_ADDRESS.fullmatch(address) for address, _ in members):
+        raise ValueError("it has no address of a worker in the known place")
+    return members
 
 
 def _get_bytes(message: bytes, number: int) -> bytes:

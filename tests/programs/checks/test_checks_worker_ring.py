@@ -46,9 +46,6 @@ async def check_ring(store: FakeStore, available_s: float = THRESHOLD_S) -> Chec
         (b"1700000000000;start", "fail"),
         (b"1700000000000;exiting", "fail"),
         (b"1700000000000;readyish", "fail"),
-        (b"ready", "fail"),
-        (b"", "fail"),
-        (b"\xff\xfe;\xff", "fail"),
         (None, "fail"),
     ],
 )
@@ -67,7 +64,6 @@ async def test_the_workers_key_must_be_ready(value: bytes | None, expected: str)
         (encode_ring("10.0.0.2:1848", ADDRESS, "10.0.0.3:1848"), "ok"),
         (encode_ring("10.0.0.1:18481"), "fail"),
         (encode_ring("110.0.0.1:1848"), "fail"),
-        (encode_ring(ADDRESS)[:-6], "fail"),
         (b"", "fail"),
         (None, "fail"),
     ],
@@ -76,6 +72,17 @@ async def test_the_ring_must_contain_the_worker(value: bytes | None, expected: s
     assert (await check_ring(FakeStore(value))).status.value == expected
     early = await check_ring(FakeStore(value), 0.0)
     assert early.status.value == ("ok" if expected == "ok" else "unknown")
+
+
+@pytest.mark.parametrize("check", [check_registration, check_ring])
+@pytest.mark.parametrize(
+    "value",
+    [b"ready", b"\xff\xfe;\xff", b'{"workers": []}', encode_ring(ADDRESS)[:-6], encode_ring("id-7"), b"\x08\x01"],
+)
+async def test_an_unknown_format_is_reported_and_holds_up_no_start(check: type, value: bytes) -> None:
+    result = await check(FakeStore(value))
+    assert (result.status, result.passes_gate, result.measurements) == ("unknown", True, {"no_verdict": 1})
+    assert "cannot be decoded" in result.detail
 
 
 @pytest.mark.parametrize("check", [check_registration, check_ring])
@@ -130,7 +137,9 @@ async def test_the_keys_begin_with_the_name_of_the_datasystem(cluster_name: str,
         assert (await WorkerRingCheck(spec, create_context(store=create_store(ring))).probe(SUBJECT)).status == "ok"
 
 
-@pytest.mark.parametrize(("state", "expected"), list(enumerate(["fail", "fail", "ok", "ok", "ok", "fail", "fail"])))
+@pytest.mark.parametrize(
+    ("state", "expected"), list(enumerate(["fail", "fail", "ok", "ok", "ok", "fail", "unknown"]))
+)
 async def test_only_a_member_that_owns_keys_is_in_the_topology(state: int, expected: str) -> None:
     store = create_store(("/datasystem/topology/", encode_topology({"10.0.0.2:1848": ACTIVE, ADDRESS: state})))
     assert (await check_ring(store)).status == expected

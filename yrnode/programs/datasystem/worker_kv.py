@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from yrnode.model.check_params import WorkerParams
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown, untestable
 from yrnode.process.python_command import build_isolated_command
 from yrnode.process.spawn import spawn_process
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -56,13 +56,13 @@ class SdkCheck(Check):
             try:
                 self._helper = started.result()
             except OSError as e:
-                return unknown(f"cannot start the SDK helper with {python}: {e.strerror}")
+                return untestable(f"cannot start the SDK helper with {python}: {e.strerror}")
             self.helper_pid = self._helper.pid
         error = await self._helper.wait_until_loaded(self.spec.timeout_s / 2)
         if error is None:
             return unknown("the SDK helper is still loading")
         if error:
-            return unknown(f"cannot load the SDK: {error}")
+            return untestable(f"cannot load the SDK: {error}")
         return await self.probe_worker(self._helper)
 
     @abstractmethod
@@ -72,9 +72,9 @@ class SdkCheck(Check):
         """`suffix`: see `RingMember`. Without it, the key is one of this node's worker if possible."""
         answer = await helper.send_request({"call": "check", "key": key, "size": VALUE_BYTES, "suffix": suffix})
         if answer is None:
-            return unknown(f"no answer from the SDK helper; see {self.params['log']}")
+            return unknown(f"no answer from the SDK helper; see {self.params['log']}", no_verdict=1)
         if answer.get("incompatible"):
-            return unknown(f"this version of the SDK does not accept yrnode's call: {answer['error']}")
+            return untestable(f"this version of the SDK does not accept yrnode's call: {answer['error']}")
         return fail(f"KV: {answer['error']}") if "error" in answer else ok("KV: set and get of a key")
 
     async def close(self) -> None:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from yrnode.model.check_params import WorkerParams
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, fail, ok, untestable
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 
@@ -43,7 +43,7 @@ class WorkerLivenessCheck(Check):
             version = (0, 0)
             has_text = False
         except OSError as e:
-            return unknown(f"{self._path}: {e.strerror}")
+            return untestable(f"{self._path}: {e.strerror}")
         now = self.get_time()
         limit_s = self.spec.timeout_s
         if version != self._version:

@@ -10,9 +10,16 @@ import asyncio
 from dataclasses import replace
 
 from yrnode.model.check_params import WorkerParams
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown, untestable
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
-from yrnode.store.datasystem import DatasystemKeys, RingMember, parse_ring, parse_topology, parse_worker_state
+from yrnode.store.datasystem import (
+    UNKNOWN_STATE,
+    DatasystemKeys,
+    RingMember,
+    parse_ring,
+    parse_topology,
+    parse_worker_state,
+)
 from yrnode.store.errors import StoreError
 from yrnode.store.operations import KeyValue
 from yrnode.timing import run_with_timeout
@@ -35,7 +42,7 @@ class WorkerRegistrationCheck(Check):
         except asyncio.TimeoutError:
             return unknown("etcd does not respond in time")
         available_s = self.context.get_etcd_available_s()
-        if result.status is CheckStatus.OK or available_s >= self.spec.period_s * self.spec.failure_threshold:
+        if result.status is not CheckStatus.FAIL or available_s >= self.spec.period_s * self.spec.failure_threshold:
             return result
         reason = f"not counted, etcd has been available for only {available_s:.0f} s"
         return replace(result, status=CheckStatus.UNKNOWN, detail=f"{result.detail}; {reason}")
@@ -45,10 +52,13 @@ class WorkerRegistrationCheck(Check):
         found = await self.context.store.get(key)
         if found is None:
             return fail(f"{key} is missing in etcd")
-        state = parse_worker_state(found.value)
+        try:
+            state = parse_worker_state(found.value)
+        except ValueError as e:
+            return untestable(f"{key} in etcd cannot be decoded: {e}")
         if state == "ready":
             return ok(f"{key}: ready")
-        return fail(f"{key}: {state or found.value[:40]!r} instead of ready")
+        return fail(f"{key}: {state!r} instead of ready")
 
 
 class WorkerRingCheck(WorkerRegistrationCheck):
@@ -61,10 +71,12 @@ class WorkerRingCheck(WorkerRegistrationCheck):
         try:
             members = await self._ring.read_members()
         except ValueError as e:
-            return fail(f"the ring in etcd cannot be decoded: {e}")
+            return untestable(f"the ring in etcd cannot be decoded: {e}")
         if members is None:
             return fail("the ring is missing in etcd")
         member = members.get(address)
+        if member is not None and member.state == UNKNOWN_STATE:
+            return untestable(f"the state of {address} in the ring cannot be decoded")
         if member is not None and member.owns_keys:
             return ok(f"{address} is in the ring")
         return fail(f"{address} is not in the ring" + (f": its state is {member.state}" if member else ""))

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, fail, ok, untestable
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 
 _LISTENING = b"00010000"
@@ -25,7 +25,7 @@ class WorkerSocketsCheck(Check):
         try:
             missing = await self.lane.run(self._find_missing, subject.pid or 0)
         except OSError as e:
-            return unknown(f"{e.filename}: {e.strerror}")
+            return untestable(f"{e.filename}: {e.strerror}")
         if missing is not None:
             return fail(f"new clients get no shared memory: the socket {missing} was removed")
         return ok(f"the files of its {len(self._sockets)} sockets exist")
