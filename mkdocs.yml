@@ -49,6 +49,7 @@ nav:
       - reference/metrics.md
       - reference/api.md
       - reference/checks.md
+      - reference/blockers.md
       - reference/failures.md
       - reference/limits.md
       - reference/glossary.md

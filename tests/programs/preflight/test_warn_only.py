@@ -10,7 +10,8 @@ import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, write_files
 from tests.support.cluster_file import node_file
-from tests.support.node import change_file, yrnode
+from tests.support.node import yrnode
+from tests.support.revisions import change_file
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.blockers import PROTECTIVE, REDUCIBLE, list_reducible_names
 from yrnode.model.errors import UsageError
