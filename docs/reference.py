@@ -23,8 +23,8 @@ from yrnode.config.load import parse_cluster_file
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheUse
-from yrnode.extras.importer.proof import intended
-from yrnode.extras.importer.proof.compared_process import COMMAND
+from yrnode.extras.importer.proof import intended, rank_changes
+from yrnode.extras.importer.proof.compared_process import COMMAND, VLLM
 from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
@@ -257,6 +257,8 @@ def format_intended_differences() -> str:
         kinds = ", ".join("router, service" if kind == COMMAND else kind for kind in row.kinds)
         names = ", ".join("variables" if name == intended.ANY_VARIABLE else f"`{name}`" for name in row.names)
         rows.append((kinds, names, row.reason))
+    for settings, reason in (rank_changes.AT_EACH_START | rank_changes.IN_OTHER_FILES).items():
+        rows.append((VLLM, ", ".join(name if " " in name else f"`{name}`" for name in settings), reason))
     return format_table(("process", "setting", "difference"), rows)
 
 

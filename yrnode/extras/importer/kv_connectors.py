@@ -17,6 +17,7 @@ from yrnode.extras.importer.flags import parse_number
 
 MAX_DEPTH = 20
 _COMMON_KEYS = {"kv_connector", "kv_role", "kv_connector_extra_config", "engine_id"}
+_MOONCAKE_KEYS = {"kv_port", "kv_connector_module_path"}
 _STORE = "AscendStoreConnector"
 _MOONCAKE = "MooncakeConnectorV1"
 _MOONCAKE_NAMES = (_MOONCAKE, "MooncakeConnectorV2", "MooncakePullConnector")
@@ -93,6 +94,15 @@ def _get_kv_role(config: dict[str, Any]) -> str | None:
 
 def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
     """Convert a configuration. Return None if the keys of the cluster file cannot express all of it."""
+    known = {key: value for key, value in config.items() if key in _COMMON_KEYS | _MOONCAKE_KEYS}
+    further = {key: value for key, value in config.items() if key not in known}
+    settings = _convert_known_keys(known)
+    if settings and further:
+        settings.keys["extra"] = further
+    return settings
+
+
+def _convert_known_keys(config: dict[str, Any]) -> ConnectorSettings | None:
     role = _get_kv_role(config)
     connectors = [config]
     if config.get("kv_connector") == "MultiConnector":
@@ -113,7 +123,7 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
         extra = connector.get("kv_connector_extra_config", {})
         allowed = _COMMON_KEYS if connector is config else _COMMON_KEYS - {"engine_id"}
         if name == _MOONCAKE:
-            allowed = allowed | {"kv_port", "kv_connector_module_path"}
+            allowed = allowed | _MOONCAKE_KEYS
         if not isinstance(extra, dict) or connector.keys() - allowed:
             return None
         extra = dict(extra)

@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.etcd_access import DANGER
 from yrnode.extras.importer.groups import YamlTable
+from yrnode.extras.importer.model.started_process import StartedProcess
+from yrnode.programs.base.spec.inherited_variables import IMAGE_VARIABLES
 
 CLUSTER_FILE = CERTS_DIR.with_name("cluster.yaml")
 SEVERAL_MEMBERS = "several members need another etcd than 3.5.0 to 3.5.2, which can lose data"
@@ -12,6 +14,16 @@ SEVERAL_MEMBERS = "several members need another etcd than 3.5.0 to 3.5.2, which 
 
 def list_copy_steps(relative_scripts: Iterable[str]) -> list[str]:
     return [f"copy {script} to {CLUSTER_FILE.parent / script} on the router's node" for script in relative_scripts]
+
+
+def list_image_steps(processes: Iterable[StartedProcess]) -> list[str]:
+    """The scripts may rely on variables of their image, whose values are not known here."""
+    ranks = [{*process.env, *process.unset} for process in processes if process.serve_arguments is not None]
+    missing = [name for name in IMAGE_VARIABLES if any(name not in variables for variables in ranks)]
+    if not missing:
+        return []
+    command = f"env | grep -E '^({'|'.join(missing)})='"
+    return [f"ranks do not inherit the image's variables; add to env what this prints in the old shell: {command}"]
 
 
 def list_next_steps(etcd: YamlTable) -> list[str]:

@@ -17,12 +17,11 @@ from yrnode.config.programs import search_path
 from yrnode.extras.deploy.on_host.environment import read_environment
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.base.spec.inherited_variables import IMAGE_VARIABLES
 from yrnode.programs.vllm.preflight import model_files, npus
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 
-IMAGE_VARIABLES = ("TASK_QUEUE_ENABLE", "OMP_NUM_THREADS", "SOC_VERSION")
-"""The official image sets them, and ranks do not inherit them."""
 TOOL_TIMEOUT_S = 30.0
 _EXPERT_KEYS = ("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
 

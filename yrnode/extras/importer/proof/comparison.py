@@ -35,6 +35,7 @@ from yrnode.extras.importer.proof.compared_process import (
 )
 from yrnode.extras.importer.proof.differences import SettingDifference, list_differences, pair_processes
 from yrnode.extras.importer.proof.intended import ADDED_PROCESSES, ScriptFacts, find_intention
+from yrnode.extras.importer.proof.rank_changes import AT_EACH_START
 from yrnode.extras.importer.proof.vllm_settings import read_config_file
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
@@ -175,6 +176,14 @@ class _Comparison:
                 self._report_setting(script, difference.name, self._describe(difference))
         self._report_other_effects(script, rendered)
         self._proof.unintended += len(script.started.unread_parts)
+        if script.kind == VLLM:
+            self._record_start_changes(script)
+
+    def _record_start_changes(self, script: ComparedProcess) -> None:
+        """A start changes no setting that the script has."""
+        own = {name.partition(".")[0] for name in script.settings}
+        for names, reason in AT_EACH_START.items():
+            self._proof.intended |= {f"{VLLM}: {name}": reason for name in names if name not in own}
 
     def _record_if_intended(self, difference: SettingDifference) -> bool:
         row = find_intention(difference, self._facts)

@@ -1,4 +1,7 @@
-"""What yrnode does otherwise than a script, on purpose. docs/guides/migrating.md shows both tables."""
+"""What yrnode does otherwise than a script, on purpose. docs/guides/migrating.md shows both tables.
+
+rank_changes.py has the differences that a comparison with the imported file cannot find.
+"""
 
 import os
 import re
@@ -180,7 +183,7 @@ INTENDED = (
         (PROGRAM,),
         _is_same_program,
         "a program without a path is searched beside yrnode and in its PATH. A proxy or service may get vLLM's "
-        "Python, and `python -m vllm.entrypoints…` becomes `vllm serve`",
+        "Python, and `python -m vllm.entrypoints…` becomes `vllm serve`. With `standby`, a waiting Python runs it",
     ),
     IntendedDifference(_ALL, ("PATH",), _has_program_directory, "begins with the directory of the program"),
     IntendedDifference(_ALL, ("no_proxy", "NO_PROXY"), _keeps_hosts, "all nodes are added"),

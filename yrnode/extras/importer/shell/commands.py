@@ -17,7 +17,7 @@ from yrnode.extras.importer.shell.expansion import ShellExpander
 from yrnode.extras.importer.shell.options import split_options
 from yrnode.extras.importer.shell.parser import DECLARATIONS, ScriptParser
 from yrnode.extras.importer.shell.process_builder import add_process
-from yrnode.extras.importer.shell.script_files import GivenScript
+from yrnode.extras.importer.shell.script_files import GivenScript, may_start_component
 from yrnode.extras.importer.shell.state import (
     EXPECTED,
     FAILURE,
@@ -230,6 +230,9 @@ class CommandRunner:
             return FAILURE
         path, *rest = arguments
         if script := self._find_script(path):
+            # Without its variables, the commands of the caller would be wrong.
+            if script.error and may_start_component(context.scripts[context.state.script].code):
+                raise script.error
             context.called.add(script.file)
             return self._call(script.body, tuple(rest) or None, is_function=False)
         if not is_known(path) or not re.match("/(?!dev/|proc/)", path) or context.is_local(path):

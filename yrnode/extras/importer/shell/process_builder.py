@@ -11,6 +11,7 @@ from yrnode.extras.importer.shell.context import FoundProcess, RunContext
 from yrnode.extras.importer.shell.state import Doubt
 
 _PATH = re.compile(r"(?<![\w/.-])/[^\s:,=\"']*")
+_INTERFACE_QUERY = re.compile(r"\b(ifconfig|ip) ")
 _MAX_FOLDERS = 40
 
 
@@ -41,11 +42,18 @@ def add_process(context: RunContext, argv: tuple[str, ...], own_variables: tuple
     )
     # The cluster file has keys for numactl before the worker.
     wrappers = () if os.path.basename(argv[0]) == "dscli" else state.wrappers
-    doubts = doubts.union(_list_unknown_doubts(context, values), _list_local_doubts(context, process), wrappers)
+    doubts = doubts.union(_list_unknown_doubts(context, process), _list_local_doubts(context, process), wrappers)
     context.findings.processes.append(FoundProcess(process, doubts, state.in_background, comment))
 
 
-def _list_unknown_doubts(context: RunContext, values: Iterable[str]) -> Iterable[Doubt]:
+def _list_unknown_doubts(context: RunContext, process: StartedProcess) -> Iterable[Doubt]:
+    is_rank = process.serve_arguments is not None
+    values = list(process.argv)
+    for name, value in process.env.items():
+        # yrnode looks up the interface of a rank itself.
+        is_interface = is_rank and name.endswith("_SOCKET_IFNAME")
+        if not (is_interface and _INTERFACE_QUERY.search(partial_values.format_unknown(value))):
+            values.append(value)
     return filter(None, map(context.unknown_parts.get, partial_values.list_unknown_parts("\n".join(values))))
 
 

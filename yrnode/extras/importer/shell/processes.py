@@ -9,6 +9,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NoReturn
 
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNote, ImportNotes, NoteList, ScriptLine
@@ -16,7 +17,7 @@ from yrnode.extras.importer.model.started_process import ADDRESS_VARIABLES, Rank
 from yrnode.extras.importer.shell import deploy_env, launch_online_dp
 from yrnode.extras.importer.shell.context import FoundProcess, RunContext
 from yrnode.extras.importer.shell.limits import StepBudget
-from yrnode.extras.importer.shell.script_files import GIVE_SCRIPTS, GivenScript, GivenScripts
+from yrnode.extras.importer.shell.script_files import GIVE_SCRIPTS, GivenScript, GivenScripts, may_start_component
 from yrnode.extras.importer.shell.script_run import list_unused_variables, run_script
 from yrnode.extras.importer.shell.state import Doubt, ShellState, ShellVariable
 from yrnode.model.errors import UsageError
@@ -52,6 +53,8 @@ def list_started_processes(
 ) -> list[StartedProcess]:
     """List the processes in the order of the files. Raises UsageError for an invalid file, or if nothing starts.
 
+    A script that fails gets a note, if another one starts vLLM.
+
     `deployment`: which one to take from deploy_env.sh.
     """
     scripts = []
@@ -83,6 +86,8 @@ class _Reader:
         self._dropped: dict[Doubt, None] = {}
         self._unread: dict[Doubt, None] = {}
         self._formatted: dict[Doubt, ImportNote] = {}
+        self._failures = {file: str(script.error) for file, script in scripts.items() if script.error}
+        """By file, why a script starts nothing."""
 
     def read(self, deployment: str | None) -> list[StartedProcess]:
         entries = self._run_entries()
@@ -93,10 +98,17 @@ class _Reader:
                 processes += self._list_processes(entry, deployment)
         self._notes.dropped.extend(dict.fromkeys(map(self._format, self._dropped)))
         self._notes.not_read.extend(dict.fromkeys(map(self._format, self._unread)))
+        if self._failures and all(process.serve_arguments is None for process in processes):
+            self._raise_failure()
         if not processes:
             problem = f"{next(iter(self._scripts))}: {_STARTS_NOTHING}" if self._scripts else "no script is given"
             raise UsageError(str(next(iter(self._notes.not_read), f"{problem}; {GIVE_SCRIPTS}")))
         return processes
+
+    def _raise_failure(self) -> NoReturn:
+        """Report the failure that most likely explains why no script starts vLLM."""
+        file = max(self._failures, key=lambda file: may_start_component(self._scripts[file].code))
+        raise UsageError(self._failures[file])
 
     def _run_entries(self) -> list[_Entry]:
         """Follow the scripts that no other one calls. Those that are probably called are tried last."""
@@ -152,11 +164,13 @@ class _Reader:
             context.used.update(context.state.variables)
             context.findings.unread.extend(_list_variable_doubts(context))
         elif not context.findings.processes and context.findings.unread:
-            raise UsageError(str(self._format(context.findings.unread[0])))
+            self._failures[context.origin.file] = str(self._format(context.findings.unread[0]))
+            self._unread |= dict.fromkeys(context.findings.unread)
+            return []
         elif not context.findings.processes:
             if _may_be_needed(context):
                 self._notes.not_read.add(context.origin, "", _MAY_BE_NEEDED)
-            else:
+            elif context.origin.file not in self._failures:
                 self._notes.dropped.add(context.origin, "", _STARTS_NOTHING)
             return []
         self._notes.not_read.extend(entry.notes.not_read)

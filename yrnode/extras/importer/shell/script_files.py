@@ -12,17 +12,26 @@ from yrnode.config.decoding import clean_text, decode_text
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.extras.importer.model.started_process import is_address
-from yrnode.extras.importer.shell.limits import MAX_FILE_BYTES, MAX_FILES, MAX_TOTAL_BYTES, StepBudget
+from yrnode.extras.importer.shell.limits import (
+    MAX_FILE_BYTES,
+    MAX_FILES,
+    MAX_TOTAL_BYTES,
+    ScriptLimitError,
+    StepBudget,
+)
 from yrnode.extras.importer.shell.options import split_options
 from yrnode.extras.importer.shell.parser import ScriptParser
 from yrnode.extras.importer.shell.state import SEARCH_PATHS
-from yrnode.extras.importer.shell.syntax import Statement
+from yrnode.extras.importer.shell.syntax import CommandSequence, Statement
 from yrnode.extras.importer.shell.word_parser import NAME, ScriptSyntaxError
 from yrnode.model.errors import UsageError
 
 GIVE_SCRIPTS = "give the shell scripts that start vLLM and its services"
+_UNPARSED = "this script is left out; if it starts or sets up a component, correct it and import again"
 _ASSIGNMENT = re.compile(rf"(?<![\w$-])({NAME})\+?=(?=([^\n;]{{0,200}}))")
 _EXPORT = re.compile(r"\bexport ([^\n;]*)")
+_START = re.compile(r"vllm\W{1,9}(serve|entrypoints)|launch_online_dp|dscli\s{1,9}start|\betcd\s{1,9}[-\\]")
+_ONLY_MENTIONS = re.compile(r"#.*|\b(echo|p?grep|pkill)\b[^\n;&|]*")
 
 
 @dataclass(frozen=True)
@@ -37,6 +46,8 @@ class GivenScript:
     """Variables that it assigns somewhere and never exports, so the operator does not provide them."""
     options: Mapping[str, bool]
     """Of the shell in its first line."""
+    error: UsageError | None = None
+    """Why a helper script cannot be parsed. It is then read as an empty one."""
 
 
 class GivenScripts(dict[str, GivenScript]):
@@ -99,6 +110,27 @@ def _parse_file(file: str, content: bytes, budget: StepBudget, notes: ImportNote
     if count := written.count("\r"):
         notes.dropped.add(ScriptLine(file, 0), f"CR at {count} line ends", "read as Unix line ends")
     text = partial_values.mark_placeholders(clean_text(written))
+    try:
+        return _parse_text(file, text, budget)
+    except UsageError as error:
+        if isinstance(error, ScriptLimitError) or may_start_component(text):
+            raise
+        problem = str(error).replace(f"{file}:", "line ", 1)
+        notes.not_read.add(ScriptLine(file, 0), problem, _UNPARSED)
+        return GivenScript(file, "", CommandSequence([]), _find_address(file), frozenset(), {}, error)
+
+
+def may_start_component(text: str) -> bool:
+    """Whether a script has a command for vLLM, a worker or etcd. Any other one is a helper script."""
+    return bool(_START.search(_ONLY_MENTIONS.sub("", text)))
+
+
+def _find_address(file: str) -> str:
+    folder = os.path.basename(os.path.dirname(os.path.abspath(file)))
+    return folder if is_address(folder) else ""
+
+
+def _parse_text(file: str, text: str, budget: StepBudget) -> GivenScript:
     parser = ScriptParser(text, ScriptLine(file, 1), budget)
     try:
         body = parser.parse_all()
@@ -108,11 +140,9 @@ def _parse_file(file: str, content: bytes, budget: StepBudget, notes: ImportNote
         raise
     code = _remove_spans(text, parser.prose)
     _check_characters(code, file)
-    folder = os.path.basename(os.path.dirname(os.path.abspath(file)))
-    address = folder if is_address(folder) else ""
     shell = re.match(r"#![^\n]*?sh ([^\n]*)", text)
     options, _ = split_options(shell[1].split() if shell else ())
-    return GivenScript(file, code, body, address, _list_internal_variables(code), options)
+    return GivenScript(file, code, body, _find_address(file), _list_internal_variables(code), options)
 
 
 def _check_characters(code: str, file: str) -> None:

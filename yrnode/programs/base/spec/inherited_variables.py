@@ -11,7 +11,10 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec.environment import read_script
 from yrnode.programs.base.spec.host import Host
 
-REPORTED_PREFIXES = ("ETCD_", "ETCDCTL_", "VLLM_", "HCCL_", "DS_", "YR_", "HF_", "GLOO_", "PYTORCH_", "OMP_")
+IMAGE_VARIABLES = ("TASK_QUEUE_ENABLE", "OMP_NUM_THREADS", "SOC_VERSION")
+"""The official image sets them, and ranks do not inherit them."""
+_PROGRAM_PREFIXES = ("ETCD_", "ETCDCTL_", "VLLM_", "HCCL_", "DS_", "YR_", "HF_", "GLOO_", "PYTORCH_", "OMP_")
+REPORTED_PREFIXES = (*_PROGRAM_PREFIXES, *IMAGE_VARIABLES)
 """Variables that a user may expect to be passed on."""
 _ASSIGNMENT = re.compile(r"""(?m)^[ \t]*([A-Za-z_]\w*)=(?:"[^"\n]*"|'[^'\n]*'|[^\s"'])*[ \t]*$""")
 _COMMENT = re.compile(r"(?m)(?<!\S)#.*")
