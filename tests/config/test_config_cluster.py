@@ -227,6 +227,7 @@ def test_the_list_of_examples() -> None:
         "glm5-w8a8-a2-pd-8node-rh2d.yaml",
         "glm5-w8a8-a2-pd-8node-v2.yaml",
         "glm5-w8a8-a2-pd-8node.yaml",
+        "glm52-w4a8c8-a2-pd-8node.yaml",
         "local-demo-services.yaml",
         "local-demo.yaml",
         "production-etcd3.yaml",

@@ -131,6 +131,10 @@ def test_only_settings_that_change_the_blocks_are_harmful_in_the_examples(file):
     cluster = load_cluster(file)
     harmful = {"model", "tensor_parallel", "quantization", "PYTHONHASHSEED", "ascend_store.backend"}
     harmful |= {"speculative-config.method", "speculative-config.num_speculative_tokens"}
+    if file.name.startswith("glm52-"):
+        # Context parallelism divides the blocks among the NPUs, and C8 quantizes them.
+        harmful |= {"decode-context-parallel-size", "cp-kv-cache-interleave-size"}
+        harmful |= {f"additional-config.enable_{key}" for key in ("dsa_cp", "sparse_sfa_c8", "sparse_li_c8")}
     assert {name for group in cluster.groups.values() for name in compute_block_format(cluster, group)} <= harmful
 
 
