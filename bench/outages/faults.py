@@ -19,6 +19,9 @@ ROUTED, SPLIT, WITH_CLIENTS = ("replicas", "split"), ("split",), ("steady", "ret
 LONG = 1.4
 """A long state lasts so many stall timeouts."""
 PREFILL_CHUNK = 32
+LARGE_CHUNK = 8192
+PREFILL_RATE = 1000
+"""Tokens a second. A large chunk then takes most of the timeout of a test request, which is not scaled."""
 CALIBRATION_S = 240.0
 """A new model gets probes in quick succession, which would find wrong answers sooner than usual."""
 CACHE: dict[str, Any] = {"has_cache": True, "args": {"no-enable-prefix-caching": True}}
@@ -287,6 +290,32 @@ async def balance_scheduling(trial: Trial) -> None:
 )
 async def long_prefill(trial: Trial) -> None:
     await trial.judge.send(0, padding=int(LONG * trial.timeouts.stall_s / STEP_S * PREFILL_CHUNK), is_long=True)
+
+
+@fault(
+    "harmless",
+    SPLIT,
+    ("idle",),
+    args={
+        "max-model-len": "1M",
+        "max-num-seqs": 8,
+        "max-num-batched-tokens": LARGE_CHUNK,
+        "fake-prefill-rate": PREFILL_RATE,
+    },
+)
+async def long_prompt(trial: Trial) -> None:
+    """One prompt takes longer than the stall timeout, in slow chunks, and nine short ones wait behind it."""
+    tokens = int(LONG * trial.timeouts.stall_s * PREFILL_RATE)
+    prompt = asyncio.create_task(trial.judge.send(0, padding=tokens, is_long=True))
+    await asyncio.sleep(2)
+    await asyncio.gather(prompt, *(trial.judge.send(0) for _ in range(9)))
+
+
+@fault("harmless", ("single",), ("steady",))
+async def compiler(trial: Trial) -> None:
+    """A request makes a worker wait for a child that computes."""
+    trial.write("worker", f"compile {trial.timeouts.stall_s * 3 / 4}")
+    await trial.judge.send(0, is_long=True)
 
 
 @fault("harmless", loads=WITH_CLIENTS)

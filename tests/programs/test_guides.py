@@ -117,7 +117,7 @@ DIFFERENCES = [
         SEVERAL, WORKERS, "--etcd_target_name_override", None, "localhost", "a name in all nodes' certificates"
     ),
     Difference(ALL, WORKERS, "-d", None, "/var/lib/yrnode/worker", DIRECTORY),
-    Difference((A3, A2, PD), WORKERS, "-t", None, "90", "dscli's own default"),
+    Difference((A3, A2, PD), WORKERS, "-t", None, "1000", "the time for a start grows with the memory"),
     Difference(
         ALL, WORKERS, "--liveness_check_path", "/workspace/liveness", "/var/lib/yrnode/worker/liveness", DIRECTORY
     ),

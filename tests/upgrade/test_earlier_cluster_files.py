@@ -153,6 +153,12 @@ def test_commands_and_environments_stay_the_same(files, release):
             if "--disable-retries" in command["argv"]:
                 # Since 0.4.0, a vllm-router behind a relay has no circuit breaker.
                 expected["argv"] = [*expected["argv"], "--disable-circuit-breaker"]
+            if name.startswith("worker ") and found != expected:
+                # Since 0.4.0, the default timeout of a large worker is 2 s for each GB.
+                argv = expected["argv"] = list(expected["argv"])
+                flags = dict(pairwise(argv))
+                assert flags["-t"] == "90"
+                argv[argv.index("-t") + 1] = str(max(90, int(flags["--shared_memory_size_mb"]) // 512))
             assert found == expected, f"{name} of\n{text}"
 
 

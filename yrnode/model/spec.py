@@ -101,7 +101,7 @@ class RequiredPort:
 
 @dataclass(frozen=True)
 class EarlierCommand:
-    """How the versions of yrnode `before` this one start a rank or a router."""
+    """How the versions of yrnode `before` this one start a component."""
 
     before: str
     argv: tuple[str, ...]

@@ -64,13 +64,11 @@ def sort_problems(problems: list[Problem]) -> tuple[Problem, ...]:
 
 def limit_problems(problems: tuple[Problem, ...], node: str) -> tuple[Problem, ...]:
     """Return those to publish, and the count of the others."""
-    kept = problems[:MAX_PUBLISHED_PROBLEMS]
-    # Without these, other nodes would announce a restart.
-    kept += tuple(p for p in problems[MAX_PUBLISHED_PROBLEMS:] if p.cause.reason is Reason.RESTART_WITHHELD)
-    if not (
-        omitted := [p for p in problems[MAX_PUBLISHED_PROBLEMS:] if p.cause.reason is not Reason.RESTART_WITHHELD]
-    ):
+    # Without the withheld restarts, other nodes would announce a restart.
+    omitted = [p for p in problems[MAX_PUBLISHED_PROBLEMS:] if p.cause.reason is not Reason.RESTART_WITHHELD]
+    if not omitted:
         return problems
+    kept = (problem for problem in problems if problem not in omitted)
     cause = Cause(Reason.DEGRADED, f"further problems, which yrnode status shows there: {len(omitted)}", node=node)
     return *kept, Problem(cause, omitted[0].since)
 

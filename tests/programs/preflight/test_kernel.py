@@ -88,14 +88,6 @@ def test_large_shared_memory_should_use_huge_pages() -> None:
     assert (found.severity, "huge_pages: true" in found.advice) == ("warning", True)
 
 
-@pytest.mark.parametrize(
-    ("size", "huge", "timeout", "warned"),
-    [(500, True, 90.0, 1), (500, True, 600.0, 0), (500, False, 90.0, 0), (21, True, 90.0, 0)],
-)
-def test_huge_pages_need_a_long_start_timeout(size: int, huge: bool, timeout: float, warned: int) -> None:
-    assert list_severities(memory.evaluate_start_timeout(size * GIB, huge, timeout)) == ["warning"] * warned
-
-
 def test_the_memory_of_vllms_queues() -> None:
     # Docker's default of 64 MB, and one rank with 16 devices.
     found = rank_memory.evaluate_queue_memory([16], 64 * MIB)

@@ -15,6 +15,7 @@ It ends when its file is removed, which a start of the rank does unless it is `l
   freeze        the process is stopped
   spin [S]      it uses CPU time: until the fault ends, or once for S seconds
   hang [S]      the same without CPU time
+  compile S     it waits once for a child that uses CPU time for S seconds
   delay S       it waits for S seconds each time
   raise [TEXT]  an exception; for `api` status 500
 
@@ -30,6 +31,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -79,6 +82,9 @@ class Faults:
                 (use_cpu if fault.effect == "spin" else time.sleep)(POLL_PERIOD_S)
         elif fault.effect in ("die", "freeze"):
             os.kill(os.getpid(), signal.SIGKILL if fault.effect == "die" else signal.SIGSTOP)
+        elif fault.effect == "compile":
+            self.end(place)
+            subprocess.run([sys.executable, "-I", "-S", __file__, fault.argument], check=False)
         elif fault.effect == "delay":
             time.sleep(float(fault.argument))
         elif fault.effect == "raise":
@@ -103,3 +109,7 @@ def use_cpu(duration_s: float) -> None:
         while time.monotonic() < busy_until:
             pass
         time.sleep(max(0.0, min(end - time.monotonic(), 0.008)))
+
+
+if __name__ == "__main__":
+    use_cpu(float(sys.argv[1]))

@@ -38,7 +38,7 @@ from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.findings import record_setbacks
+from yrnode.node.findings import record_setbacks, record_withheld_restarts
 from yrnode.node.incidents import host_faults, host_watch
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
@@ -388,6 +388,7 @@ def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: Etc
         start_file_task("instance records", runners.save_records),
         start_file_task("start errors", partial(read_start_errors, node.state, node.events, runners)),
         start_file_task("setbacks", partial(record_setbacks, node.state, node.events)),
+        start_file_task("withheld restarts", partial(record_withheld_restarts, node.state, node.events)),
         start_file_task("instances", runners.maintain_instances),
         background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),
     )

@@ -20,6 +20,7 @@ from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.runner.component_runner import ComponentRunner, Runners
 from yrnode.node.state import NodeState
+from yrnode.policy.components import start_limit
 from yrnode.process import adoption, instance_record, json_file, process_table
 from yrnode.process.instance import Instance
 from yrnode.telemetry.events import EventLog
@@ -47,6 +48,7 @@ def restore_node(node_state: NodeState, persisted_state: PersistedState, runners
         with node_state.catch(f"fault reports of {group.name}"):
             saved = fault_reports.add_missing_members(saved, node_state.create_snapshot(time.monotonic()))
         node_state.restore_group(saved)
+    _set_start_deadlines(node_state)
     stopped, requests = persisted_state.load_requests()
     # This node may no longer have a component.
     for name in stopped.keys() & node_state.components.keys():
@@ -55,6 +57,14 @@ def restore_node(node_state: NodeState, persisted_state: PersistedState, runners
         node_state.accept_request(target, request)
     for problem in persisted_state.unreadable_files:
         events.emit("yrnode", EventType.STATE_FILE_PROBLEM, Cause(Reason.LEFTOVERS, problem))
+
+
+def _set_start_deadlines(node_state: NodeState) -> None:
+    """An adopted start gets its whole time again, which depends on the record of its group."""
+    for view in node_state.components.values():
+        if view.state is ComponentState.STARTING:
+            deadline = time.monotonic() + start_limit.get_limit(view, node_state.groups)
+            node_state.adopt_component(replace(view, deadline=deadline))
 
 
 def _detect_killed_node(node_state: NodeState, runners: Runners, events: EventLog) -> None:
@@ -110,7 +120,6 @@ def _create_view(view: ComponentView, instance: Instance, now: float) -> Compone
         group_generation=record.group_generation,
         pid=None if instance.had_exited else instance.pid,
         started_ticks=record.started_ticks,
-        deadline=None if is_ready else now + view.spec.start_timeout_s,
         ready_at=record.ready_at,
         exit_unobserved=instance.had_exited,
         has_earlier_command=not view.spec.group and view.spec.select_command(record.version) is not view.spec,

@@ -18,9 +18,10 @@ from yrnode.process.stalled_connections import end_stalled_connections, limit_si
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
 from yrnode.programs.base.spec.memory import read_available_memory
 from yrnode.programs.datasystem.worker_memory import find_retained_memory
-from yrnode.programs.datasystem.worker_spec import has_secondary_cache, lift_launcher_timeout, list_etcd_ports
+from yrnode.programs.datasystem.worker_spec import has_secondary_cache, list_etcd_ports, set_launcher_timeout
 
 log = logging.getLogger("yrnode.node")
+UNLIMITED_S = 10**9
 
 
 class WorkerHooks(LifecycleHooks):
@@ -43,7 +44,8 @@ class WorkerHooks(LifecycleHooks):
         return find_shortage(self._context.node_state.record_memory(self._name, status))
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
-        return lift_launcher_timeout(spec)
+        """dscli would kill the worker at its own timeout, although yrnode may give the start more time."""
+        return set_launcher_timeout(spec, UNLIMITED_S)
 
     async def maintain_instance(self, instance: Instance) -> None:
         """The worker stays with a silent member of etcd until its lease has expired, although others answer."""

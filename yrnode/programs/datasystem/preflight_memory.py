@@ -10,8 +10,6 @@ from yrnode.programs.base.spec import memory
 
 HUGE = "huge pages"
 PLAIN = "memory"
-START = "worker's start timeout"
-HUGE_PAGES_START_S = 600.0
 HUGE_PAGES_THRESHOLD = 21 * 1024**3
 """The deployment guide recommends huge pages for more shared memory than this."""
 _MIB = 1024**2
@@ -25,12 +23,8 @@ def build_requirement(cluster: Cluster) -> MemoryRequirement:
 
 
 def check_memory(context: PreflightContext) -> list[Finding]:
-    data = context.host.cluster.datasystem
     needs = (spec.required_memory for spec in context.specs if spec.required_memory is not None)
-    return [
-        *(finding for need in needs for finding in _check_worker_memory(context, need)),
-        *evaluate_start_timeout(data.shared_memory, data.huge_pages, data.start_timeout),
-    ]
+    return [finding for need in needs for finding in _check_worker_memory(context, need)]
 
 
 def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> list[Finding]:
@@ -45,15 +39,6 @@ def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> 
     if huge is None:
         return [evaluate_plain_memory(need.size_bytes, plain), *recommend_huge_pages(need)]
     return [evaluate_huge_pages(need.size_bytes, huge, page_size, plain.free_bytes)]
-
-
-def evaluate_start_timeout(size: int, huge: bool, timeout_s: float) -> list[Finding]:
-    """The worker reserves all its huge pages when it starts. For hundreds of GB, this takes minutes."""
-    if not huge or size <= HUGE_PAGES_THRESHOLD or timeout_s >= HUGE_PAGES_START_S:
-        return []
-    needed = f"{HUGE_PAGES_START_S:.0f} s for {size // _MIB} MiB of huge pages, according to the deployment guide"
-    advice = f"write start_timeout: {HUGE_PAGES_START_S:.0f}s under datasystem"
-    return [Finding.warning(START, f"{timeout_s:.0f} s", needed, advice)]
 
 
 def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, available: int) -> Finding:

@@ -22,7 +22,8 @@ from yrnode.model.check_params import PeersParams, WorkerParams
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
-from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
+from yrnode.model.versions import FOURTH_VERSION
 from yrnode.programs.base.exit_causes import create_exit_cause, list_messages
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.program import UnexpectedExit
@@ -34,7 +35,6 @@ from yrnode.programs.datasystem import page_size, preflight_memory
 from yrnode.programs.datasystem.worker_logs import find_log_line
 
 WORKER_COMPONENT = "worker"
-UNLIMITED_S = 10**9
 _CONFIGURATION_ERRORS = re.compile(
     "unknown command line flag|illegal value|is missing a value|Missing required|must be greater than|"
     r"Invalid address|Start failed: \[Errno 2\]"
@@ -75,7 +75,7 @@ def build_spec(host: Host) -> ComponentSpec:
     launcher_args = ["-t", f"{timeout_s:.0f}", "-d", str(directory), *numa]
     env = proxy_variables.bypass_proxies(cluster, environment.filter_environment(host.caller_env))
     env = environment.prepend_program_dir(env, argv)
-    return ComponentSpec(
+    spec = ComponentSpec(
         WORKER_COMPONENT,
         "worker",
         Tier.CACHE,
@@ -99,12 +99,16 @@ def build_spec(host: Host) -> ComponentSpec:
         url=address,
         clients=_list_client_users(host),
     )
+    if timeout_s == settings.start_timeout:
+        return spec
+    # The saved durations of its starts belong to this command.
+    earlier = EarlierCommand(FOURTH_VERSION, set_launcher_timeout(spec, settings.start_timeout).argv, env)
+    return replace(spec, earlier_commands=(earlier,))
 
 
-def lift_launcher_timeout(spec: ComponentSpec) -> ComponentSpec:
-    """dscli would kill the worker at its own timeout, although yrnode may give the start more time."""
+def set_launcher_timeout(spec: ComponentSpec, timeout_s: float) -> ComponentSpec:
     argv = list(spec.argv)
-    argv[argv.index("-t", spec.program_length) + 1] = str(UNLIMITED_S)
+    argv[argv.index("-t", spec.program_length) + 1] = f"{timeout_s:.0f}"
     return replace(spec, argv=tuple(argv))
 
 
