@@ -58,6 +58,15 @@ async def test_a_kill_sends_no_sigterm(process_lab: ProcessLab) -> None:
     assert await process_lab.wait_for_exits() == [ProcessExit(signal=9)]
 
 
+async def test_a_delayed_kill_sends_sigterm_past_a_frozen_leader(process_lab: ProcessLab) -> None:
+    child = "trap 'echo bye; exit' TERM; : >up; while :; do sleep 0.05; done"
+    instance = await process_lab.start_until_up(f"({child}) & trap : TERM; kill -STOP $$")
+    await until(lambda: state_of(instance.pid) == "T")
+    assert await instance.kill(scale(30)) == []
+    assert "bye" in instance.spec.log_file.read_text()
+    assert await process_lab.wait_for_exits() == [ProcessExit(signal=9)]
+
+
 async def test_a_kill_lets_python_remove_memory_that_is_not_mapped(
     process_lab: ProcessLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:

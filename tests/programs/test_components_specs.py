@@ -168,6 +168,30 @@ def test_whether_the_worker_has_a_secondary_cache(create_host: HostOf, args: str
     assert has_secondary_cache(worker) is expected
 
 
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ("env: {READY: 600}", 1800),
+        ("env: {READY: 3600}", 3600),
+        ("env: {READY: soon}", 1800),
+        ("env: {READY: nan}", 1800),
+        ("env: {HOUR: 3600, READY: '${HOUR}'}", 3600),
+        ("per_rank: {1: {env: {READY: 3600}}}", 3600),
+        ("env: {READY: 3600}, start_timeout: 30m", 1800),
+    ],
+)
+def test_the_start_timeout_of_a_rank(create_host: HostOf, keys: str, expected: float) -> None:
+    keys = keys.replace("READY", "VLLM_ENGINE_READY_TIMEOUT_S")
+    text = f"{BASE.partition('groups:')[0]}groups:\n  g: {{model: m, port: 8000, ranks: {{n0: 2}}, {keys}}}\n"
+    assert by_name(create_host(text, "n0"))["rank/g/0"].start_timeout_s == expected
+
+
+@pytest.mark.parametrize(("keys", "expected"), [("40GB", 100), ("400GB", 810), ("400GB, start_timeout: 90s", 100)])
+def test_the_start_timeout_of_a_worker(create_host: HostOf, keys: str, expected: float) -> None:
+    worker = by_name(create_host(f"{BASE}datasystem: {{shared_memory: {keys}}}\n", "n0"))["worker"]
+    assert worker.start_timeout_s == expected
+
+
 def test_the_command_line_of_the_worker(demo_host: Host) -> None:
     spec = by_name(demo_host)["worker"]
     directory = demo_host.directories.state_dir / "worker"

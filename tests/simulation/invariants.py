@@ -12,6 +12,7 @@ O: The culprit is the component or node that was hit. It is counted in `test_cul
 P: Without the culprits and the reports of faults, every decision is the same.
 Q to T: See `recovery/cluster.py`.
 U to X: See `spares/invariants.py`.
+Y: See `test_only_exits.py`.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ GATE = CheckSpec("gate", period_s=1.0, timeout_s=1.0, gate=True, runs_when_ready
 ACTS = CheckSpec("acts", period_s=1.0, timeout_s=1.0, failure_threshold=1)
 ENGINE = CheckSpec("engine", period_s=1.0, timeout_s=1.0, failure_threshold=1, is_signal=True, host_only=True)
 """Sees a frozen process within its period, but restarts nothing by itself."""
+RING = CheckSpec("ring", period_s=1.0, timeout_s=1.0, failure_threshold=1, triggers_restart=False)
 START_TIMEOUT_S = {"worker": 60.0, "rank": 120.0}
 
 
@@ -27,7 +28,7 @@ def create_spec(name: str, kind: str, tier: Tier, **groups: Any) -> ComponentSpe
     here, timeout_s = Path("/"), START_TIMEOUT_S[kind]
     fields = {"keeps_state_in_etcd": tier is Tier.CACHE, **groups}
     return ComponentSpec(
-        name, kind, tier, (), {}, here, here, start_timeout_s=timeout_s, checks=(GATE, ACTS, ENGINE), **fields
+        name, kind, tier, (), {}, here, here, start_timeout_s=timeout_s, checks=(GATE, ACTS, ENGINE, RING), **fields
     )
 
 

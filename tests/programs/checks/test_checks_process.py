@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -111,6 +112,33 @@ async def test_an_engine_fails_only_if_its_process_stays_stopped(child: subproce
     await distributed.probe(RANK)
     clock.now += 60.0
     assert (await distributed.probe(RANK)).measurements == {}
+
+
+@pytest.mark.parametrize(
+    ("child", "works"),
+    [
+        (lambda at: ProcessInfo(7, "ccec", "R", 6, 7, 1, 100 * at), True),
+        (lambda at: ProcessInfo(7, "make", "S", 6, 5, 1, reaped_ticks=100 * at), True),
+        (lambda at: ProcessInfo(7, "pool", "S", 6, 5, 1, 100), False),
+        (lambda at: ProcessInfo(7, "foreign", "R", 1, 7, 1, 100 * at), False),
+    ],
+    ids=["in its own session", "short compilers", "asleep", "foreign"],
+)
+async def test_the_cpu_time_of_children_counts(child, works: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    table = {5: ProcessInfo(5, "vllm", "S", 1, 5, 1), 6: ProcessInfo(6, "VLLM::Worker", "S", 5, 5, 1)}
+    monkeypatch.setattr(process_table, "read_process", table.get)
+    monkeypatch.setattr("yrnode.process.process_tree.os", Mock(listdir=lambda _: map(str, table)))
+    clock = Clock()
+    context = create_context(clock=clock)
+    context.get_shared(RankContext).get_activity(RANK.component, RANK.instance).engine_processes = [table[6]]
+    spec = CheckSpec("x", period_s=1.0, timeout_s=1.0, params={"alone": True})
+    engine, process = EngineCheck(spec, context), ProcessCheck(spec, context)
+    for at in range(20):
+        table[7] = child(at)
+        clock.now += 1.0
+        serving = await engine.probe(replace(RANK, pid=5))
+        starting = await process.probe(replace(RANK, pid=5, is_ready=False))
+    assert ("no_cpu" not in serving.measurements, "resting_s" not in starting.measurements) == (works, works)
 
 
 SERVER = """
