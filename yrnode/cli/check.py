@@ -7,12 +7,10 @@ import json
 import os
 import sys
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
-from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.host_options import add_host_options, read_supplies
+from yrnode.cli.host_options import add_host_options, add_trial_option, open_hosts
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result
 from yrnode.config.cluster import Cluster
@@ -36,7 +34,7 @@ if TYPE_CHECKING:
     from yrnode.interface.commands import FileCheckJson, FindingJson, HostCheckJson
 
 STATUS_TIMEOUT_S = 3.0
-_SEVERITIES = ("good", "not here", "warning", "blocker")
+_SEVERITIES = ("good", "not here", "expected", "warning", "blocker")
 """In the order in which they are shown: the most important ones last, just above the prompt."""
 _WIDTH = max(map(len, _SEVERITIES))
 
@@ -49,6 +47,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="check and compare all hosts over ssh; on a running node, compare through its daemon",
     )
+    add_trial_option(parser, "busy ports, NPUs and memory are expected")
     add_host_options(parser, "with --all")
 
 
@@ -61,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
     try:
         found = read_file_as_applied(args)
         cluster = found.cluster
-        uses_ssh = args.all and not _has_daemon(args)
+        uses_ssh = args.all and (args.trial or not _has_daemon(args))
         findings, notes = (_check_all_hosts(found, args), []) if uses_ssh else _check_host(cluster, args)
         if args.all and not uses_ssh:
             notes.append("the other nodes are only compared; to check them over ssh: yrnode deploy --dry-run")
@@ -90,12 +89,20 @@ def run(args: argparse.Namespace) -> int:
     nodes = ", ".join(cluster.nodes)
     groups = ", ".join(cluster.groups)
     title = f"{file}: valid: cluster {cluster.cluster}, nodes {nodes}, groups {groups}"
-    print_result(args, result, [title, *notes, *format_findings(findings)])
+    summary = [_summarize_trial(findings, all_hosts=uses_ssh or cluster.has_one_node)] if args.trial else []
+    print_result(args, result, [title, *notes, *format_findings(findings), *summary])
     sys.stdout.flush()
     # On a terminal they have just been shown.
     for line in () if args.output == "text" and _share_one_output() else blockers:
         print(sanitize_text(line), file=sys.stderr)
     return 1 if blockers else 0
+
+
+def _summarize_trial(findings: list[Finding], *, all_hosts: bool) -> str:
+    place = "" if all_hosts else " on this host"
+    if names := dict.fromkeys(finding.name for finding in findings if finding.severity == "blocker"):
+        return f"the switch to yrnode would be blocked{place} by: {', '.join(names)}; keep the old deployment running"
+    return f"nothing was found{place} that would block the switch to yrnode, once the old deployment has stopped"
 
 
 def _share_one_output() -> bool:
@@ -146,11 +153,10 @@ def _has_daemon(args: argparse.Namespace) -> bool:
 
 def _check_all_hosts(file: ClusterFile, args: argparse.Namespace) -> list[Finding]:
     from yrnode.extras.deploy.fleet import HostsFailed
-    from yrnode.extras.deploy.site import open_site
 
     try:
-        with open_site(file, read_supplies(args), partial(print_progress, args)) as site:
-            found = [*site.check_hosts(site.nodes, is_quick=args.quick), *site.compare_hosts()]
+        with open_hosts(file, args) as site:
+            found = [*site.check_hosts(site.nodes, is_quick=args.quick, is_trial=args.trial), *site.compare_hosts()]
             # The report has the name before each message.
             return [replace(f, message=f.message.replace(f": {f.name}: ", ": ", 1)) for f in found]
     except HostsFailed as e:
@@ -165,14 +171,16 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
         # A file may be checked on any host, but a node that is named must be in it.
         if args.node or os.environ.get("YRNODE_NODE"):
             raise
-        return _report_unchecked_host(cluster, str(e), is_node=bool(list_local_nodes(cluster))), []
+        return _report_unchecked_host(cluster, str(e), is_node=args.trial or bool(list_local_nodes(cluster))), []
     is_here = find_interface(cluster.nodes[node].address) is not None
-    context = create_context(cluster, node, is_here=is_here)
+    context = create_context(cluster, node, is_here=is_here, is_trial=args.trial)
     host, specs = context.host, context.specs
     notes = [*describe_proxy_variables(host, specs), *preflight.describe_variables(host, specs)]
     if not is_here:
         problem = check_address(cluster, node).detail
-        return _report_unchecked_host(cluster, problem, is_node=node in list_saved_nodes(cluster)), notes
+        return _report_unchecked_host(
+            cluster, problem, is_node=args.trial or node in list_saved_nodes(cluster)
+        ), notes
     return check_node(context, lambda _: _check_other_nodes(cluster, args), is_quick=args.quick), notes
 
 

@@ -15,16 +15,25 @@ from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from yrnode import __version__
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
-from yrnode.cli.peer_client import PeerClient
-from yrnode.cli.remote_files import Collector, collect_nodes, fetch_files, print_file
+from yrnode.cli.host_options import add_host_options, add_trial_option, is_trial_over_ssh, open_hosts
+from yrnode.cli.peer_client import PeerClient, PeerError
+from yrnode.cli.remote_files import Collector, add_received_files, collect_nodes, fetch_files, print_file
 from yrnode.cli.render import render_node
 from yrnode.cli.running_config import find_running_config, list_configured_secrets
 from yrnode.cli.table import format_bytes, print_result
 from yrnode.config.load import read_file_to_run
 from yrnode.extras.collect.archive import AddFile, create_archive
-from yrnode.extras.collect.collector import MANIFEST, Entry, Source, SourceUnavailable, collect_sources, read_command
+from yrnode.extras.collect.collector import (
+    MANIFEST,
+    TIMEOUT_S,
+    Entry,
+    Source,
+    SourceUnavailable,
+    collect_sources,
+    describe_collection,
+    read_command,
+)
 from yrnode.extras.collect.sources import CollectedNode, list_sources
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor, find_secret_values
@@ -40,9 +49,9 @@ from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.leftovers import list_leftovers
 
 if TYPE_CHECKING:
+    from yrnode.extras.deploy.node import DeployedNode
     from yrnode.interface.commands import ArchiveJson
 
-TIMEOUT_S = 120.0
 CHECK_TIMEOUT_S = 60.0
 MIN_LOG_BYTES = 64 * 1024
 MAX_LOG_BYTES = 64 * 1024**2
@@ -54,12 +63,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--all", action="store_true", help="of all nodes, each in a directory; needs certificates")
     mode.add_argument("--stream", action="store_true", help="print each file as a line of JSON, and write no archive")
+    parser.add_argument(
+        "--log",
+        type=_parse_log_path,
+        action="append",
+        default=[],
+        metavar="PATH",
+        help="with --trial: add the beginning and the end of this log of the old deployment",
+    )
+    add_trial_option(parser, "--all uses ssh, and needs no certificates")
+    add_host_options(parser, "with --all --trial")
 
 
 def run(args: argparse.Namespace) -> int:
     """Return 0 once the archive is complete, or 1 if a node is missing in it. What could not be read is listed in it
     with the reason."""
     max_log_bytes = _parse_log_size(args.log_size)
+    if args.log and not args.trial:
+        raise UsageError("collect: --log needs --trial")
+    if is_trial_over_ssh(args):
+        return _collect_over_ssh(args, max_log_bytes)
     location = locate_daemon(args, must_run=False)
     with contextlib.suppress(UsageError):
         location = find_running_config(args).location
@@ -75,13 +98,42 @@ def run(args: argparse.Namespace) -> int:
         path = _choose_path(args.to, f"{location.cluster}-{'all' if args.all else location.node}")
         with create_archive(path) as add_file:
             if args.all:
-                entries, gaps = collect_nodes(collectors, add_file)
-                manifest = {"cluster": location.cluster, "nodes": sorted(collectors), "gaps": gaps}
-                add_file(MANIFEST, json.dumps(manifest, indent=1).encode())
+                entries, gaps = _collect_cluster(location.cluster, collectors, add_file)
             else:
                 entries = collect_here(add_file)
     finally:
         _kill_commands()
+    return _report_archive(args, path, entries, gaps)
+
+
+def _collect_over_ssh(args: argparse.Namespace, max_log_bytes: int) -> int:
+    from yrnode.extras.deploy.trial import collect_host
+
+    def collect(node: DeployedNode, add_file: AddFile) -> list[Entry]:
+        try:
+            files = collect_host(site, node, max_log_bytes, args.log)
+        except CommandFailed as e:
+            raise PeerError(node.name, str(e)) from None
+        return add_received_files(node.name, files, add_file)
+
+    file = read_file_to_run(args.config)
+    path = _choose_path(args.to, f"{file.cluster.cluster}-all")
+    with create_archive(path) as add_file, open_hosts(file, args) as site:
+        collectors = {node.name: partial(collect, node) for node in site.nodes}
+        entries, gaps = _collect_cluster(file.cluster.cluster, collectors, add_file)
+    return _report_archive(args, path, entries, gaps)
+
+
+def _collect_cluster(
+    cluster: str, collectors: Mapping[str, Collector], add_file: AddFile
+) -> tuple[list[Entry], dict[str, str]]:
+    entries, gaps = collect_nodes(collectors, add_file)
+    manifest = {"cluster": cluster, "nodes": sorted(collectors), "gaps": gaps}
+    add_file(MANIFEST, json.dumps(manifest, indent=1).encode())
+    return entries, gaps
+
+
+def _report_archive(args: argparse.Namespace, path: Path, entries: Sequence[Entry], gaps: dict[str, str]) -> int:
     size = path.stat().st_size
     result: ArchiveJson = {
         "path": str(path),
@@ -99,9 +151,8 @@ def _collect_this_node(
     args: argparse.Namespace, location: DaemonLocation, max_log_bytes: int, add_file: AddFile
 ) -> list[Entry]:
     node, secrets, error = _describe_node(args, location)
-    at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-    metadata = {"yrnode": __version__, "node": location.node, "cluster": location.cluster, "at": at}
-    metadata |= {"cluster_file": location.file, "cluster_file_error": error}
+    node = replace(node, further_logs=args.log, is_trial=args.trial)
+    metadata = describe_collection(location.cluster, location.node, location.file, error)
     sources = _list_yrnode_sources(node, location) | list_sources(node, max_log_bytes)
     return collect_sources(add_file, sources, Redactor(secrets), metadata, TIMEOUT_S)
 
@@ -123,6 +174,12 @@ def _parse_log_size(text: str) -> int:
     if not MIN_LOG_BYTES <= size <= MAX_LOG_BYTES:
         raise UsageError(f"collect: --log-size: write a size from {format_bytes(MIN_LOG_BYTES)} to 64 MB")
     return size
+
+
+def _parse_log_path(text: str) -> Path:
+    if not os.path.isabs(text):
+        raise argparse.ArgumentTypeError("write the absolute path that it has on the hosts")
+    return Path(os.path.normpath(text))
 
 
 def _choose_path(to: str, name: str) -> Path:
@@ -178,11 +235,15 @@ def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[
         return json.dumps([item.to_dict() for item in list_leftovers(scope)]).encode()
 
     options = ["--config", os.path.abspath(location.file), *(["--node", location.node] if location.node else [])]
-    return {
+    options += ["--trial"] if node.is_trial else []
+    of_daemon: dict[str, Source] = {
         "status.json": partial(read_api, "/status"),
         "cache.json": partial(read_api, "/cache"),
-        "rendered.json": render,
         "leftovers.json": find_leftovers,
+    }
+    return {
+        **({} if node.is_trial else of_daemon),
+        "rendered.json": render,
         # In another process, which can be killed: it runs programs that may hang.
         "check.json": partial(
             read_command, build_yrnode_command("check", "--quick", "-o", "json", *options), CHECK_TIMEOUT_S

@@ -5,13 +5,18 @@ from __future__ import annotations
 import argparse
 import os
 import re
+from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from yrnode.cli.changes import print_progress
 from yrnode.model.errors import UsageError
 
 if TYPE_CHECKING:
+    from yrnode.config.load import ClusterFile
     from yrnode.extras.deploy.machine import Supplies
+    from yrnode.extras.deploy.site import Site
 
 PROGRAMS = ("etcd", "vllm-router", "keepalived", "nft")
 
@@ -38,6 +43,12 @@ def add_host_options(parser: argparse.ArgumentParser, title: str = "what the hos
     )
 
 
+def add_trial_option(parser: argparse.ArgumentParser, effect: str) -> None:
+    parser.add_argument(
+        "--trial", action="store_true", help=f"the old deployment still runs, without yrnode: {effect}"
+    )
+
+
 def _parse_program(text: str) -> tuple[str, Path]:
     name, _, path = text.partition("=")
     if name not in PROGRAMS or not path:
@@ -61,6 +72,21 @@ def read_supplies(args: argparse.Namespace) -> Supplies:
     if args.container_option and not args.image:
         raise UsageError("--container-option needs --image")
     return Supplies(Bundles(args.packages, dict(args.program)), args.python, args.image, args.container_option)
+
+
+def open_hosts(file: ClusterFile, args: argparse.Namespace) -> AbstractContextManager[Site]:
+    """Connect to all hosts of the file. Raises HostsFailed."""
+    from yrnode.extras.deploy.site import open_site
+
+    return open_site(file, read_supplies(args), partial(print_progress, args))
+
+
+def is_trial_over_ssh(args: argparse.Namespace) -> bool:
+    """For a command that uses ssh only with `--all --trial`. UsageError if options for ssh would have no effect."""
+    uses_ssh: bool = args.all and args.trial
+    if not uses_ssh and (options := format_host_options(args)):
+        raise UsageError(f"{args.verb}: {options[0].partition('=')[0]} needs --all and --trial")
+    return uses_ssh
 
 
 def format_host_options(args: argparse.Namespace) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import PurePosixPath
 from queue import SimpleQueue
@@ -28,10 +28,15 @@ def print_file(name: str, data: bytes) -> None:
 
 def fetch_files(client: PeerClient, node: str, max_log_bytes: int, add_file: AddFile) -> list[Entry]:
     """The `Collector` of another node. After a PeerError, the files that have arrived stay in the archive."""
+    return add_received_files(node, client.stream(node, "/collect", log_bytes=max_log_bytes), add_file)
+
+
+def add_received_files(node: str, files: Iterable[Mapping[str, str]], add_file: AddFile) -> list[Entry]:
+    """`files`: each with its `name` and `text`. Raises PeerError."""
     total_bytes = 0
     entries = None
     try:
-        for file in client.stream(node, "/collect", log_bytes=max_log_bytes):
+        for file in files:
             path = PurePosixPath(file["name"])
             data = file["text"].encode()
             total_bytes += len(data)

@@ -11,11 +11,13 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
+from yrnode.cli.host_options import add_host_options, add_trial_option, is_trial_over_ssh, open_hosts
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
 from yrnode.cli.table import format_table, print_result
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_url, list_node_servers, list_router_groups, list_router_urls
+from yrnode.config.load import read_file_to_run
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
@@ -46,11 +48,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--all", action="store_true", help="test the ranks and routers of all nodes, not only this one"
     )
+    add_trial_option(parser, "--all uses ssh, and tests one host after another")
+    add_host_options(parser, "with --all --trial")
 
 
 def run(args: argparse.Namespace) -> int:
     """Return 0 if the router and all ranks serve, and the external cache, if configured, had hits."""
-    report = run_verification(args.config, args.node, all_nodes=args.all)
+    if is_trial_over_ssh(args):
+        from yrnode.extras.deploy.trial import verify_hosts
+
+        with open_hosts(read_file_to_run(args.config), args) as site:
+            report = verify_hosts(site)
+    else:
+        report = run_verification(args.config, args.node, all_nodes=args.all)
     print_result(args, report.to_dict(), format_text(report))
     return 0 if report.passed else 1
 
@@ -180,7 +190,8 @@ def _list_notes(report: VerificationReport) -> list[str]:
 
 def _describe_coverage(report: VerificationReport) -> str:
     cache = "external cache tested" if report.is_cache_tested else "external cache not tested"
-    more = "; for all nodes: yrnode verify --all" if len(report.ranks) < report.cluster_ranks else ""
+    is_local = len(report.ranks) < report.cluster_ranks and not report.gaps
+    more = "; for all nodes: yrnode verify --all" if is_local else ""
     return f"{report.tested_ranks} of {report.cluster_ranks} ranks tested; {cache}{more}"
 
 

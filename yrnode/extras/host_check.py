@@ -21,12 +21,12 @@ from yrnode.programs.vllm.preflight import vllm_config
 from yrnode.store.connect import check_client_settings
 
 
-def create_context(cluster: Cluster, node: str, *, is_here: bool = True) -> PreflightContext:
+def create_context(cluster: Cluster, node: str, *, is_here: bool = True, is_trial: bool = False) -> PreflightContext:
     """Raises UsageError if the cluster cannot run."""
-    host = _create_host(cluster, node, is_here)
+    host = _create_host(_omit_missing_certificates(cluster) if is_trial else cluster, node, is_here)
     reject_later_format(host.directories.state_dir)
     is_running = is_here and (_is_daemon_running(host) or is_node_running(host))
-    return PreflightContext(host, components.build_specs(host), is_running)
+    return PreflightContext(host, components.build_specs(host), is_running, is_trial=is_trial)
 
 
 def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick: bool) -> list[Finding]:
@@ -38,6 +38,14 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.
         findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))
     return apply_warn_only(findings, context.host.cluster)
+
+
+def _omit_missing_certificates(cluster: Cluster) -> Cluster:
+    """Those of yrnode's own etcd are created only for the switch. The check of etcd's access then advises that."""
+    tls = cluster.etcd.tls
+    if cluster.etcd.external or tls is None or tls.directory is None or os.path.exists(tls.directory):
+        return cluster
+    return cluster.model_copy(update={"etcd": cluster.etcd.model_copy(update={"tls": None})})
 
 
 def _create_host(cluster: Cluster, node: str, is_here: bool) -> Host:

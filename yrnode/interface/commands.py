@@ -15,7 +15,7 @@ from yrnode.model.lifecycle import Tier
 
 class FindingJson(TypedDict):
     name: Annotated[str, Doc("what was checked")]
-    severity: Annotated[str, Doc("the result", ("good", "not here", "warning", "blocker"))]
+    severity: Annotated[str, Doc("the result", ("good", "not here", "expected", "warning", "blocker"))]
     message: Annotated[str, Doc("what was found")]
     needed: Annotated[str, Doc("what is needed instead")]
     advice: Annotated[str, Doc("what helps")]

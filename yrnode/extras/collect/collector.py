@@ -6,16 +6,18 @@ import os
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from yrnode import __version__
 from yrnode.extras.collect.archive import AddFile
 from yrnode.model.redaction import Redactor
 from yrnode.process.paths import open_regular
 from yrnode.programs.base.preflight.command import run_command
 
+TIMEOUT_S = 120.0
 MAX_PARALLEL_READS = 4
 MAX_TOTAL_BYTES = 512 * 1024**2
 """Of all files together, before they are compressed."""
@@ -38,6 +40,13 @@ class Entry:
     name: str
     bytes: int = 0
     error: str = ""
+
+
+def describe_collection(cluster: str, node: str, file: str, file_error: str) -> dict[str, str]:
+    """Return the metadata of a node's manifest."""
+    at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    origin = {"yrnode": __version__, "node": node, "cluster": cluster, "at": at}
+    return {**origin, "cluster_file": file, "cluster_file_error": file_error}
 
 
 def collect_sources(
@@ -107,6 +116,19 @@ def read_tail(paths: Sequence[Path], max_bytes: int) -> bytes:
     return b"".join(parts)
 
 
+def read_both_ends(path: Path, max_bytes: int) -> bytes:
+    """The beginning of a log shows the start, and its end the present."""
+    with open_regular(path) as file:
+        size = os.fstat(file.fileno()).st_size
+        if size <= max_bytes:
+            return file.read(max_bytes)
+        # Only whole lines, because a part of a secret would not be redacted.
+        beginning = file.read(max_bytes // 2).rpartition(b"\n")[0]
+        file.seek(size - max_bytes // 2)
+        end = file.read(max_bytes // 2).partition(b"\n")[2]
+    return beginning + b"\n--- the middle is left out\n" + end
+
+
 def _read_end(path: Path, max_bytes: int) -> bytes:
     # In a component's own directory, its user may create a named pipe, or a link to a file that only root can read.
     with open_regular(path) as file:
@@ -119,9 +141,10 @@ def _read_end(path: Path, max_bytes: int) -> bytes:
     return b"--- the beginning is left out\n" + data.partition(b"\n")[2]
 
 
-def read_command(argv: Sequence[str], timeout_s: float = 10.0) -> bytes:
+def read_command(argv: Sequence[str], timeout_s: float = 10.0, env: Mapping[str, str] | None = None) -> bytes:
     """The output of a program, also if its exit code is not 0."""
-    result = run_command(argv, timeout_s=timeout_s)
+    # A program in Python would leave compiled files.
+    result = run_command(argv, {**(env or os.environ), "PYTHONDONTWRITEBYTECODE": "1"}, timeout_s)
     if not result.output:
         raise SourceUnavailable(result.error or f"{argv[0]}: no output")
     return result.output.encode()

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently
-from yrnode.extras.collect.collector import Source, SourceUnavailable, read_command, read_tail
+from yrnode.extras.collect.collector import Source, SourceUnavailable, read_both_ends, read_command, read_tail
+from yrnode.extras.collect.parser_inputs import list_driver_sources, list_vllm_sources
 from yrnode.model.json_text import decode_body
 from yrnode.model.revision import Revision
 from yrnode.model.spec import Account, ComponentSpec
@@ -43,9 +44,8 @@ _PROC_FILES = (
 _COMMANDS: dict[str, tuple[str, ...]] = {
     "host/uname": ("uname", "-a"),
     "host/shm": ("ls", "-lnsA", "/dev/shm"),  # noqa: S108  only listed
-    "host/npu-smi": ("npu-smi", "info"),
-    "journal.log": ("journalctl", "-u", "yrnode", "-n", "20000", "--no-pager", "-o", "short-iso-precise"),
 }
+_JOURNAL = ("journalctl", "-u", "yrnode", "-n", "20000", "--no-pager", "-o", "short-iso-precise")
 
 
 @dataclass(frozen=True)
@@ -59,17 +59,44 @@ class CollectedNode:
     cluster: Cluster | None = None
     specs: Sequence[ComponentSpec] = ()
     revisions: Sequence[Revision] = ()
+    further_logs: Sequence[Path] = ()
+    """The absolute paths of those that the operator has named."""
+    is_trial: bool = False
 
 
 def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
     """The sources by the name of their file in the archive."""
-    events = node.state_dir / event_file.EVENTS_FILE
+    return {
+        **_list_host_sources(node),
+        "cluster.yaml": partial(_read_cluster_file, node.file.resolve()),
+        **({} if node.is_trial else _list_daemon_sources(node, max_log_bytes)),
+        **dict(list_vllm_sources(node.specs)),
+        **{f"log/{name}": source for name, source in _list_cann_logs(node.specs, max_log_bytes)},
+        **{f"log{path}": partial(read_both_ends, path, max_log_bytes) for path in node.further_logs},
+    }
+
+
+def _list_host_sources(node: CollectedNode) -> dict[str, Source]:
     disks = [str(path) for path in (node.state_dir, node.run_dir, node.log_dir, "/dev/shm", "/tmp", "/")]  # noqa: S108
     commands = {**_COMMANDS, "host/disks": ("df", "-k", *disks), "host/inodes": ("df", "-i", *disks)}
     if node.cluster is not None:
         etcd = next((spec.program for spec in node.specs if spec.kind == "etcd"), node.cluster.bin.etcd)
         for name, program in (("etcd", etcd), ("dscli", node.cluster.bin.dscli)):
             commands[f"versions/{name}"] = (*find_program(program, os.environ), "--version")
+    return {
+        **{f"host/{name.replace('/', '-')}": Path("/proc", name).read_bytes for name in _PROC_FILES},
+        "host/os-release": Path("/etc/os-release").read_bytes,
+        "host/kernel.log": _read_kernel_log,
+        "versions/python": f"{sys.version}\n{sys.executable}\n".encode,
+        "versions/packages": lambda: _join_lines(f"{p.metadata['Name']} {p.version}" for p in distributions()),
+        **{name: partial(read_command, argv) for name, argv in commands.items()},
+        **dict(list_driver_sources(node.specs)),
+    }
+
+
+def _list_daemon_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
+    """Those that exist only where yrnode has run."""
+    events = node.state_dir / event_file.EVENTS_FILE
     directories = {"state": node.state_dir, "state/groups": node.state_dir / "groups", "run": node.run_dir}
     state_files = {
         f"{name}/{path.name}": path
@@ -78,21 +105,14 @@ def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
         if path.suffix == ".json" or ".unreadable-" in path.name
     }
     return {
-        **{f"host/{name.replace('/', '-')}": Path("/proc", name).read_bytes for name in _PROC_FILES},
-        "host/os-release": Path("/etc/os-release").read_bytes,
         "host/processes": lambda: _join_lines(_list_processes(node.state_dir)),
         "host/limits": lambda: _join_lines(_list_limits(node.state_dir)),
-        "host/kernel.log": _read_kernel_log,
-        "versions/python": f"{sys.version}\n{sys.executable}\n".encode,
-        "versions/packages": lambda: _join_lines(f"{p.metadata['Name']} {p.version}" for p in distributions()),
-        **{name: partial(read_command, argv) for name, argv in commands.items()},
+        "journal.log": partial(read_command, _JOURNAL),
         "etcd.jsonl": lambda: asyncio.run(_read_etcd(node.cluster)),
         "events.jsonl": partial(read_tail, [event_file.get_rotated_path(events), events], MAX_EVENTS_BYTES),
-        "cluster.yaml": partial(_read_cluster_file, node.file.resolve()),
         **{f"revisions/{revision.id}.yaml": revision.text.encode for revision in node.revisions},
         **{name: partial(read_tail, [path], MAX_STATE_BYTES) for name, path in state_files.items()},
         **{f"log/{name}": source for name, source in _list_logs(node, max_log_bytes)},
-        **{f"log/{name}": source for name, source in _list_cann_logs(node.specs, max_log_bytes)},
     }
 
 

@@ -10,10 +10,11 @@ from yrnode.extras.deploy.bundles import format_download_command
 from yrnode.extras.deploy.fleet import format_by_node
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host.inspection import Inspection
+from yrnode.model.blockers import name_flag_check
 from yrnode.model.grouping import group_pairs
 from yrnode.programs import node_differences
 from yrnode.programs.base.preflight import programs
-from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, Severity
 from yrnode.programs.vllm.preflight import yuanrong_backend
 
 MAX_DIFFERENCES = 5
@@ -29,15 +30,24 @@ _SOURCES = {
 _OF_IMAGE = (yuanrong_backend.ASCEND, yuanrong_backend.SDK, yuanrong_backend.PAIR, "transformers", "bin.dscli")
 
 
-def merge_findings(hosts: Iterable[tuple[StagedMachine, Iterable[Finding]]]) -> list[Finding]:
-    """The warnings and blockers. Each message begins with the nodes that have it."""
+def merge_findings(
+    hosts: Iterable[tuple[StagedMachine, Iterable[Finding]]], *, is_trial: bool = False
+) -> list[Finding]:
+    """The findings that an operator must read. Each message begins with the nodes that have it."""
     nodes = group_pairs(
         (_advise(finding, machine), machine.name)
         for machine, findings in hosts
         for finding in findings
-        if finding.severity in (Severity.WARNING, Severity.BLOCKER) and finding.name != node_differences.NAME
+        if _is_shown(finding, is_trial) and finding.name != node_differences.NAME
     )
     return [_name_nodes(finding, names) for finding, names in nodes.items()]
+
+
+def _is_shown(finding: Finding, is_trial: bool) -> bool:
+    """A trial also shows what was read of the hardware, and whether vLLM has checked the flags."""
+    if finding.severity not in (Severity.OK, Severity.NOT_APPLICABLE):
+        return True
+    return is_trial and (UNVERIFIED_ON_HARDWARE in finding.needed or finding.name.startswith(name_flag_check("")))
 
 
 def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:

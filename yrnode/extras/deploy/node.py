@@ -93,11 +93,16 @@ class DeployedNode:
         contents = zip(paths, self._call(agent.read, *paths), strict=True)
         return {path: bytes.fromhex(content) for path, content in contents if content is not None}
 
-    def inspect(self, text: str, *, is_quick: bool) -> None:
+    def prepare_inspection(self, text: str, *, is_quick: bool, is_trial: bool) -> InspectionRequest:
+        """Put the new files on the stage."""
         machine = self.machine
         staged = {path: machine.put(f"files{path}", new.content, new.mode) for path, new in self.new_files.items()}
-        request = InspectionRequest(text, self.name, staged, machine.programs, bool(machine.container), is_quick)
-        self.inspection = machine.call(inspect_node, request)
+        is_in_image = bool(machine.container)
+        return InspectionRequest(text, self.name, staged, machine.programs, is_in_image, is_quick, is_trial=is_trial)
+
+    def inspect(self, text: str, *, is_quick: bool, is_trial: bool) -> None:
+        request = self.prepare_inspection(text, is_quick=is_quick, is_trial=is_trial)
+        self.inspection = self.machine.call(inspect_node, request)
         if self.is_running:
             self.wait_for_daemon()
 

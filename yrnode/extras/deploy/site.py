@@ -38,13 +38,15 @@ class Site:
     def is_stopped(self) -> bool:
         return not any(node.is_running for node in self.nodes)
 
-    def check_hosts(self, nodes: Sequence[DeployedNode], *, is_quick: bool = False) -> list[Finding]:
+    def check_hosts(
+        self, nodes: Sequence[DeployedNode], *, is_quick: bool = False, is_trial: bool = False
+    ) -> list[Finding]:
         def check(node: DeployedNode) -> None:
-            node.inspect(self.file.text, is_quick=is_quick)
+            node.inspect(self.file.text, is_quick=is_quick, is_trial=is_trial)
             self.report(f"{node.name}: checked")
 
         run_on_all(nodes, check)
-        return merge_findings((node.machine, node.inspection.findings) for node in nodes)
+        return merge_findings([(node.machine, node.inspection.findings) for node in nodes], is_trial=is_trial)
 
     def compare_hosts(self) -> list[Finding]:
         found = compare_inspections({node.name: node.inspection for node in self.nodes})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from yrnode.config.cluster import Cluster
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.process.control_group import read_numbers
-from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
 from yrnode.programs.base.spec import memory
 
 HUGE = "huge pages"
@@ -37,8 +37,13 @@ def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> 
         return [Finding.not_applicable(name, "not reported by the kernel")]
     huge = memory.read_available_memory(True, context.root) if need.huge_pages else None
     if huge is None:
-        return [evaluate_plain_memory(need.size_bytes, plain), *recommend_huge_pages(need)]
-    return [evaluate_huge_pages(need.size_bytes, huge, page_size, plain.free_bytes)]
+        finding = evaluate_plain_memory(need.size_bytes, plain)
+    else:
+        finding = evaluate_huge_pages(need.size_bytes, huge, page_size, plain.free_bytes)
+    # A warning means that the host has enough, but that it is in use.
+    if context.is_trial and finding.severity is Severity.WARNING:
+        finding = Finding.expected(name, finding.message, finding.needed)
+    return [finding, *recommend_huge_pages(need)]
 
 
 def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, available: int) -> Finding:

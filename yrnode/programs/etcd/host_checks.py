@@ -50,6 +50,11 @@ def _check_etcd_data_dir(context: PreflightContext) -> list[Finding]:
         directory = spec.data_dir
         if directory is None:
             continue
+        if context.is_trial and etcd_data_dir.find_lock_holder(directory):
+            message = f"etcd.data_dir: {directory} has the data of the running etcd, which yrnode will not use"
+            advice = "leave them there, and remove etcd.data_dir from the cluster file or write another directory"
+            found.append(Finding.start_blocker(DATA, message, "", advice))
+            continue
         problem = (
             etcd_data_dir.find_other_owner(directory, host.cluster.cluster, host.node)
             or etcd_data_dir.find_unwritable_files(directory)

@@ -10,9 +10,15 @@ from pydantic_core import to_json
 
 from yrnode.extras.deploy.on_host.inspection import inspect_node
 from yrnode.extras.deploy.on_host.survey import survey_host
+from yrnode.extras.deploy.on_host.trial import collect_node, verify_node
 from yrnode.model.errors import UsageError
 
-FUNCTIONS: dict[str, Callable[[Any], object]] = {"inspect_node": inspect_node, "survey_host": survey_host}
+FUNCTIONS: dict[str, Callable[[Any], object]] = {
+    "inspect_node": inspect_node,
+    "survey_host": survey_host,
+    "verify_node": verify_node,
+    "collect_node": collect_node,
+}
 
 if __name__ == "__main__":
     function = FUNCTIONS[sys.argv[1]]

@@ -43,6 +43,7 @@ class InspectionRequest:
     is_in_image: bool
     is_quick: bool
     is_draft: bool = False
+    is_trial: bool = False
 
 
 @dataclass(frozen=True)
@@ -72,12 +73,16 @@ def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = Fal
     return parse_cluster_file(text.encode(), name, Path(DEFAULT_FILE).parent, is_stored=is_stored).cluster
 
 
-def inspect_node(request: InspectionRequest) -> Inspection:
-    cluster = parse_for_host(request.text)
-    node = request.node
+def reject_other_host(cluster: Cluster, node: str) -> None:
     address = cluster.nodes[node].address
     if find_interface(address) is None:
         raise UsageError(f"ssh leads to a host without the address {address}; correct nodes.{node}")
+
+
+def inspect_node(request: InspectionRequest) -> Inspection:
+    cluster = parse_for_host(request.text)
+    node = request.node
+    reject_other_host(cluster, node)
     state_dir = get_node_directories(cluster, node).state_dir
     try:
         pid = find_daemon(str(state_dir / LOCK_FILE))
@@ -92,7 +97,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     revision = None if request.is_draft else _read_revision(cluster, request, state_dir)
     unused_copies = _check_unused_copies(cluster, request)
     cluster = _replace_paths(use_copies(cluster, request.programs), request.files)
-    context = create_context(cluster, node)
+    context = create_context(cluster, node, is_trial=request.is_trial)
     # On a running node, `apply` lets vLLM check what has changed.
     findings = check_node(context, lambda _: [], is_quick=request.is_quick or daemon is not None)
     # A daemon's host is not checked for a start, but the file may name other programs and weights than it runs.

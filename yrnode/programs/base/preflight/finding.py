@@ -22,6 +22,8 @@ class Severity(str, Enum):
 
     BLOCKER = "blocker"
     WARNING = "warning"
+    EXPECTED = "expected"
+    """In a trial: something is in use that becomes free when the old deployment stops."""
     OK = "good"
     NOT_APPLICABLE = "not here"
 
@@ -64,6 +66,10 @@ class Finding:
     @classmethod
     def not_applicable(cls, name: str, reason: str) -> Finding:
         return cls(name, Severity.NOT_APPLICABLE, reason)
+
+    @classmethod
+    def expected(cls, name: str, message: str, needed: str = "") -> Finding:
+        return cls(name, Severity.EXPECTED, message, needed)
 
     @classmethod
     def warning(cls, name: str, message: str, needed: str = "", advice: str = "") -> Finding:
@@ -111,6 +117,8 @@ class PreflightContext:
     """Some of its components run, and may use its ports and memory."""
     root: Path = Path("/")
     """Where /proc and /usr are found."""
+    is_trial: bool = False
+    """A deployment that yrnode has not started still serves here. No advice may lead to its end."""
 
     def select_specs(self, kind: str) -> list[ComponentSpec]:
         return [spec for spec in self.specs if spec.kind == kind]

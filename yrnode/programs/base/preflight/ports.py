@@ -30,7 +30,9 @@ def check_ports(context: PreflightContext) -> list[Finding]:
             if conflict is None or _is_leftover(conflict.pid, context):
                 continue
             message = f"port {port.host}:{port.port} ({port.purpose}) {conflict}"
-            if conflict.in_use:
+            if conflict.in_use and context.is_trial and not conflict.holder.peer:
+                found.append(Finding.expected(NAME, message))
+            elif conflict.in_use:
                 advice = f"{conflict.format_advice(port.purpose)}; {spec.name} waits until the port is free"
                 # A client's connection ends by itself.
                 create = Finding.warning if conflict.holder.peer else Finding.blocker

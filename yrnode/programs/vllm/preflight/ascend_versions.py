@@ -24,6 +24,8 @@ HOME_VARIABLES = ("ASCEND_HOME_PATH", "ASCEND_TOOLKIT_HOME")
 DEFAULT_HOMES = ("/usr/local/Ascend/cann", "/usr/local/Ascend/ascend-toolkit/latest")
 CANN_SCRIPTS = ("/usr/local/Ascend/ascend-toolkit/set_env.sh", "/usr/local/Ascend/nnal/atb/set_env.sh")
 CANN_ENVIRONMENT = "CANN's variables"
+TOOLKIT_FILES = (f"{os.uname().machine}-linux/ascend_toolkit_install.info", "ascend_toolkit_install.info")
+CFG_FILE = "version.cfg"
 DRIVER_INFO = "/usr/local/Ascend/driver/version.info"
 
 
@@ -51,16 +53,19 @@ def check_cann_environment(context: PreflightContext) -> list[Finding]:
 
 def read_ascend_versions(root: Path, env: Mapping[str, str]) -> dict[str, str]:
     """The versions of CANN and of the driver, if they are known."""
-    homes = [root / home.lstrip("/") for home in (*map(env.get, HOME_VARIABLES), *DEFAULT_HOMES) if home]
+    homes = list_cann_homes(root, env)
     driver = parse_driver_version(read_text(root / DRIVER_INFO.lstrip("/")))
     versions = {CANN: next(filter(None, map(_read_cann_version, homes)), ""), DRIVER: driver}
     return {name: version for name, version in versions.items() if version}
 
 
+def list_cann_homes(root: Path, env: Mapping[str, str]) -> list[Path]:
+    return [root / home.lstrip("/") for home in (*map(env.get, HOME_VARIABLES), *DEFAULT_HOMES) if home]
+
+
 def _read_cann_version(home: Path) -> str:
-    files = (home / directory / "ascend_toolkit_install.info" for directory in (f"{os.uname().machine}-linux", "."))
-    versions = (parse_toolkit_version(read_text(file)) for file in files)
-    return next(filter(None, versions), "") or parse_cfg_version(read_text(home / "version.cfg"))
+    versions = (parse_toolkit_version(read_text(home / name)) for name in TOOLKIT_FILES)
+    return next(filter(None, versions), "") or parse_cfg_version(read_text(home / CFG_FILE))
 
 
 def parse_toolkit_version(text: str) -> str:

@@ -23,6 +23,7 @@ ADDRESSES = "NPU addresses"
 ADDRESS_FILE = "/etc/hccn.conf"
 LINK_TOOL = "hccn_tool"
 TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/local/Ascend/driver/tools"
+_IN_OTHER_CONTAINER = "because the device is used"
 _LINK_STATUS = re.compile(r"link status\s*:\s*(\w+)", re.IGNORECASE)
 
 
@@ -81,7 +82,20 @@ def check_npus(context: PreflightContext) -> list[Finding]:
         advice = f"mount {TOOL} into the container, as in the deployment guide"
         return [Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice)]
     result = run_command([path, "info"], _get_tool_env(context))
+    if context.is_trial:
+        return _evaluate_busy_npus(result, required, _count_device_files(context))
     return evaluate_npus(result, required, context.node_running, _count_device_files(context))
+
+
+def _evaluate_busy_npus(result: CommandResult, required: Mapping[int, float], device_files: int) -> list[Finding]:
+    """For a trial. One line names all devices that are in use."""
+    if _IN_OTHER_CONTAINER in result.output + result.stderr:
+        return [Finding.expected(NAME, "another container has them, so their number and health were not checked")]
+    found = evaluate_npus(result, required, node_running=True, device_files=device_files)
+    devices = parse_npu_info(result.output)
+    if busy := [number for number in required.keys() & devices if devices[number].lacks_memory(required[number])]:
+        found.append(Finding.expected(NAME, f"devices in use: {_format_numbers(busy)}"))
+    return found
 
 
 def evaluate_npus(
@@ -158,6 +172,10 @@ def build_link_command(tool: str, device: int) -> list[str]:
     return [tool, "-i", str(device), "-link", "-g"]
 
 
+def build_address_command(tool: str, device: int) -> list[str]:
+    return [tool, "-i", str(device), "-ip", "-g"]
+
+
 def parse_link_status(text: str) -> str:
     """UP, DOWN, or empty if the output is not understood."""
     match = _LINK_STATUS.search(text)
@@ -183,7 +201,7 @@ def check_npu_addresses(context: PreflightContext) -> list[Finding]:
     path = find_driver_tool(_get_tool_env(context), LINK_TOOL)
     if path is None or not devices or context.host.cluster.has_one_node:
         return []
-    results = run_commands([[path, "-i", device, "-ip", "-g"] for device in devices], _get_tool_env(context))
+    results = run_commands([build_address_command(path, int(device)) for device in devices], _get_tool_env(context))
     found = []
     for device, result in zip(devices, results, strict=True):
         actual = re.search(r"ipaddr\s*:\s*([\d.]+)", result.output)

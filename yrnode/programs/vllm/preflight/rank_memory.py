@@ -57,7 +57,11 @@ def check_queue_memory(context: PreflightContext) -> list[Finding]:
         disk = os.statvfs(context.root / "dev/shm")
     except OSError as e:
         return [Finding.not_applicable(SHM, e.strerror or str(e))]
-    return [evaluate_queue_memory(devices, disk.f_bavail * disk.f_frsize)]
+    finding = evaluate_queue_memory(devices, disk.f_bavail * disk.f_frsize)
+    if_empty = evaluate_queue_memory(devices, disk.f_blocks * disk.f_frsize)
+    if context.is_trial and finding.severity is not if_empty.severity:
+        return [Finding.expected(SHM, finding.message, finding.needed)]
+    return [finding]
 
 
 def evaluate_queue_memory(devices: Iterable[int], free: int) -> Finding:

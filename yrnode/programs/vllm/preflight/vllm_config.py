@@ -39,7 +39,9 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
             "--quick leaves this out"
         )
     found = []
-    for name, rank, check in zip(first_ranks, ranks, check_ranks(ranks), strict=True):
+    # The old deployment may start a rank at any moment.
+    checks = check_ranks(ranks, may_open_idle_npus=not context.is_trial)
+    for name, rank, check in zip(first_ranks, ranks, checks, strict=True):
         group = context.host.cluster.groups[name]
         found.append(evaluate_rank_check(name, group, check))
         found += _evaluate_switches(name, merge_rank_args(group, context.host.node, rank.rank or 0), check)

@@ -43,11 +43,11 @@ class CheckedRank:
     switches_on: frozenset[str] = frozenset()
 
 
-def check_ranks(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
+def check_ranks(ranks: Sequence[ComponentSpec], *, may_open_idle_npus: bool = True) -> list[CheckedRank]:
     """The result for each rank. Blocks for up to the query's time limit for each installation of vLLM."""
     checks: dict[int, CheckedRank] = {}
     for batch in group_by_installation(ranks):
-        checks.update(zip(map(id, batch), _check_batch(batch), strict=True))
+        checks.update(zip(map(id, batch), _check_batch(batch, may_open_idle_npus), strict=True))
     ordered = (checks[id(rank)] for rank in ranks)
     return [replace(check, detail=_format_detail(check.detail, ranks)) for check in ordered]
 
@@ -70,7 +70,7 @@ def check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
     return FlagCheck(check.result, shorten_text(check.detail, MAX_DETAIL_LENGTH))
 
 
-def _check_batch(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
+def _check_batch(ranks: Sequence[ComponentSpec], may_open_idle_npus: bool) -> list[CheckedRank]:
     """Check ranks of one installation in one process, which starts with the variables that they have in common."""
     first = ranks[0]
     common = {name: value for name, value in first.env.items() if all(r.env.get(name) == value for r in ranks)}
@@ -79,7 +79,7 @@ def _check_batch(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
     try:
         python, module, _ = find_python(first)
         # An import of vLLM may open an NPU, which disturbs nothing while all of them are idle.
-        query = replace(QUERY, must_avoid_npus=not are_npus_idle(first.env))
+        query = replace(QUERY, must_avoid_npus=not (may_open_idle_npus and are_npus_idle(first.env)))
         results = run_query(query, python, replace(first, env=common), module=module, commands=commands, uid=uid)
     except (NoResult, UnknownProgram, OSError) as e:
         return [CheckedRank(FlagResult.NOT_CHECKED, FlagStage.FLAGS, str(e))] * len(ranks)

@@ -1,0 +1,55 @@
+"""`yrnode verify` and `yrnode collect` over ssh, for hosts that serve without yrnode."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from yrnode.config.layout import list_node_servers
+from yrnode.extras.deploy.node import DeployedNode
+from yrnode.extras.deploy.on_host.trial import CollectionRequest, collect_node, verify_node
+from yrnode.extras.deploy.site import Site
+from yrnode.model.errors import CommandFailed
+from yrnode.model.text import sanitize_text
+from yrnode.programs.router.router_spec import find_prompt_hazard
+from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, VerificationReport
+from yrnode.programs.vllm.preflight import npus
+
+TOOL_TIMEOUT_S = 10
+
+
+def verify_hosts(site: Site) -> VerificationReport:
+    """Test one host after another, so that the test requests do not add up."""
+    reports = {}
+    gaps = {}
+    for node in site.nodes:
+        try:
+            request = node.prepare_inspection(site.file.text, is_quick=True, is_trial=True)
+            reports[node.name] = node.machine.call(verify_node, request)
+            site.report(f"{node.name}: tested")
+        except CommandFailed as e:
+            gaps[node.name] = sanitize_text(e)
+    hazard = find_prompt_hazard(site.cluster)
+    return VerificationReport(
+        ranks=tuple(rank for report in reports.values() for rank in report.ranks),
+        router=f"not tested: {hazard}" if hazard else _join_router_results(reports),
+        cluster_ranks=sum(len(list_node_servers(site.cluster, name)) for name in site.cluster.nodes),
+        gaps=gaps,
+    )
+
+
+def _join_router_results(reports: dict[str, VerificationReport]) -> str:
+    results = {node: report.router for node, report in reports.items() if report.router != NOT_CONFIGURED}
+    if not results:
+        return NOT_CONFIGURED
+    return "; ".join(f"{node}: {result}" for node, result in results.items() if result != "ok") or "ok"
+
+
+def collect_host(
+    site: Site, node: DeployedNode, max_log_bytes: int, further_logs: list[Path]
+) -> list[dict[str, str]]:
+    """Raises CommandFailed."""
+    machine = node.machine
+    # The tool fails in a second container while the old one has the NPUs.
+    table = machine.host.query("timeout", str(TOOL_TIMEOUT_S), npus.TOOL, "info") if machine.container else None
+    inspection = node.prepare_inspection(site.file.text, is_quick=True, is_trial=True)
+    return machine.call(collect_node, CollectionRequest(inspection, max_log_bytes, further_logs, table or ""))
