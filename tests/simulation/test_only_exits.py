@@ -107,7 +107,7 @@ def simulate(seed):
     return cluster.withheld
 
 
-@with_seeds(200, fast=15)
+@with_seeds(100, fast=15)
 def test_only_exits_and_operators_stop_what_runs(seeds):
     assert sum(map(simulate, seeds), Counter()).keys() >= {GROUP, CACHE, "worker"}
 

@@ -17,7 +17,7 @@ MEMBER_STATES: dict[object, str] = dict(
 )
 UNKNOWN_STATE = "unknown"
 _REGISTRATION = re.compile(rb"\d*;([a-z_]+)(;|$)")
-_ADDRESS = re.compile(r".+:\d+")
+_ADDRESS = re.compile(rb"[\w.\]]:\d")
 # Field numbers of the protobuf messages.
 _MEMBERS = 2
 _MAP_KEY = 1
@@ -86,8 +86,9 @@ def parse_topology(value: bytes) -> dict[str, RingMember]:
 def _list_members(value: bytes) -> list[tuple[str, bytes]]:
     entries = (entry for number, entry in _list_fields(value) if number == _MEMBERS and isinstance(entry, bytes))
     members = [(_get_bytes(entry, _MAP_KEY).decode(), _get_bytes(entry, _MAP_VALUE)) for entry in entries]
-    # A message of another kind is valid protobuf too.
-    if value and not any(_ADDRESS.fullmatch(address) for address, _ in members):
+    # A message of another kind is valid protobuf too. Unlike an empty ring, it has entries or addresses.
+    has_content = members or _ADDRESS.search(value)
+    if has_content and not any(_ADDRESS.search(address.encode()) for address, _ in members):
         raise ValueError("it has no address of a worker in the known place")
     return members
 

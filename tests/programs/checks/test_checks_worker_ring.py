@@ -77,7 +77,7 @@ async def test_the_ring_must_contain_the_worker(value: bytes | None, expected: s
 @pytest.mark.parametrize("check", [check_registration, check_ring])
 @pytest.mark.parametrize(
     "value",
-    [b"ready", b"\xff\xfe;\xff", b'{"workers": []}', encode_ring(ADDRESS)[:-6], encode_ring("id-7"), b"\x08\x01"],
+    [b"ready", b"\xff\xfe;\xff", b'{"workers": []}', encode_ring(ADDRESS)[:-6], encode_ring("id-7"), b"\x1a\x03a:1"],
 )
 async def test_an_unknown_format_is_reported_and_holds_up_no_start(check: type, value: bytes) -> None:
     result = await check(FakeStore(value))

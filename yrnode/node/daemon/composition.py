@@ -98,6 +98,7 @@ from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
 ETCD_TIMEOUT_S = 2.0
+WITHHELD_PERIOD_S = 1.0
 FILES_PERIOD_S = 5.0
 FILES_OFFSET_S = DAEMON_OFFSET_S + 0.25
 """Between the turns of the checks, when the event loop is idle."""
@@ -381,6 +382,7 @@ def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: Etc
     node.add_part(ReadAhead(node.state))
     start_times = StartTimeHistory(node.directories.state_dir / START_TIMES_FILE)
     start_file_task = partial(background.start_periodic_task, period_s=FILES_PERIOD_S, offset_s=FILES_OFFSET_S)
+    record_withheld = partial(record_withheld_restarts, node.state, node.events)
     # Separate tasks, so that instances are still recorded while the mount of the logs does not answer.
     node.add_tasks(
         start_file_task("logs", partial(limit_logs, node.state, runners, node.events, directory_monitor.disk_growth)),
@@ -388,7 +390,7 @@ def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: Etc
         start_file_task("instance records", runners.save_records),
         start_file_task("start errors", partial(read_start_errors, node.state, node.events, runners)),
         start_file_task("setbacks", partial(record_setbacks, node.state, node.events)),
-        start_file_task("withheld restarts", partial(record_withheld_restarts, node.state, node.events)),
+        background.start_periodic_task("withheld restarts", record_withheld, WITHHELD_PERIOD_S),
         start_file_task("instances", runners.maintain_instances),
         background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),
     )
