@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.config import npu_copy
@@ -12,7 +13,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_distinct_servers
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.coupling import resolve_coupled_groups
-from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
 from yrnode.programs.vllm.spec import rank_spec
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.datasystem_client import ADDRESS_VARIABLE, FILE_VARIABLE
@@ -52,7 +53,14 @@ def _check_cache_client(rank: ComponentSpec) -> Iterator[Finding]:
 def check_hash_seed(context: PreflightContext) -> list[Finding]:
     """Ranks with different seeds do not find each other's blocks in the external cache."""
     cluster = context.host.cluster
-    return evaluate_hash_seeds([list_hash_seeds(cluster, groups) for groups in list_sharing_groups(cluster)])
+    sets = list_sharing_groups(cluster)
+    found = evaluate_hash_seeds(list_hash_seeds(cluster, groups) for groups in sets)
+    with_key = ([name for name in groups if cluster.groups[name].kv_connector.ascend_store] for groups in sets)
+    of_key = evaluate_hash_seeds(list_hash_seeds(cluster, groups) for groups in with_key)
+    if any(finding.severity is Severity.BLOCKER for finding in of_key):
+        return found
+    # 0.3.0 accepts any seed with a connector in `args`, and an upgrade must not be refused for it.
+    return [replace(f, severity=Severity.WARNING) if f.severity is Severity.BLOCKER else f for f in found]
 
 
 def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
