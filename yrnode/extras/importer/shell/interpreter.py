@@ -18,6 +18,7 @@ from yrnode.extras.importer.shell.conditions import run_bracket_test
 from yrnode.extras.importer.shell.context import UNKNOWN_OUTPUT, RunContext, ShellJump
 from yrnode.extras.importer.shell.limits import ScriptLimitError
 from yrnode.extras.importer.shell.patterns import match_pattern
+from yrnode.extras.importer.shell.script_files import may_start_component
 from yrnode.extras.importer.shell.state import COMPUTED, FAILURE, NO_DOUBTS, SUCCESS, Doubt, ExitStatus, StandardInput
 
 _NO_LEVEL = (syntax.CommandSequence, syntax.RedirectedCommand)
@@ -25,6 +26,8 @@ _OUTPUT_NAMES = ("1", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1")
 _Step = Callable[[], ExitStatus]
 _UNKNOWN_LIST = "the values of this loop are not known, so it is read once; write them out"
 _ENDLESS = "an endless loop; yrnode restarts and checks the components itself"
+_MONITOR_ITERATIONS = 1000
+_MONITOR = f"read for only {_MONITOR_ITERATIONS} iterations; if it has to keep running, add it to services"
 
 
 def follow_script(context: RunContext) -> ShellJump | None:
@@ -271,6 +274,14 @@ class _Interpreter:
             if not is_new and (changes == context.state.changes or self._has_server(first)):
                 context.dropped[Doubt(loop.source, "while", _ENDLESS)] = None
                 return
+            if not is_new and count == _MONITOR_ITERATIONS and self._is_in_monitor():
+                context.findings.unread.append(Doubt(loop.source, "while", _MONITOR))
+                return
+
+    def _is_in_monitor(self) -> bool:
+        """Whether this is a helper script that sleeps. With a counter, its loop would run into the limits."""
+        code = self._context.scripts[self._context.state.script].code
+        return "sleep" in code and not may_start_component(code)
 
     def _has_server(self, first: int) -> bool:
         return any(found.process.serve_arguments is not None for found in self._context.findings.processes[first:])
