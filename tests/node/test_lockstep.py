@@ -1,9 +1,10 @@
-"""Ranks in lockstep are killed at once when a peer is dead or hung. All other stops are graceful."""
+"""Ranks in lockstep get a short SIGTERM when a peer is dead or hung. All other stops are graceful."""
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -64,8 +65,13 @@ def test_the_failure_that_began_the_generation_does_not_count() -> None:
     assert not is_stopping_after_failure(rank, {"serve": serve(record(cause=DEATH))})
 
 
-def count_graceful_stops(node: RunningNode) -> int:
-    return (node.dir / "log" / "rank-serve-0.log").read_text().count("Application shutdown complete.")
+GRACEFUL = "Application shutdown complete."
+# In a graceful stop, only the server gets the signal.
+WITH_CHILD = """(trap 'echo child got TERM; exit' TERM; while kill -0 $$; do sleep 0.2; done) & exec "$@" """
+
+
+def count_lines(node: RunningNode, text: str) -> int:
+    return (node.dir / "log" / "rank-serve-0.log").read_text().count(text)
 
 
 @pytest.mark.long
@@ -74,13 +80,16 @@ def count_graceful_stops(node: RunningNode) -> int:
 def test_the_peer_of_a_killed_rank(flag: str, graceful: int) -> None:
     # Later versions reject separate ranks of a dense model.
     file = node_file(args={flag: True}).changed({"groups.serve.env.FAKE_VLLM_VERSION": "0.18.0"})
+    file = file.changed({"bin.vllm": ["sh", "-c", WITH_CHILD, "sh", sys.executable, "-m", "yrnode.fake_vllm"]})
     with yrnode(file, ready=True) as node:
         pids = node.pids()
         segments = {segment for rank in RANKS for segment in list_mapped_memory(pids[rank])}
         os.kill(pids[RANKS[1]], signal.SIGKILL)
         node.wait("the next generation", lambda: generation(node) == 2 and node.status()["ready"])
-        assert count_graceful_stops(node) == graceful
+        assert count_lines(node, "child got TERM") == 1 - graceful
+        completed = count_lines(node, GRACEFUL)
+        assert completed >= graceful
         assert segments
         assert not [segment for segment in segments if segment.exists()]
         assert node.cli("stop", "serve", "--yes", timeout=90).returncode == 0
-        node.wait("a graceful stop", lambda: count_graceful_stops(node) == graceful + 1)
+        node.wait("a graceful stop", lambda: count_lines(node, GRACEFUL) == completed + 1)

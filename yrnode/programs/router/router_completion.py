@@ -133,8 +133,14 @@ class RouterCompletionCheck(Check):
 
     async def _evaluate_answer(self, result: CheckResult, route: RequestRoute) -> CheckResult | None:
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
-        if result.status is CheckStatus.FAIL and await self._works_for_clients(await self._find_busy_rank(route)):
-            return self._excuse(f"the test got no place ({result.detail})")
+        if result.status is CheckStatus.FAIL:
+            works = await self._works_for_clients(await self._find_busy_rank(route))
+            if works:
+                return self._excuse(f"the test got no place ({result.detail})")
+            if works is None and "unavailable" in result.measurements:
+                result = unknown(
+                    f"a queue may be full, and a rank's metrics cannot be read ({result.detail})", no_verdict=1
+                )
         self._working_since = None
         return result
 
@@ -208,8 +214,11 @@ class RouterCompletionCheck(Check):
                     return server
         return None
 
-    async def _works_for_clients(self, server: ModelServer | None) -> bool:
-        """Whether it generates longer answers than those of tests and of prefill, or works through a queue."""
+    async def _works_for_clients(self, server: ModelServer | None) -> bool | None:
+        """Whether it generates longer answers than those of tests and of prefill, or works through a queue.
+
+        None if its metrics cannot be read.
+        """
         if server is None:
             return False
         try:
@@ -217,7 +226,7 @@ class RouterCompletionCheck(Check):
             await asyncio.sleep(WORK_WINDOW_S)
             [after] = await read_engines(self.context.http, server.url, (), READ_TIMEOUT_S)
         except READ_ERRORS:
-            return False
+            return None
         has_queue = all(reading.waiting > reading.deferred for reading in (before, after))
         generates = after.tokens - before.tokens > after.successes - before.successes
         return generates or (has_queue and after.has_computed_since(before))
