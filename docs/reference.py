@@ -25,9 +25,11 @@ from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheUse
 from yrnode.extras.importer.proof import intended, rank_changes
 from yrnode.extras.importer.proof.compared_process import COMMAND, VLLM
+from yrnode.model import blockers
 from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
+from yrnode.model.grouping import group_pairs
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
@@ -196,6 +198,11 @@ def format_states() -> str:
     return format_table(("state", "meaning"), ((f"`{state.value}`", STATES[state]) for state in ComponentState))
 
 
+def format_blockers(checks: Mapping[str, str]) -> str:
+    names = group_pairs((observation, f"`{name}`") for name, observation in checks.items())
+    return format_table(("check", "blocks if"), ((", ".join(row), text) for text, row in names.items()))
+
+
 def format_checks() -> str:
     columns = ("check", "period", "timeout", "failures", "if it fails", "passes if")
     descriptions = health_checks.list_checks()
@@ -340,6 +347,8 @@ PARTS: dict[str, Callable[[], str]] = {
     "labels": format_labels,
     "states": format_states,
     "checks": format_checks,
+    "blockers": lambda: format_blockers(blockers.REDUCIBLE),
+    "protective-blockers": lambda: format_blockers(blockers.PROTECTIVE),
     "restarts": format_restarts,
     "intended-differences": format_intended_differences,
     "errors": lambda: format_errors(0),

@@ -7,7 +7,7 @@ import pytest
 from tests.config.test_config_faults import FILE, HEAD, PAIR
 from yrnode.config.load import parse_cluster_file
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.model.versions import FIRST_VERSION, FOURTH_VERSION, THIRD_VERSION
+from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
 from yrnode.programs import specs
 
 LARGER_PREFILL = """\
@@ -36,8 +36,3 @@ def test_a_rule_from_a_document_only_warns(line: str, text: str) -> None:
     setting = f"this value of {line.split(': ')[1]}"
     assert find_newer_settings(file.cluster, text, THIRD_VERSION, {}) == {setting: FOURTH_VERSION}
     assert find_newer_settings(file.cluster, text, FOURTH_VERSION, {}) == {}
-
-
-def test_a_text_keeps_the_reading_in_which_earlier_releases_accept_it() -> None:
-    file = parse_cluster_file(f"{FILE}env: {{DS_HOST_ACL_SIZE: 0x1000}}".encode(), "c.yaml", Path("/"))
-    assert (file.reading, file.cluster.env) == (FIRST_VERSION, {"DS_HOST_ACL_SIZE": "4096"})

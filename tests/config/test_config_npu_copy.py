@@ -71,8 +71,8 @@ def test_a_number_out_of_range_is_reported(side: str, name: str, tmp_path: Path)
 def test_every_table_of_variables_is_checked(table: str, line: int, key: str, tmp_path: Path) -> None:
     text = "cluster: demo\n" + table.replace("{E}", "{DS_H2D_MEMCPY_POLICY: copy, DS_DEVICE_ACL_SIZE: 1G}")
     assert faults(text, tmp_path) == [
-        f'{line}: {key}.DS_H2D_MEMCPY_POLICY: "copy" is no way to copy; write direct or ffts',
         f'{line}: {key}.DS_DEVICE_ACL_SIZE: "1G" is out of range; write a whole number of 0 or more',
+        f'{line}: {key}.DS_H2D_MEMCPY_POLICY: "copy" is no way to copy; write direct or ffts',
     ]
 
 

@@ -103,25 +103,15 @@ def parse_cluster_file(
 
 
 def _validate_latest(documents: Mapping[str, Document], base: Path, is_stored: bool) -> tuple[str, Cluster]:
-    """Return the last reading in which the text is valid, because an earlier release may have run it so.
-
-    Those releases rejected what breaks a rule from a document, so such a reading is the last choice.
-    """
+    """Return the last reading in which the text is valid, because an earlier release may have run it so."""
     errors = []
-    doubtful = []
     for reading, document in reversed(list(documents.items())):
         try:
-            cluster = _validate_values(document, base, reading, is_stored)
+            return reading, _validate_values(document, base, reading, is_stored)
         except AboveLimit:
             raise
         except UsageError as error:
             errors.append(error)
-            continue
-        if not any(find_broken_rules(cluster)):
-            return reading, cluster
-        doubtful.append((reading, cluster))
-    if doubtful:
-        return doubtful[0]
     raise errors[0]
 
 

@@ -203,7 +203,10 @@ def test_without_landlock_the_user_is_excluded_from_npus(
 def test_without_landlock_vllm_is_asked_while_the_npus_are_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, is_asked: bool
 ) -> None:
-    use_old_kernel(tmp_path, monkeypatch, 0o666)
+    npu = use_old_kernel(tmp_path, monkeypatch, 0o666)
+    if os.geteuid() == 0:
+        # As their owner, root would be replaced by a user that cannot enter this directory.
+        os.chown(npu, 1234, 1234)
     tool(tmp_path, "npu-smi", script)
     check = check_flags(install_package(tmp_path, "raise ValueError('a wrong flag')"), None)
     assert check.result is (FlagResult.REJECTED if is_asked else FlagResult.NOT_CHECKED)
