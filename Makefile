@@ -218,6 +218,10 @@ else ifeq ($(ONLY),relay)
 # The cost of a chunk, beside vllm-router and the sample proxy.
 bench: $(VENV)/.dev etcd $(ROUTER)/bin/vllm-router $(NEWEST_LAB)
 	@$(PY) -m bench.relay $(ROUTER)/bin/vllm-router $(dir $(NEWEST_LAB))
+else ifeq ($(ONLY),check-cost)
+# It needs a release whose store works in the lab.
+bench: $(VENV)/.dev etcd $(ASCEND)/0.23.0.post1/.installed
+	@YRNODE_ASCEND_RELEASES=0.23.0.post1 $(PY) -m bench.check_cost
 else ifeq ($(ONLY),deploy)
 bench: $(VENV)/.dev etcd $(VENV)/wheels/.done
 	@$(PY) -m bench.deploy

@@ -8,11 +8,10 @@ from yrnode.api.scrape_targets import list_scrape_targets
 from yrnode.api.traffic import build_history, build_traffic
 from yrnode.cli.status_tables import format_tables, list_traffic_tables
 from yrnode.config.load import parse_cluster_file
-from yrnode.config.router import Router
 from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
 from yrnode.model.traffic import STEPS, Flow, NodeTraffic, Traffic
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
-from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_histograms
+from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 
 SPLIT = b"""
@@ -41,17 +40,19 @@ vllm:time_to_first_token_seconds_bucket{{engine="0",le="+Inf"}} {tests + clients
 """.encode()
 
 
-def measure(clients, short_requests, routers, kind="vllm-router"):
+def measure(clients, short_requests, routers, is_sent_twice=False):
     """Each period of the router has a canary, a probe with ten tokens, and so many other requests."""
-    activity, meter, history = EngineActivity(router_period_s=10), TrafficMeter(), TrafficHistory()
-    router = Router(nodes=list("abc"[:routers]), kind=kind) if routers else None
+    activity, meter, history = EngineActivity(), TrafficMeter(), TrafficHistory()
+    ledger = activity.tests.ledger
+    ledger.router.set_rate(routers, 10)
     for period in range(20):
         page = write_page((1 + short_requests) * period, clients * period, probes=period)
         for tokens in (1, 10) if period else ():
-            with activity.count_test(tokens):
-                pass
+            with ledger.count(tokens) as entry:
+                entry.record_response(200, tokens)
+        ledger.begin_reading()
         activity.record_reading(parse_engine_metrics(page), 10 * period)
-        if sample := meter.measure(activity, *parse_histograms(page, ()), router, 10 * period):
+        if sample := meter.measure(activity, *parse_latencies(page, ()), 10 * period, is_sent_twice=is_sent_twice):
             history.add_sample("g", "rank/g/0", sample)
     return history.build_report(190).groups["g"].rates
 
@@ -69,7 +70,7 @@ def test_requests_for_one_token_count_beyond_the_rate_of_the_routers():
 
 
 def test_a_request_that_the_sample_proxy_sends_to_replicas_twice_counts_once():
-    assert measure(20, short_requests=22, routers=1, kind="ascend-proxy").requests == pytest.approx(2)
+    assert measure(20, short_requests=22, routers=1, is_sent_twice=True).requests == pytest.approx(2)
 
 
 def test_an_engine_without_readings_is_unknown_and_keeps_its_hour():

@@ -32,17 +32,11 @@ def test_held_blocks_end_serving_and_restart_the_group(lab):
     groups = {name: {**group, "kv_connector": {"mooncake": {}}} for name, group in groups.items()}
     with running(build_cluster_file(lab, groups, checks=CHECKS), 2) as cluster:
         node, unfetched = cluster["n0"], {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
-
-        def hold_block():
-            """A request also waits behind a test prompt that is longer than the free blocks.
-
-            That is a known fault: see tests/node/test_own_requests.py.
-            """
-            is_held = complete(node, BASES[0], 10, prompt=secrets.token_hex(10), **unfetched)
-            page = node.request(f"{BASES[0]}/metrics")[1].encode()
-            return not is_held and parse_engine_metrics(page).cache_usage > 0.95
-
-        cluster.wait("a full cache", hold_block, READY_S)
+        for _ in range(40):
+            if not complete(node, BASES[0], 10, prompt=secrets.token_hex(10), **unfetched):
+                break
+        reading = parse_engine_metrics(node.request(f"{BASES[0]}/metrics")[1].encode())
+        assert reading.cache_usage > 0.95, "a request has waited although blocks are free"
         began = time.monotonic() - 10
         with crowd(5, partial(node.chat, BASES[0], seconds=5)) as results:
             cluster.wait("the headline", lambda: node.status()["service"]["state"] == "not-serving")

@@ -9,7 +9,6 @@ import pytest
 from tests.support import recording_vllm, vllm
 from tests.support.cluster_file import NO_PROBES, RARE_TESTS, node_file
 from tests.support.counting_client import PERIOD_S, open_request, read_traffic, stream_answer
-from tests.support.known_faults import expect, known_fault
 from tests.support.node import yrnode
 from tests.support.routed_node import routed_file, running
 from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS
@@ -49,7 +48,6 @@ def wait_for_new_run(node, check):
     node.wait(f"a new run of {check}", lambda: count_runs(node, check) >= runs + 2)
 
 
-@known_fault("long test prompts are sent whatever the queue and the free blocks, and clients wait behind them")
 @pytest.mark.parametrize("check", ["cache", "answers"])
 @pytest.mark.parametrize(
     ("prompt_lengths", "figure", "least"),
@@ -77,15 +75,10 @@ def test_no_long_prompt_goes_to_an_engine_without_room(check, prompt_lengths, fi
         node.wait("more runs", lambda: count_long_prompts(node) > before or count_runs(node, check) > last_run, 180)
         sent = count_long_prompts(node) - before
         node.wait("the same state", has_no_room)
-        expect(sent == 0, f"{sent} long test prompts reached an engine with {read_traffic(node)['total']}")
+        assert sent == 0, f"{sent} long test prompts reached an engine with {read_traffic(node)['total']}"
 
 
-CALIBRATION = known_fault(
-    "a probe is subtracted with its max_tokens, so one that ends sooner takes tokens of clients"
-)
-
-
-@pytest.mark.parametrize("check", [None, pytest.param("answers", marks=CALIBRATION)], ids=["canaries", "calibration"])
+@pytest.mark.parametrize("check", [None, "answers"], ids=["canaries", "calibration"])
 def test_the_tokens_of_short_answers_are_counted(check):
     requests, tokens = 12, 8
     with run_recording_rank(check) as node:
@@ -94,17 +87,16 @@ def test_the_tokens_of_short_answers_are_counted(check):
         for _ in range(requests):
             stream_answer(endpoint, tokens)
             time.sleep(PERIOD_S)
-        wait_for_new_run(node, "progress")
+        # Tokens beside a test in flight are counted with a later reading.
+        for _ in range(2):
+            wait_for_new_run(node, "progress")
         steps = len(read_traffic(node)["history"])
         node.wait("the end of this step", lambda: len(read_traffic(node)["history"]) > steps)
         history = read_traffic(node)["history"]
     assert any(step["requests_per_s"] != 0 for step in history)
-    rates = [step["tokens_per_s"] for step in history]
-    counted = None if check and None in rates else sum(rates) * HISTORY_STEP_S
-    expect(counted in (None, pytest.approx(requests * tokens, rel=0.1)), f"{counted} of {requests * tokens} tokens")
+    assert sum(step["tokens_per_s"] for step in history) * HISTORY_STEP_S == pytest.approx(requests * tokens, rel=0.1)
 
 
-@known_fault("the sample proxy sends a request to replicas twice, and only one of these waits is shown")
 def test_the_time_to_the_first_token_is_unknown_or_has_both_steps_of_the_sample_proxy():
     # One step falls into the bucket from 1 to 2.5 s even on a busy host, and two steps exceed the middle of that.
     step_s = 1.0
@@ -120,4 +112,4 @@ def test_the_time_to_the_first_token_is_unknown_or_has_both_steps_of_the_sample_
         total = read_traffic(node)["total"]
     assert total["requests_per_s"] != 0
     shown_s = total["first_token_s"]
-    expect(shown_s is None or shown_s >= 2 * step_s, f"{shown_s} s are shown for two steps of {step_s} s")
+    assert shown_s is None or shown_s >= 2 * step_s, f"{shown_s} s are shown for two steps of {step_s} s"

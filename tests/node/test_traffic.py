@@ -41,8 +41,7 @@ def test_the_tests_of_yrnode_are_no_traffic(nodes):
 
 
 def test_a_node_without_ranks_shows_what_a_client_counts(nodes):
-    # With shorter answers, the known fault of test_own_requests.py can exceed the tolerance.
-    (endpoint,) = compare_with_client(nodes["n2"], tokens=32)["endpoints"]
+    (endpoint,) = compare_with_client(nodes["n2"])["endpoints"]
     text = nodes["n2"].cli("status").stdout
     print(text)
     assert re.search(rf"^demo +{endpoint['url']}$", text, re.MULTILINE)

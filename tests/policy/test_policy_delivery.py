@@ -49,6 +49,7 @@ CASES = {
     "well": ({}, None, ""),
     "a stall before its canary has timed out": ({"progress": stalled(12)}, None, ""),
     "silence": ({"progress": stalled(16), "canary": missed(1)}, WAITS, "restart after 180 s"),
+    "a queue that no metric shows": ({"progress": stalled(179, queued=1), "canary": missed(9)}, None, ""),
     "silence without canaries": ({"progress": stalled(10), "canary": REJECTED}, WAITS, "answers nothing"),
     "silence at the limit": ({"progress": stalled(180), "canary": missed(9)}, HUNG, "long prompt"),
     "held blocks": ({"progress": held(16), "canary": missed(1)}, WAITS, "KV cache 99 % full, 0 running, 7 waiting"),

@@ -60,7 +60,7 @@ def compare_with_client(node, tokens=8):
     total = traffic["total"]
     rate = len(waits) / WINDOW_S
     medians = statistics.median(waits), total["first_token_s"]
-    buckets = [bisect.bisect_left(VLLM_BUCKETS_S, seconds) for seconds in medians]
+    buckets = [bisect.bisect_left(VLLM_BUCKETS_S, seconds) for seconds in medians if seconds is not None]
     print(f"\nclient: {rate:.3f} requests/s; first token {medians}, buckets {buckets}; {total}; {traffic['groups']}")
     assert (total["requests_per_s"], total["tokens_per_s"]) == pytest.approx((rate, rate * tokens), rel=0.1)
     assert total["errors_per_s"] == 0

@@ -50,11 +50,17 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
         lacks_prefill = any(list_decode_groups(cluster, name) for name in cluster.groups) and not any(later.values())
         both_s = total["first_token_s"] + (prefill.estimate_first_token_s() or 0.0)
         total["first_token_s"] = None if lacks_prefill else _round(both_s)
+    groups = {name: _build_figures(measured.get(name), rates.get(name)) for name in cluster.groups}
+    if cluster.router and cluster.router.sends_requests_twice:
+        # A client waits for both requests, and no metric shows which two belong together.
+        routed = layout.list_router_groups(cluster)
+        for figures in (total, *(groups[name] for name in groups if name in routed)):
+            figures["first_token_s"] = None
     return {
         "endpoints": list(_list_endpoints(cluster)),
         "window_s": WINDOW_S,
         "total": total,
-        "groups": {name: _build_figures(measured.get(name), rates.get(name)) for name in cluster.groups},
+        "groups": groups,
         "relays": build_relays(reports),
         "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
     }

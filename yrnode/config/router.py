@@ -119,3 +119,8 @@ class Router(Model):
     def is_sample_proxy(self) -> bool:
         """Whether it is a script of vllm-ascend, which gets all backends as flags."""
         return self.kind in ("ascend-proxy", "layerwise-proxy")
+
+    @property
+    def sends_requests_twice(self) -> bool:
+        """Whether replicas get each request first as a prefill, for a single token."""
+        return self.is_sample_proxy and not self.prefill_groups

@@ -63,7 +63,7 @@ class Measurements(TypedDict, total=False):
     broken: float  # `answers`: how many kinds of probe get wrong answers
     collapsed: float  # flag of `answers`: so many that the model is of no use
     route: float  # `completion`: the generation of the route that was tested (`model/remedy.py`)
-    queued: float  # flag of `completion`: it passes without an answer, because the ranks work for clients
+    queued: float  # flag of `completion`, `canary`, `progress`: a test without an answer may only wait behind clients
     confirmed: float  # flag of `completion`: enough requests in a row have failed on this route
     narrowed: float  # flag of `completion`: direct requests to the ranks were tried too
     just_narrowed: float  # flag of `completion`: the ranks may still take these requests for clients

@@ -44,6 +44,7 @@ class Server:
     keys: list[str | None] = field(default_factory=list)
     readings: int = 0
     url: str = ""
+    metrics_status: int = 200
 
     async def handle(self, request: web.Request) -> web.Response:
         if request.path == "/load":
@@ -51,9 +52,9 @@ class Server:
         if request.path == "/metrics":
             self.readings += 1
             values = {name: rate * self.readings for name, rate in self.rates.items()}
-            values["num_requests_waiting"] = self.waiting
+            values |= {"num_requests_running": 0, "num_requests_waiting": self.waiting}
             lines = (f'vllm:{name}{{finished_reason="length"}} {value}\n' for name, value in values.items())
-            return web.Response(text="".join(lines))
+            return web.Response(text="".join(lines), status=self.metrics_status)
         self.requests.append(await request.json() if request.content_type == "application/json" else {})
         self.keys.append(request.headers.get("Authorization"))
         status = self.statuses.pop(0) if self.statuses else self.status

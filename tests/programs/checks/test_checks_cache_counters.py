@@ -135,10 +135,10 @@ async def test_the_counters_of_an_idle_rank_are_read_less_often(http: aiohttp.Cl
     assert server.reads == 6
 
 
-async def test_an_idle_rank_without_metrics_is_still_good(http: aiohttp.ClientSession, server: Server) -> None:
+async def test_an_idle_rank_without_metrics_is_unknown(http: aiohttp.ClientSession, server: Server) -> None:
     check = ProgressCheck(http, server)
     server.broken = True
-    assert await check.probe() is CheckStatus.OK
+    assert await check.probe() is CheckStatus.UNKNOWN
     assert not check.context.get_shared(RankContext).cache_history.ranks
 
 

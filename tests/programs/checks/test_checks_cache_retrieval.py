@@ -18,6 +18,7 @@ from yrnode.programs.vllm.checks.cache_retrieval import MAX_PERIOD_FACTOR, Cache
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client import cache_counters
+from yrnode.programs.vllm.client.own_requests import Turn
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 PERIOD_S, TIMEOUT_S = 30.0, 0.15
@@ -111,7 +112,7 @@ async def test_a_rank_that_may_hang_gets_no_long_prompt(checks: Checks, values: 
 
 async def test_a_rank_gets_no_long_prompt_while_another_gets_a_canary(checks: Checks) -> None:
     a = await checks.start("a")
-    async with checks.context.get_shared(RankContext).canary_locks["serve"]:
+    async with checks.create("b").activity.tests.take_turn(Turn.ROUTINE):
         assert (await a.probe()).status is OK
     assert len(checks.ranks.requests) == 2
 
@@ -122,7 +123,7 @@ async def test_a_rank_with_a_dead_link_fails_and_gets_prompts_less_often(checks:
     for _ in range(3):
         assert (await a.probe()).status is OK
         lost = await b.probe()
-    assert (lost.status, b.activity.missed_canaries, b.activity.tests_in_flight) == (FAIL, 0, 0)
+    assert (lost.status, b.activity.missed_canaries, b.activity.tests.ledger.in_flight) == (FAIL, 0, 0)
     assert "external cache hits" in lost.detail
     assert " UTC" in lost.detail
     assert lost.measurements["lost"] >= 1
@@ -140,6 +141,27 @@ async def test_a_rank_with_a_dead_link_fails_and_gets_prompts_less_often(checks:
     for _ in range(MAX_PERIOD_FACTOR):
         result = await b.probe()
     assert (result.status, b.activity.lost_retrievals) == (OK, 0)
+
+
+async def test_a_rank_without_room_starts_untested_and_is_tested_later(checks: Checks) -> None:
+    checks.ranks.has_counters = False
+    a = checks.create("a")
+    a.activity.client_requests = 9
+    result = await a.probe()
+    assert (result.status, result.passes_gate, checks.ranks.requests) == (UNKNOWN, True, [])
+    a.activity.client_requests = 0
+    assert ((await a.probe()).status, checks.ranks.lengths) == (OK, [PROMPT_WORDS])
+
+
+@pytest.mark.parametrize(("stuck_s", "status"), [(60, FAIL), (0, UNKNOWN)])
+async def test_without_room_lost_prompts_count_only_while_requests_are_stuck(checks: Checks, stuck_s, status) -> None:
+    a, b = await checks.start("a"), await checks.start("b")
+    checks.ranks.dead_links.add("b")
+    for rank in (a, b) * 3:
+        await rank.probe()
+    checks.ranks.has_counters, checks.ranks.requests = False, []
+    b.activity.client_requests, b.activity.overtaken.waited_s = 9, stuck_s
+    assert ((await b.probe(MAX_PERIOD_FACTOR * PERIOD_S)).status, checks.ranks.requests) == (status, [])
 
 
 async def test_a_slow_cache_is_not_a_dead_link(checks: Checks) -> None:

@@ -21,6 +21,7 @@ from yrnode.programs.health_checks import create_check
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
 from yrnode.programs.vllm.checks.rank_check import RankContext
+from yrnode.programs.vllm.client.own_requests import Turn
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 
@@ -82,6 +83,8 @@ class Rank:
     body: Any = field(default_factory=lambda: COMPLETION)
     answers: bool = True
     has_metrics: bool = True
+    metrics_fault: int | str | None = None
+    """A status, another page, or "hang"."""
     is_sleeping: bool = False
     released: asyncio.Event = field(default_factory=asyncio.Event)
     completions: int = 0
@@ -104,6 +107,12 @@ class Rank:
         return web.json_response({"version": self.version}) if self.version else web.Response(text="<html>")
 
     async def get_metrics(self, _: web.Request) -> web.Response:
+        if self.metrics_fault == "hang":
+            await self.released.wait()
+        elif isinstance(self.metrics_fault, int):
+            return web.Response(status=self.metrics_fault)
+        elif self.metrics_fault:
+            return web.Response(text=self.metrics_fault)
         page = PAGE + (SERVER_ERRORS if self.server_errors else "")
         return web.Response(text=page.format(self) if self.has_metrics else "")
 
@@ -140,7 +149,9 @@ async def test_an_idle_rank_gets_a_canary_periodically(rank: Rank) -> None:
 
 
 async def test_one_idle_rank_of_a_group_gets_a_canary_at_a_time(rank: Rank) -> None:
-    async with rank.checks.context.get_shared(RankContext).canary_locks["serve"]:
+    async with (
+        rank.checks.context.get_shared(RankContext).get_activity("rank/serve/1", "i2").tests.take_turn(Turn.ROUTINE)
+    ):
         assert (await rank.checks.probe_canary(60.0)).status is OK
         assert rank.completions == 1
     await rank.checks.probe_canary()
@@ -204,7 +215,7 @@ async def test_a_late_canary_is_no_miss_if_the_engine_has_just_worked(rank: Rank
     await checks.probe_progress()
     await checks.probe_progress(9.0)
     probe = asyncio.create_task(checks.probe_canary())
-    await until(lambda: checks.activity.tests_in_flight)
+    await until(lambda: checks.activity.tests.ledger.in_flight)
     checks.activity.record_client_work(checks.clock.now + work_after_s)
     assert (await probe).status is status
     assert checks.activity.missed_canaries == (status is FAIL)
@@ -361,11 +372,63 @@ async def test_without_metrics_a_late_answer_is_work(rank: Rank) -> None:
     rank.has_metrics, rank.answers, rank.load = False, False, 40
     await rank.checks.probe_progress()
     assert (await rank.checks.probe_progress(20.0)).status is UNKNOWN
-    assert (await rank.checks.probe_canary()).measurements == {"missed": 1}
+    assert (await rank.checks.probe_canary()).measurements == {"missed": 1, "no_verdict": 1}
     assert (await rank.checks.probe_progress()).measurements["stalled_s"] == 22
     rank.released.set()
     await until(lambda: not rank.checks.activity.missed_canaries)
     assert "stalled_s" not in (await rank.checks.probe_progress()).measurements
+
+
+@pytest.mark.parametrize("is_full", [False, True], ids=["queue", "status-503"])
+@pytest.mark.parametrize(
+    "fault", [500, 404, "<html>", *(f"vllm:num_requests_running{{}} {n}" for n in ("x", "+Inf"))]
+)
+async def test_without_metrics_a_queue_is_unknown_until_the_stall_limit(rank: Rank, fault, is_full) -> None:
+    checks = rank.checks
+    rank.metrics_fault, rank.load, rank.answers, rank.status = fault, 40, is_full, 503
+    await checks.probe_progress()
+    canary = await checks.probe_canary(20.0)
+    progress = await checks.probe_progress()
+    for result in (canary, progress):
+        assert (result.status, result.measurements["no_verdict"], "metrics" in result.detail) == (UNKNOWN, 1, True)
+    assert (canary.measurements["missed"], progress.measurements["queued"]) == (1, 1)
+    at_limit = await checks.probe_progress(158.0)
+    assert (at_limit.status, "queued" in at_limit.measurements) == (FAIL, False)
+    rank.metrics_fault, rank.tokens = None, 99
+    assert (await checks.probe_progress()).status is OK
+    await checks.canary.close()
+
+
+async def test_a_server_whose_metrics_alone_do_not_come_is_not_silent(rank: Rank) -> None:
+    checks = rank.checks
+    rank.metrics_fault, rank.load = "hang", 40
+    checks.progress.spec = replace(checks.progress.spec, timeout_s=2.0)
+    assert "metrics: no answer in time" in (await checks.probe_progress()).detail
+    assert (checks.activity.may_hide_queue, checks.activity.client_requests) == (True, 40)
+    await checks.progress.close()
+
+
+async def test_without_metrics_and_clients_a_missed_canary_is_in_no_queue(rank: Rank) -> None:
+    rank.metrics_fault, rank.answers, rank.load = 500, False, 1
+    await rank.checks.probe_progress()
+    await rank.checks.probe_canary(30.0)
+    await rank.checks.probe_progress()
+    assert (await rank.checks.probe_progress()).status is FAIL
+    assert (await rank.checks.probe_canary()).status is FAIL
+    await rank.checks.canary.close()
+
+
+async def test_a_step_may_take_twice_as_long_as_the_one_before(rank: Rank) -> None:
+    checks = rank.checks
+    rank.answers, rank.load = False, 9
+    await checks.probe_progress()
+    for step_s in (8.0, 15.0, 28.0):
+        assert (await checks.probe_progress(step_s - 1)).status is OK
+        rank.usage += 0.01
+        assert (await checks.probe_progress(1.0)).status is OK
+    assert (await checks.probe_canary(20.0)).status is UNKNOWN
+    assert (await checks.probe_progress(36.0)).measurements["stalled_s"] == 56
+    assert (await checks.probe_canary()).measurements == {"missed": 1}
 
 
 async def test_an_api_server_that_answers_late_is_silent_until_then(http, serve) -> None:

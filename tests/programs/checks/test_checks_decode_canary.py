@@ -76,6 +76,15 @@ async def test_decode_gets_the_prompt_of_prefill_with_its_place_unchanged(pair: 
     assert pair.prefill[0].keys == pair.decode.keys[:1] == ["Bearer k"]
 
 
+async def test_a_prefill_rank_of_this_node_counts_its_part_as_a_test(pair: Pair) -> None:
+    ranks = pair.context.get_shared(RankContext)
+    owner = ranks.owners[pair.prefill[0].url] = ranks.get_activity("rank/p/0", "i2").tests
+    pair.ready = ranks.attach_owners(pair.ready)
+    for _ in pair.prefill:
+        await pair.probe()
+    assert (owner.ledger.most_at_server, pair.activity.tests.ledger.most_at_server) == (1, 2)
+
+
 INCOMPLETE = [
     None,
     "text",

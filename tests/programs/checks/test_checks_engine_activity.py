@@ -82,12 +82,14 @@ def test_the_load_of_a_server_is_distributed_to_its_engines() -> None:
 
 
 def read(activity: EngineActivity, now: float, load: int, unfinished: int | None = None, **counters: float) -> None:
+    activity.tests.ledger.begin_reading()
     activity.record_reading(replace(STILL, **counters), now)
     activity.record_demand(load, load if unfinished is None else unfinished, now)
 
 
 def answer_test(activity: EngineActivity, now: float, tokens: int = 1) -> None:
-    with activity.count_test(tokens):
+    with activity.tests.ledger.count(tokens) as entry:
+        entry.record_response(200, tokens)
         activity.record_answer(now)
 
 
@@ -96,7 +98,7 @@ def answer_test(activity: EngineActivity, now: float, tokens: int = 1) -> None:
 def test_a_new_test_request_does_not_change_the_number_of_clients(clients: int, is_counted: bool) -> None:
     activity = EngineActivity()
     read(activity, 0, clients)
-    with activity.count_test():
+    with activity.tests.ledger.count():
         read(activity, 1, clients + is_counted)
         assert activity.client_requests == clients
         read(activity, 2, 1)
@@ -109,7 +111,7 @@ def test_tests_in_quick_succession_do_not_hide_a_client() -> None:
     answer_test(activity, 0.5)
     read(activity, 1, 1)
     for now in range(2, 6):
-        with activity.count_test(), activity.count_test():
+        with activity.tests.ledger.count(), activity.tests.ledger.count():
             read(activity, now, 1)
         assert activity.client_requests == 1
     read(activity, 6, 0)
@@ -154,7 +156,7 @@ def test_sleep_is_no_stall() -> None:
 
 def test_the_chunks_of_a_long_prompt_are_work_for_clients_while_a_test_waits_behind_it() -> None:
     activity = EngineActivity()
-    with activity.count_test():
+    with activity.tests.ledger.count():
         for now in range(1, 30):
             read(activity, now, 2, flops=now)
     assert (activity.get_stalled_s(29), activity.get_requests_stalled_s(29)) == (0, 0)
@@ -175,20 +177,22 @@ def test_only_tokens_beyond_those_of_tests_are_work_for_clients(tokens: int, sta
 def test_a_test_that_waits_keeps_its_share_while_others_end() -> None:
     activity = EngineActivity()
     read(activity, 0, 8)
-    with activity.count_test(5):
+    with activity.tests.ledger.count(5) as entry:
         answer_test(activity, 1, tokens=5)
         for now in (2, 4, 6):
             read(activity, now, 8, tokens=5, successes=1, flops=2)
+        entry.record_response(200, 5)
     read(activity, 8, 8, tokens=10, successes=2, flops=3)
     assert (activity.get_requests_stalled_s(8), activity.do_clients_succeed(8)) == (8, False)
 
 
-def test_a_test_may_be_counted_one_reading_later() -> None:
+def test_a_test_that_ends_during_a_reading_may_be_counted_in_the_next() -> None:
     activity = EngineActivity()
     read(activity, 0, 8)
     for i in range(1, 51):
+        activity.tests.ledger.begin_reading()
         answer_test(activity, 4 * i - 3)
-        read(activity, 4 * i - 2, 8, tokens=i - 1, successes=i - 1, flops=i)
+        activity.record_reading(replace(STILL, tokens=i - 1, successes=i - 1, flops=i), 4 * i - 2)
         read(activity, 4 * i, 8, tokens=i, successes=i, flops=i + 1)
     assert activity.get_requests_stalled_s(200) == 200
 
@@ -197,7 +201,8 @@ def test_a_test_may_be_counted_one_reading_later() -> None:
     ("every_s", "tokens", "is_client"), [(8, 1, False), (8, 0, False), (2, 1, True), (8, 2, True)]
 )
 def test_the_test_of_the_router_is_no_client(every_s: int, tokens: int, is_client: bool) -> None:
-    activity = EngineActivity(router_period_s=8)
+    activity = EngineActivity()
+    activity.tests.ledger.router.set_rate(1, 8)
     for now in range(0, 100, 2):
         count = now // every_s
         read(activity, now, 5, tokens=tokens * count, successes=count, flops=1 + count)
@@ -208,7 +213,7 @@ def test_the_test_of_the_router_is_no_client(every_s: int, tokens: int, is_clien
 def test_tests_that_were_never_counted_do_not_hide_later_clients() -> None:
     activity = EngineActivity()
     for now in range(50):
-        with activity.count_test():
+        with activity.tests.ledger.count():
             pass
         read(activity, now, 0)
     read(activity, 50, 0)
@@ -235,8 +240,8 @@ def test_errors_beside_long_answers_do_not_count() -> None:
 def test_errors_of_tests_are_not_those_of_clients_and_old_ones_are_forgotten() -> None:
     activity = EngineActivity()
     read(activity, 0, 0)
-    with activity.count_test():
-        pass
+    with activity.tests.ledger.count() as entry:
+        entry.record_response(500)
     read(activity, 1, 0, errors=3)
     assert activity.client_errors == 2
     read(activity, 22, 0, errors=3)
@@ -261,13 +266,13 @@ def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:
     assert activity.get_backlog_s(9) == 8
     read(activity, 10, 9, BACKLOG_REQUESTS - 1)
     assert activity.get_backlog_s(10) == 0, "requests whose clients do not read the answer are finished"
-    with activity.count_test():
+    with activity.tests.ledger.count():
         read(activity, 11, BACKLOG_REQUESTS)
     assert activity.get_backlog_s(12) == 0, "one of them may be the test"
     read(activity, 11.5, BACKLOG_REQUESTS)
     assert activity.get_backlog_s(12) == 0, "the server may have answered before the test ended"
     read(activity, 12, BACKLOG_REQUESTS)
-    with activity.count_test():
+    with activity.tests.ledger.count():
         read(activity, 15, BACKLOG_REQUESTS)
     assert activity.get_backlog_s(15) == 3, "the test may not have arrived yet"
 
@@ -275,7 +280,7 @@ def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:
 @pytest.mark.parametrize(("clients", "stalled_s", "backlog_s"), [(0, 0, 0), (1, 8, 0), (2, 8, 8)])
 def test_a_test_that_hangs_is_no_client(clients: int, stalled_s: float, backlog_s: float) -> None:
     activity = EngineActivity()
-    with activity.count_test():
+    with activity.tests.ledger.count():
         read(activity, 1, 3)
         read(activity, 9, clients + 1)
     assert (activity.get_requests_stalled_s(9), activity.get_backlog_s(9)) == (stalled_s, backlog_s)

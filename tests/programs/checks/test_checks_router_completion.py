@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -138,9 +137,9 @@ async def test_an_error_is_excused_only_by_work_for_clients(service, rates, expe
 
 
 @pytest.mark.parametrize(("status", "load", "expected"), [(503, 5, UNKNOWN), (503, 0, FAIL), (500, 5, FAIL)])
-async def test_without_metrics_a_full_queue_is_no_failure(service, monkeypatch, status, load, expected):
+async def test_without_metrics_a_full_queue_is_no_failure(service, status, load, expected):
     service.router.status, service.decode.load = status, load
-    monkeypatch.setattr(router_completion, "read_engines", AsyncMock(side_effect=ValueError("HTTP 500")))
+    service.decode.metrics_status = 500
     assert (await service.run(8))[-1].status is expected
 
 

@@ -11,6 +11,7 @@ from yrnode.programs.vllm.client import cache_verification
 RUNNING = 'vllm:num_requests_running{engine="0"} 4\n'
 WAITING = RUNNING + 'vllm:num_requests_waiting{engine="0"} 2\n'
 FULL = RUNNING + 'vllm:kv_cache_usage_perc{engine="0"} 0.99\n'
+SMALL = FULL.replace("0.99", "0.5") + 'vllm:cache_config_info{block_size="128",num_gpu_blocks="4"} 1\n'
 QUEUED = WAITING + 'vllm:num_requests_waiting_by_reason{engine="0",reason="capacity"} 2\n'
 STUCK = WAITING + 'vllm:num_requests_waiting_by_reason{engine="0",reason="deferred"} 2\n'
 
@@ -36,7 +37,7 @@ def no_delays(monkeypatch):
     monkeypatch.setattr(cache_verification, "STORE_DELAYS_S", (0.0, 0.0, 0.0))
 
 
-@pytest.mark.parametrize("gauges", [FULL, QUEUED], ids=["full", "queued"])
+@pytest.mark.parametrize("gauges", [FULL, QUEUED, SMALL], ids=["full", "queued", "small"])
 @pytest.mark.parametrize(("busy", "tested"), [("a", "c"), ("b", "c"), ("c", "ab")])
 async def test_a_busy_rank_gets_no_long_prompt(serve, gauges, busy, tested):
     ranks = BusyRanks(busy, gauges)

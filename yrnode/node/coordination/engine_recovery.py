@@ -9,8 +9,6 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-import aiohttp
-
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_backends
@@ -23,9 +21,10 @@ from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import find_unused_port
-from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers
 from yrnode.node.state import NodeState
 from yrnode.policy.ranks import engine_recovery
+from yrnode.programs.base.checks.check_context import CheckContext
+from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.fault_tolerance import FaultToleranceClient, build_instruction
 from yrnode.programs.vllm.client.handshake import NotTested
@@ -41,14 +40,16 @@ class EngineMonitor:
     """For one generation of one group. Each decision is that of `policy/ranks/engine_recovery.py`."""
 
     def __init__(
-        self, name: str, node_state: NodeState, get_cluster: Callable[[], Cluster], http: aiohttp.ClientSession
+        self, name: str, node_state: NodeState, get_cluster: Callable[[], Cluster], checks: CheckContext
     ) -> None:
         self._name = name
         self._node_state = node_state
-        self._get_cluster = get_cluster
+        self._ranks = checks.get_shared(RankContext)
         self._cluster = cluster = get_cluster()
         backends = list_group_backends(cluster, name)
-        self._clients = {b.rank: FaultToleranceClient(http, self._create_server(b), len(backends)) for b in backends}
+        self._clients = {
+            b.rank: FaultToleranceClient(checks.http, self._create_server(b), len(backends)) for b in backends
+        }
         self._record_changed = asyncio.Event()
         self._has_eplb = bool(merge_node_args(cluster.groups[name], node_state.node_name).get("enable-eplb"))
         self._poll = EnginePoll()
@@ -151,8 +152,9 @@ class EngineMonitor:
         await asyncio.sleep(TEST_PERIOD_S if is_repeated else 0)
         if self._canary.off_reason is not None:
             return NotTested(self._canary.off_reason).result
-        prefill_servers = list_ready_prefill_servers(self._node_state, self._get_cluster(), self._name)
-        return await self._clients[rank].send_test_request(prefill_servers)
+        client = self._clients[rank]
+        client.server.owner = self._ranks.owners.get(client.server.url)
+        return await client.send_test_request(self._ranks.list_prefill_servers(self._name))
 
     async def _send_instruction(self, group: GroupView, snapshot: Snapshot) -> None:
         """Each rank gets it once: before vLLM 0.34, the status does not show that it has arrived."""
@@ -170,12 +172,10 @@ def _is_inconclusive(result: CheckResult) -> bool:
 class EngineMonitors:
     """Runs a monitor for each group with fault tolerance while its generation runs on this node."""
 
-    def __init__(
-        self, node_state: NodeState, get_cluster: Callable[[], Cluster], http: aiohttp.ClientSession
-    ) -> None:
+    def __init__(self, node_state: NodeState, get_cluster: Callable[[], Cluster], checks: CheckContext) -> None:
         self._node_state = node_state
         self._get_cluster = get_cluster
-        self._http = http
+        self._checks = checks
         self._running: dict[tuple[str, int], tuple[EngineMonitor, asyncio.Task[None]]] = {}
 
     def follow_groups(self, snapshot: Snapshot) -> None:
@@ -189,7 +189,7 @@ class EngineMonitors:
             if key in self._running:
                 self._running[key][0].follow_record(group.record)
             elif group.members and engine_recovery.list_polled_ranks(group, snapshot):
-                monitor = EngineMonitor(group.name, state, self._get_cluster, self._http)
+                monitor = EngineMonitor(group.name, state, self._get_cluster, self._checks)
                 self._running[key] = monitor, background.start_task(f"{group.name} engines", monitor.run)
 
     async def close(self) -> None:

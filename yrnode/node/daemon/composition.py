@@ -199,7 +199,7 @@ def build_node(
         starts=node.add_part(StartTracker(state, node.directories.state_dir)),
         incidents=IncidentTracker(state, events),
         recorder=_start_recorder(node),
-        engines=node.add_part(EngineMonitors(state, node.get_running_cluster, http)),
+        engines=node.add_part(EngineMonitors(state, node.get_running_cluster, checks)),
         errors=step_errors,
     )
     notifier = node.add_part(
@@ -330,7 +330,7 @@ def _create_rank_context(node: _Node, metrics: Metrics) -> RankContext:
         view = state.groups[group]
         return phase.describe_other_unready_nodes(view, state.cluster, state.cluster_synced, state.node_name)
 
-    return RankContext(
+    ranks: RankContext = RankContext(
         answer_records=AnswerRecords(node.directories.state_dir / ANSWERS_FILE),
         cache_history=metrics.cache_history,
         traffic=metrics.traffic,
@@ -338,12 +338,15 @@ def _create_rank_context(node: _Node, metrics: Metrics) -> RankContext:
         describe_other_unready_nodes=describe_unready_nodes,
         get_longest_stall_s=lambda group: state.groups[group].record.longest_stall_s,
         list_group_urls=lambda group: [backend.url for backend in layout.list_group_backends(get_cluster(), group)],
-        list_prefill_servers=lambda group: list_ready_prefill_servers(state, get_cluster(), group),
-        list_servers=lambda group: list_ready_servers(state, get_cluster(), group),
+        list_prefill_servers=lambda group: ranks.attach_owners(
+            list_ready_prefill_servers(state, get_cluster(), group)
+        ),
+        list_servers=lambda group: ranks.attach_owners(list_ready_servers(state, get_cluster(), group)),
         is_group_ready=lambda group: state.groups[group].ready_since is not None,
         is_on_trial=lambda group: state.groups[group].record.rollout.may_return,
         has_sleeping_rank=lambda group: has_sleeping_rank(group, state.create_snapshot(time.monotonic())),
     )
+    return ranks
 
 
 def _build_runners(

@@ -130,6 +130,8 @@ def _find_silence(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
     if "stalled_s" not in progress or not (missed or _is_untested(rank)):
         return None
     is_idle = missed >= MISSED_CANARIES and _is_group_idle(rank, snapshot)
+    if "queued" in progress and not is_idle:
+        return None
     cause = _explain_silence(rank, test, is_idle, snapshot)
     message = f"answers nothing: {cause.message}"
     limit_s = 0.0 if is_idle else progress["stall_limit_s"]

@@ -7,6 +7,7 @@ may be in a queue, and the rank's own checks decide whether that moves.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
@@ -23,7 +24,7 @@ from yrnode.programs.base.checks.http import classify_request_error, describe_re
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client import completion, handshake
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, ModelServer
-from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, count_unfinished_requests, read_engines
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, count_unfinished_requests, read_engines, read_load
 from yrnode.timing import run_with_timeout
 
 ANSWER_WAIT_S = 0.5
@@ -133,15 +134,13 @@ class RouterCompletionCheck(Check):
 
     async def _evaluate_answer(self, result: CheckResult, route: RequestRoute) -> CheckResult | None:
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
-        if result.status is CheckStatus.FAIL:
-            works = await self._works_for_clients(await self._find_busy_rank(route))
-            if works:
-                return self._excuse(f"the test got no place ({result.detail})")
-            if works is None and "unavailable" in result.measurements:
-                result = unknown(
-                    f"a queue may be full, and a rank's metrics cannot be read ({result.detail})", no_verdict=1
-                )
+        busy = await self._find_busy_rank(route) if result.status is CheckStatus.FAIL else None
+        if await self._works_for_clients(busy):
+            return self._excuse(f"the test got no place ({result.detail})")
         self._working_since = None
+        if busy and "unavailable" in result.measurements and await self._may_hide_queue(busy):
+            detail = f"the test got no place ({result.detail}), and {busy.url} has requests, but no metrics"
+            return unknown(detail, no_verdict=1)
         return result
 
     def _excuse(self, detail: str) -> CheckResult | None:
@@ -214,11 +213,8 @@ class RouterCompletionCheck(Check):
                     return server
         return None
 
-    async def _works_for_clients(self, server: ModelServer | None) -> bool | None:
-        """Whether it generates longer answers than those of tests and of prefill, or works through a queue.
-
-        None if its metrics cannot be read.
-        """
+    async def _works_for_clients(self, server: ModelServer | None) -> bool:
+        """Whether it generates longer answers than those of tests and of prefill, or works through a queue."""
         if server is None:
             return False
         try:
@@ -226,10 +222,20 @@ class RouterCompletionCheck(Check):
             await asyncio.sleep(WORK_WINDOW_S)
             [after] = await read_engines(self.context.http, server.url, (), READ_TIMEOUT_S)
         except READ_ERRORS:
-            return None
+            return False
         has_queue = all(reading.waiting > reading.deferred for reading in (before, after))
         generates = after.tokens - before.tokens > after.successes - before.successes
         return generates or (has_queue and after.has_computed_since(before))
+
+    async def _may_hide_queue(self, server: ModelServer) -> bool:
+        """Whether it has requests, but no metrics that show whether they move."""
+        load = None
+        with contextlib.suppress(*READ_ERRORS):
+            load = await run_with_timeout(read_load(self.context.http, server.url), READ_TIMEOUT_S)
+            [reading] = await read_engines(self.context.http, server.url, (), READ_TIMEOUT_S)
+            if reading.has_metrics:
+                return False
+        return bool(load)
 
     async def _test_ranks(self, route: RequestRoute) -> CheckResult:
         """Send a request past the router to one rank of each group that answers. Decode gets it through prefill."""

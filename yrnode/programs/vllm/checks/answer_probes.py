@@ -47,6 +47,7 @@ class AnswerProbe:
     expected: str
     max_tokens: int
     is_chat: bool = False
+    is_long: bool = False
 
     def accepts(self, text: str) -> bool:
         """No token is shorter than a character. A model with NaN in its weights may answer with an empty text."""
@@ -99,7 +100,7 @@ def create_recall_probe(random: Random, words: int) -> AnswerProbe:
     start = f"Keywords: {nouns[0]} {nouns[1]}"
     rest = f" {' '.join(nouns[2:])}\n"
     filler = _FILLER * -(-words // len(_FILLER.split()))
-    return AnswerProbe(f"{(start + rest) * 3}{filler.rstrip()}\n{start}", rest, 4)
+    return AnswerProbe(f"{(start + rest) * 3}{filler.rstrip()}\n{start}", rest, 4, is_long=True)
 
 
 def select_sentences(random: Random) -> tuple[str, str, str]:

@@ -3,7 +3,6 @@ a damaged model would calibrate itself, and pass."""
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,7 +15,6 @@ from yrnode.saved_file import SavedFile
 
 ANSWERS_FILE = "answers.json"
 MAX_MODELS = 100
-PARALLEL_PROBES = 8
 
 
 @dataclass(frozen=True)
@@ -44,8 +42,6 @@ class AnswerRecords:
         self._saved = (self._file and self._file.load()) or SavedAnswers()
         self.next_round_at: defaultdict[str, float] = defaultdict(float)
         """By model: when a rank of this node may continue the calibration."""
-        self.slots: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(PARALLEL_PROBES))
-        """By group: limits the probes of all its ranks on this node."""
         self.speeds: dict[str, tuple[str, SpeedHistory]] = {}
         """By engine: its command, and how fast it was with that."""
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -23,6 +22,7 @@ from yrnode.programs.vllm.client.completion import (
     request_completion,
     request_embedding,
 )
+from yrnode.programs.vllm.client.own_requests import Turn
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
 from yrnode.timing import run_with_timeout
 
@@ -57,21 +57,22 @@ class ProbingCheck(PromptCheck):
     async def send_probe(
         self, subject: CheckSubject, probe: AnswerProbe, other: ModelServer | None = None, **fields: Any
     ) -> Answer:
-        """`other`: gets the probe instead of this rank. `fields`: more keys of the request."""
-        server = other.with_default_key(self.server) if other else self.server
+        """`other`: gets the probe instead of this rank. `fields`: more keys of the request. Raises NoRoom."""
+        activity = self.get_activity(subject)
+        server = other.with_default_key(self.server) if other else self.attach_owner(activity)
         # A prefill rank may be unable to generate a second token.
         probe = replace(probe, max_tokens=1) if self.params["is_prefill"] else probe
         prompt = Prompt(probe.prompt, {**_SAMPLING, **(_NO_THINKING if probe.is_chat else {}), **fields})
-        async with self.shared.answer_records.slots[self.params["group"]]:
+        async with activity.tests.take_turn(Turn.PROBE):
             if not self.may_send(subject):
                 return Answer(Outcome.UNANSWERED)
             try:
                 prompt = await self._prefill_prompt(prompt, probe.is_chat) if server.is_decode else prompt
             except handshake.NotTested:
                 return Answer(Outcome.UNANSWERED)
-            activity = self.get_activity(subject)
-            with nullcontext() if other else activity.count_test(probe.max_tokens):
-                answer = await self._request_answer(server, prompt, probe)
+            if probe.is_long:
+                await self.require_room(activity, prompt.text)
+            answer = await self._request_answer(server, prompt, probe)
         if other is None and answer.outcome in (Outcome.RIGHT, Outcome.WRONG):
             activity.record_answer(self.get_time())
         return answer
@@ -79,12 +80,12 @@ class ProbingCheck(PromptCheck):
     async def send_sentences(self, subject: CheckSubject, sentences: Sequence[str]) -> Answer:
         """The probe of a model for embeddings. `sentences`: of `select_sentences`."""
         bodies = []
-        async with self.shared.answer_records.slots[self.params["group"]]:
+        activity = self.get_activity(subject)
+        async with activity.tests.take_turn(Turn.PROBE):
             for sentence in sentences:
                 try:
-                    with self.get_activity(subject).count_test():
-                        request = request_embedding(self.context.http, self.server, sentence)
-                        status, body = await run_with_timeout(request, self.params["answer_s"])
+                    request = request_embedding(self.context.http, self.attach_owner(activity), sentence)
+                    status, body = await run_with_timeout(request, self.params["answer_s"])
                 except (aiohttp.ClientError, asyncio.TimeoutError):
                     return Answer(Outcome.UNANSWERED)
                 if status != 200:

@@ -20,6 +20,7 @@ from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, select_sentences
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
 from yrnode.programs.vllm.checks.recall import Recall
+from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
 from yrnode.programs.vllm.client.prompt_length import NOT_TESTED
 from yrnode.timing import run_with_timeout
 
@@ -66,7 +67,7 @@ class AnswersCheck(ProbingCheck):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         self._senders[self] = subject
-        if self.may_send(subject) and (kinds := self._select_kinds()):
+        if self.may_send(subject) and (kinds := self._select_kinds(subject)):
             with contextlib.suppress(asyncio.TimeoutError):
                 await run_with_timeout(
                     self._test_kinds(subject, kinds), STEP_TIMEOUT_FACTOR * self.params["answer_s"]
@@ -96,7 +97,7 @@ class AnswersCheck(ProbingCheck):
         kinds = (kind for kind, own in self._get_calibrations().items() if own.is_open)
         return [kind for kind in kinds if kind not in self._recalls or self._recalls[kind].is_cheap]
 
-    def _select_kinds(self) -> list[str]:
+    def _select_kinds(self, subject: CheckSubject) -> list[str]:
         """Return the kinds of which a probe is due."""
         calibrations = self._get_calibrations()
         now = self.get_time()
@@ -105,7 +106,7 @@ class AnswersCheck(ProbingCheck):
         calibrated = self._list_calibrated()
         in_use = [kind for kind, own in calibrations.items() if kind in calibrated or not own.has_failed]
         may_calibrate = self._is_answering and not self._broken and now >= self._records.next_round_at[self._model]
-        if may_calibrate and self._list_open():
+        if may_calibrate and self._list_open() and self._has_room(subject):
             # No other rank begins a round meanwhile.
             self._records.next_round_at[self._model] = now + self.params["idle_s"]
             return in_use
@@ -114,6 +115,11 @@ class AnswersCheck(ProbingCheck):
         self._turn += 1
         return [in_use[self._turn % len(in_use)]]
 
+    def _has_room(self, subject: CheckSubject) -> bool:
+        """A round of probes takes several blocks and seats, which clients may need."""
+        activity = self.get_activity(subject)
+        return not (activity.client_requests and activity.reading and describe_lack_of_room(activity.reading))
+
     def _begin_instance(self) -> list[str]:
         """Return all kinds. Failed ones are tried again, because the previous instance may have been damaged."""
         failed = {kind: Calibration() for kind, own in self._get_calibrations().items() if own.has_failed}
@@ -121,7 +127,7 @@ class AnswersCheck(ProbingCheck):
         return self._kinds
 
     async def _test_kinds(self, subject: CheckSubject, kinds: Sequence[str]) -> None:
-        due = list(filter(self._may_send_kind, kinds))
+        due = [kind for kind in kinds if self._may_send_kind(subject, kind)]
         outcomes = dict(zip(due, await self._send_probes(subject, due), strict=True))
         is_rejected = self._first_rounds_left and set(outcomes.values()) - {Outcome.UNTESTED} == {Outcome.UNFIT}
         if is_rejected and MEANING not in kinds and not self.server.is_decode:
@@ -137,11 +143,11 @@ class AnswersCheck(ProbingCheck):
         if not self._broken:
             self._continue_calibration(outcomes)
 
-    def _may_send_kind(self, kind: str) -> bool:
+    def _may_send_kind(self, subject: CheckSubject, kind: str) -> bool:
         """A rollout waits for the first round, which therefore has no longer prompts."""
         if (recall := self._recalls.get(kind)) is None:
             return True
-        is_due = recall.is_due(self.get_time(), self.params["idle_s"])
+        is_due = recall.is_due(self.get_activity(subject).tests, self.get_time(), self.params["idle_s"])
         return is_due and not (self._first_rounds_left and recall.length.is_long)
 
     async def _confirm_kinds(self, subject: CheckSubject, weights: Mapping[str, int]) -> None:
@@ -167,7 +173,9 @@ class AnswersCheck(ProbingCheck):
             self._records.next_round_at[self._model] = self.get_time() + pause_s
 
     async def _send_probes(self, subject: CheckSubject, kinds: Sequence[str]) -> list[Outcome]:
-        answers = await asyncio.gather(*(self.send_kind(subject, kind) for kind in kinds))
+        """The long prompts follow the short ones, one at a time, so that they never pile up in the queue."""
+        short = iter(await asyncio.gather(*(self.send_kind(subject, k) for k in kinds if k not in self._recalls)))
+        answers = [await self.send_kind(subject, kind) if kind in self._recalls else next(short) for kind in kinds]
         self._wrong_texts |= {k: a.text for k, a in zip(kinds, answers, strict=True) if a.outcome is Outcome.WRONG}
         return [answer.outcome for answer in answers]
 
@@ -198,9 +206,9 @@ class AnswersCheck(ProbingCheck):
             return fail(detail, broken=len(self._broken), collapsed=has_collapsed)
         calibrations = self._get_calibrations()
         untested = {
-            kind: recall.length.describe(recall.hit)
+            kind: recall.lack_of_room or recall.length.describe(recall.hit)
             for kind, recall in self._recalls.items()
-            if kind in calibrations and not recall.length.is_proven and not calibrations[kind].has_failed
+            if kind in calibrations and not recall.is_tested and not calibrations[kind].has_failed
         }
         calibrated = [kind for kind in self._list_calibrated() if kind not in untested]
         others = {kind: own for kind, own in calibrations.items() if kind not in calibrated and kind not in untested}

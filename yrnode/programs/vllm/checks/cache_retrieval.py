@@ -22,6 +22,7 @@ from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.cache_counters import find_external_hit, read_rise
 from yrnode.programs.vllm.client.completion import Prompt, create_long_prompt, create_short_prompt
+from yrnode.programs.vllm.client.own_requests import NoRoom, Turn
 from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, NOT_TESTED, Hit, PromptLength
 from yrnode.timing import run_with_timeout
 
@@ -49,12 +50,10 @@ class _StoredPrompt:
 
 @dataclass
 class _GroupPrompts:
-    """What the ranks of a group on this node share. `newest`: by engine, latest last. `lock`: for longer prompts,
-    which must not hold up the canaries."""
+    """What the ranks of a group on this node share. `newest`: by engine, latest last."""
 
     length: PromptLength = field(default_factory=PromptLength)
     newest: dict[str, _StoredPrompt] = field(default_factory=dict)
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class CacheRetrievalCheck(PeriodicCompletionCheck):
@@ -76,11 +75,20 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         if self.server.generates:
-            result = await super().probe(subject)
+            try:
+                result = await super().probe(subject)
+            except NoRoom as e:
+                result = self._postpone(self.get_activity(subject), str(e))
             # Only the first answer shows the kind of the server.
             if self.server.generates:
                 return result
         return ok("not tested: this server generates no text")
+
+    def _postpone(self, activity: EngineActivity, reason: str) -> CheckResult:
+        """Lost prompts still count while requests are stuck, because these may have filled the KV cache."""
+        if _is_lost(self._last) and activity.are_requests_stuck(self.get_time()):
+            return self.save_result(self._last)
+        return self.save_result(unknown(NOT_TESTED + reason, passes_gate=True))
 
     async def probe_starting(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
         """No longer prompt holds up a start."""
@@ -97,20 +105,20 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         elapsed_s = now - self._sent_at
         group = self.params["group"]
         words = self._length.words
-        lock = self._group.lock if self._length.is_long else self.shared.canary_locks[group]
+        turn = Turn.LENGTHENED if self._length.is_long else Turn.ROUTINE
         period_s = self.params["idle_s"] * min(MAX_PERIOD_FACTOR, 2 ** max(0, activity.lost_retrievals - 1))
         waiting = self.repeat_result(f", {elapsed_s:.0f} s ago")
         # The canary check detects engines that do not answer short prompts either.
-        if elapsed_s < period_s or not activity.may_be_probed or lock.locked():
+        if elapsed_s < period_s or not activity.may_be_probed or not activity.tests.is_free(turn):
             return waiting
         new = self._find_new_prompt(words)
         own = self._group.newest.get(self.get_engine_name(subject))
         if activity.lost_retrievals and (stored := new or self._find_new_prompt() or own):
-            # A newly stored prompt would not test the link. Without the lock, because this may take long.
+            # A newly stored prompt would not test the link. Without a turn, because this may take long.
             return await self._retrieve_prompt(activity, stored)
         if unready := self.shared.describe_other_unready_nodes(group):
             return self.repeat_result(f"; next prompt postponed: {unready}")
-        async with lock:
+        async with activity.tests.take_turn(turn):
             if self._retrieves_next and new:
                 return await self._retrieve_prompt(activity, new) if self._is_stored(new) else waiting
             # A new length is tried at once. After that, a longer prompt is sent as much less often as it costs more.
@@ -132,6 +140,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         self, subject: CheckSubject, activity: EngineActivity, words: int, timeout_s: float
     ) -> CheckResult:
         prompt = create_long_prompt(words)
+        await self.require_room(activity, prompt.text)
         self._retrieves_next = True
         self._stored_at = self.get_time()
         if words > FIRST_WORDS:
@@ -173,6 +182,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         return result
 
     async def _retrieve_prompt(self, activity: EngineActivity, stored: _StoredPrompt) -> CheckResult:
+        await self.require_room(activity, stored.prompt.text)
         self._retrieves_next = False
         is_new = stored not in self._received
         timeout_s = self.params["answer_s"] * min(MAX_TIMEOUT_FACTOR, 2**activity.lost_retrievals) + stored.extra_s

@@ -23,6 +23,7 @@ from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCh
 from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_engines
 from yrnode.programs.vllm.client.handshake import NotTested, send_through_prefill
+from yrnode.programs.vllm.client.own_requests import Turn
 from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
 from yrnode.timing import run_with_timeout
 
@@ -65,6 +66,11 @@ class CanaryCheck(PeriodicCompletionCheck):
         result = await super().probe(subject)
         activity = self.get_activity(subject)
         activity.canary_fails = result.status is CheckStatus.FAIL
+        if "missed" in result.measurements and self._has_passed and activity.may_hide_queue:
+            detail = f"{result.detail}; without metrics, it may only wait in a queue"
+            return unknown(detail, missed=result.measurements["missed"], no_verdict=1)
+        if "queued" in result.measurements and activity.client_requests:
+            return replace(result, measurements=Measurements(no_verdict=1))
         if not activity.canary_fails or len(self._errors_at) < self.spec.failure_threshold:
             return result
         now = self.get_time()
@@ -87,6 +93,7 @@ class CanaryCheck(PeriodicCompletionCheck):
         if not self.params.get("idle", True):
             # A headless server has no check of its progress, which would show that its engines work for clients.
             server = self.server
+            activity.tests.ledger.begin_reading()
             with contextlib.suppress(*READ_ERRORS):
                 [reading] = await read_engines(self.context.http, server.url, server.ranks, READ_HEAD_TIMEOUT_S)
                 activity.record_reading(reading, self.get_time())
@@ -115,9 +122,8 @@ class CanaryCheck(PeriodicCompletionCheck):
             # If another part of this rank is gone with its node, nothing else may show that.
             if not self.params.get("is_split") and (unready := self.shared.describe_other_unready_nodes(group)):
                 return self.repeat_result(f"; next canary postponed: {unready}")
-            lock = self.shared.canary_locks[group]
-            if not lock.locked():
-                async with lock:
+            if activity.tests.is_free(Turn.ROUTINE):
+                async with activity.tests.take_turn(Turn.ROUTINE):
                     return await self._test_engine(subject, activity)
         return self.repeat_result(f", {elapsed_s:.0f} s ago")
 
@@ -132,9 +138,14 @@ class CanaryCheck(PeriodicCompletionCheck):
             timeout_s = max(timeout_s, FIRST_CANARY_TIMEOUT_S)
         started_at = time.monotonic()
         sent_at = self.get_time()
-        if not activity.missed_canaries:
+        missed_before = activity.missed_canaries
+        if not missed_before:
             self._unanswered_since = time.time()
         if (result := await self._await_answer(activity, prompt, timeout_s)) is not None:
+            if "unavailable" in result.measurements and activity.may_hide_queue and activity.client_requests:
+                # A full queue rejects the canary instead of keeping it.
+                activity.missed_canaries = missed_before + 1
+                return fail(result.detail, missed=activity.missed_canaries)
             works = self.get_time() - activity.worked_for_clients_at < activity.stall_threshold_s
             is_full = "unavailable" in result.measurements and works
             detail = f"{result.detail}, but other requests make progress"
@@ -143,9 +154,9 @@ class CanaryCheck(PeriodicCompletionCheck):
         if delay_s > MAX_TIMER_DELAY_S:
             return unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")
         # The first reading after an idle time may show work from before the canary.
-        if activity.worked_at > sent_at + timeout_s / 2:
+        if activity.worked_at > sent_at + timeout_s / 2 or activity.may_be_in_step(self.get_time()):
             detail = f"canary: no token within {timeout_s:g} s, but other requests make progress"
-            return unknown(detail, passes_gate=True)
+            return unknown(detail, passes_gate=True, queued=1)
         activity.missed_canaries += 1
         result = fail(f"canary: no token within {timeout_s:g} s", missed=activity.missed_canaries)
         stacks = await self._describe_stacks(subject)
@@ -164,8 +175,7 @@ class CanaryCheck(PeriodicCompletionCheck):
                 return request.result()
             return None
         finally:
-            has_metrics = activity.reading is None or activity.reading.has_metrics
-            while len(self._late) > (0 if has_metrics else MAX_LATE_CANARIES):
+            while len(self._late) > (MAX_LATE_CANARIES if activity.lacks_metrics else 0):
                 self._late.popleft().cancel()
 
     async def close(self) -> None:
@@ -217,7 +227,8 @@ class DecodeCanaryCheck(CanaryCheck):
         return await send_through_prefill(self.context.http, self.server, in_turn, send, self.params["answer_s"])
 
     def _evaluate_untested(self, error: NotTested, activity: EngineActivity) -> CheckResult:
-        is_stalled = activity.get_stalled_s(self.get_time()) >= activity.stall_threshold_s
+        now = self.get_time()
+        is_stalled = activity.get_stalled_s(now) >= activity.stall_threshold_s and not activity.may_be_in_step(now)
         if "unavailable" in error.result.measurements and activity.client_requests and is_stalled:
             # A decode rank that hangs fills the cache of prefill, which must not hide the hang.
             activity.missed_canaries += 1

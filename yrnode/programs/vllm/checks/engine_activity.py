@@ -3,37 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from yrnode.model.traffic import Flow
 from yrnode.process.process_table import ProcessInfo
-
-if TYPE_CHECKING:
-    from yrnode.programs.vllm.client.engine_metrics import EngineReading
+from yrnode.programs.vllm.client.engine_metrics import EngineReading
+from yrnode.programs.vllm.client.own_requests import OwnRequests
+from yrnode.programs.vllm.client.request_ledger import Counts, Shares
 
 BACKLOG_REQUESTS = 2
 """Fewer unfinished requests are no backlog: a single one may be faulty itself."""
 SUCCESS_FACTOR = 2
 """For so many stall thresholds after the success of a client's request, clients count as served."""
-READINGS_AFTER_TEST = 2
-"""The first reading after a test may have been requested before its end."""
-
-
-@dataclass
-class _Test:
-    """What one of yrnode's own requests may still add to the counters, and in how many more readings.
-
-    `has_arrived`: it was sent before the previous reading of the load, so the server counts it until it ends.
-    """
-
-    tokens: float
-    outcomes: float = 1
-    readings: float = math.inf
-    has_arrived: bool = False
-    is_short: bool = False
+STEP_FACTOR = 2
+"""The next step of a running request may take so many times as long as its last one."""
 
 
 @dataclass
@@ -76,9 +58,8 @@ class EngineActivity:
     `client_requests`: in flight, without tests. `missed_canaries`, `lost_retrievals`: consecutive ones without an
     answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
     ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
-    `router_period_s`: of the router's test, if that reaches this engine. `rise`: of the counters at the last
-    reading, without this node's tests, of which `short_tests` were for a single token. `stepped_at`: when the engine
-    last showed that no step blocks it.
+    `lacks_metrics`: it answers, but without those of the engine, so `reading` may be old. `stepped_at`: when the
+    engine last showed that no step blocks it.
     """
 
     instance: str = ""
@@ -87,15 +68,14 @@ class EngineActivity:
     is_asleep: bool = False
     is_silent: bool = False
     reading: EngineReading | None = None
-    rise: Flow = field(default_factory=Flow)
-    short_tests: int = 0
+    lacks_metrics: bool = False
+    tests: OwnRequests = field(default_factory=OwnRequests)
     client_requests: int = 0
     missed_canaries: int = 0
     canary_fails: bool = False
     lost_retrievals: int = 0
     longest_stall_s: float = 0.0
     stall_threshold_s: float = 10.0
-    router_period_s: float = math.inf
     overtaken: OvertakenRequests = field(default_factory=OvertakenRequests)
     worked_at: float = -math.inf
     stepped_at: float = -math.inf
@@ -108,13 +88,14 @@ class EngineActivity:
     _demand_since: float = math.inf
     _clients_since: float = math.inf
     _backlog_since: float = math.inf
-    _read_at: float = -math.inf
-    _router_test_at: float = -math.inf
-    _tests: list[_Test] = field(default_factory=list)
-
-    @property
-    def tests_in_flight(self) -> int:
-        return sum(test.readings == math.inf for test in self._tests)
+    _read_at: float = math.inf
+    _step_s: float = 0.0
+    _unexplained_at: float = -math.inf
+    """When the counters last rose by more than the answered tests explain."""
+    _presumed_work_at: float = -math.inf
+    """That time, while it is still open whether the work was for clients."""
+    _has_missed_alone: bool = False
+    """One of the missed canaries had no request of a client in front of it."""
 
     @property
     def may_be_probed(self) -> bool:
@@ -122,16 +103,21 @@ class EngineActivity:
         has_fault = self.is_silent or self.process_stopped or self.canary_fails or self.missed_canaries
         return not (self.is_asleep or has_fault)
 
-    @contextmanager
-    def count_test(self, max_tokens: int = 1) -> Iterator[None]:
-        """Encloses each request that yrnode sends to the engine, so that it is not taken for that of a client."""
-        test = _Test(max_tokens, is_short=max_tokens == 1)
-        # Without readings, nothing else would remove the ended ones.
-        self._tests = [*(t for t in self._tests if self.reading or t.readings == math.inf), test]
-        try:
-            yield
-        finally:
-            test.readings = READINGS_AFTER_TEST
+    @property
+    def may_hide_queue(self) -> bool:
+        """Whether a test without an answer may only wait in a queue that no metric shows."""
+        return self.lacks_metrics and not (self.is_silent or self.process_stopped or self._has_missed_alone)
+
+    def may_be_in_step(self, now: float) -> bool:
+        """Whether slow steps, such as the chunks of a long prompt, explain why there is no new work yet."""
+        return 0 <= now - self.worked_at < STEP_FACTOR * self._step_s and not self.process_stopped
+
+    def are_requests_stuck(self, now: float) -> bool:
+        """Whether requests of clients wait while later ones are answered."""
+        return self.overtaken.waited_s >= self.stall_threshold_s or self._are_only_tests_answered(now)
+
+    def _are_only_tests_answered(self, now: float) -> bool:
+        return self.get_stalled_s(now) < self.stall_threshold_s <= self.get_requests_stalled_s(now)
 
     def record_answer(self, now: float) -> None:
         """A test request has got a valid answer."""
@@ -139,28 +125,31 @@ class EngineActivity:
             self.longest_stall_s = max(self.longest_stall_s, stalled_s)
         self.worked_at = self.stepped_at = now
         self.missed_canaries = 0
+        self._has_missed_alone = False
 
     def record_client_work(self, now: float) -> None:
         self.record_answer(now)
         self.worked_for_clients_at = now
 
-    def record_demand(self, in_flight: int, unfinished: int, now: float) -> None:
+    def record_demand(self, in_flight: int, unfinished: int, now: float, *, is_known: bool = True) -> None:
         """`in_flight`: at the API server. `unfinished`: in the engine, which is done with a request before a slow
-        client has read the answer."""
-        tests = self.tests_in_flight
+        client has read the answer. `is_known`: otherwise both are 0, because the server reports neither."""
+        ledger = self.tests.ledger
+        tests = ledger.in_flight
         has_demand = bool(in_flight or tests or self.missed_canaries or self.is_silent)
         # The server may count a test that has just ended, or lack a new one. So only bounds of the clients are known.
-        least = in_flight - len(self._tests)
-        most = in_flight - sum(test.has_arrived and test.readings == math.inf for test in self._tests)
-        has_backlog = min(least, unfinished - len(self._tests)) >= BACKLOG_REQUESTS
+        least = in_flight - ledger.most_at_server
+        most = in_flight - ledger.least_at_server
+        has_backlog = min(least, unfinished - ledger.most_at_server) >= BACKLOG_REQUESTS
         may_have_backlog = min(most, unfinished) >= BACKLOG_REQUESTS
         self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
         self._clients_since = self._update_period(self._clients_since, least > 0, most > 0, now)
         self._backlog_since = self._update_period(self._backlog_since, has_backlog, may_have_backlog, now)
         still_waiting = min(self.client_requests, most)
         self.client_requests = max(still_waiting, in_flight - tests)
-        for test in self._tests:
-            test.has_arrived = True
+        if self.missed_canaries and is_known and most <= 0:
+            self._has_missed_alone = True
+        ledger.mark_arrived()
 
     def _update_period(self, since: float, begins: bool, continues: bool, now: float) -> float:
         if self.is_asleep or not continues:
@@ -168,59 +157,60 @@ class EngineActivity:
         return min(since, now) if begins else since
 
     def record_reading(self, reading: EngineReading, now: float) -> None:
-        before = self.reading or reading
+        """`RequestLedger.begin_reading` must precede the request for it."""
+        before = self.reading if self.reading and self.reading.has_metrics == reading.has_metrics else reading
+        previous_at = min(self._read_at, now)
+        if self.lacks_metrics and reading.has_metrics and before is reading:
+            # There is no earlier reading that could show what the engine has done meanwhile.
+            self._demand_since = self._clients_since = math.inf
         self.reading = reading
-        tokens = reading.tokens - before.tokens
-        successes = reading.successes - before.successes
-        # The API server may fail after the engine has finished.
-        lost = 0.0 if reading.answers is None else max(0.0, successes - (reading.answers - (before.answers or 0)))
-        successes -= lost
-        has_output = reading.tokens > before.tokens or reading.successes > before.successes
-        # Hardly any test is long enough for chunks, so work without output is that of a client, even beside a test.
-        is_chunk = not has_output and all(test.readings == math.inf for test in self._tests)
-        tokens, successes, errors = self._subtract_tests(tokens, successes, reading.errors - before.errors)
-        self.rise = Flow(successes + lost, tokens, errors)
-        if self._is_router_test(tokens, successes, now):
-            tokens = 0
-            successes = 0
-            self._router_test_at = now
+        self.lacks_metrics = not reading.has_metrics
         self._read_at = now
+        rise = reading.count_rise_since(before)
+        shares = self.tests.ledger.divide_rise(rise, now - previous_at)
         if reading.waiting != before.waiting:
             self.stepped_at = now
         if reading.engine_errors > before.engine_errors:
             self.engine_error_at = now
+        if (rise - shares.tests).has_output:
+            self._unexplained_at = now
+        self._record_output(shares, were_stuck=self._are_only_tests_answered(previous_at))
         if reading.has_computed_since(before):
-            is_for_clients = tokens > 0 or successes > 0 or is_chunk
-            (self.record_client_work if is_for_clients else self.record_answer)(now)
+            self._step_s = self.get_stalled_s(now) if reading.running else 0.0
+            self.record_answer(now)
+            if self._computes_for_clients(before, reading, rise):
+                self.worked_for_clients_at = now
+        self._record_outcomes(shares.clients, now, has_lost_answers=rise.successes < rise.requests)
+
+    def _record_output(self, shares: Shares, *, were_stuck: bool) -> None:
+        """Output counts for clients until the answer of a test explains it, but only proof ends their stall."""
+        if shares.clients.has_output:
+            self.worked_for_clients_at = max(self.worked_for_clients_at, self._unexplained_at)
+        self._presumed_work_at = self._unexplained_at if shares.held.has_output and not were_stuck else -math.inf
+
+    def _computes_for_clients(self, before: EngineReading, reading: EngineReading, rise: Counts) -> bool:
+        """Whether new work was for clients, even if none of its output is theirs."""
+        if not rise.tokens and not rise.requests:
+            # Hardly any test is long enough for chunks.
+            return bool(reading.running or self.client_requests)
+        tests = self.tests.ledger.most_at_server
+        running = min(before.running, reading.running)
+        prompt_grows = running > self.tests.ledger.in_flight and reading.cache_usage > before.cache_usage
+        has_queue = reading.has_waiting_reasons and reading.waiting - reading.deferred > tests
+        return prompt_grows or (running > 0 and has_queue)
+
+    def _record_outcomes(self, clients: Counts, now: float, *, has_lost_answers: bool) -> None:
         # Long answers are still on their way, so errors beside them are those of other requests.
-        is_generating = not lost and now - self.worked_for_clients_at < self.stall_threshold_s
-        if successes > 0:
-            self.client_success_at = now
+        is_generating = not has_lost_answers and now - self.worked_for_clients_at < self.stall_threshold_s
+        if clients.successes > 0:
+            self.client_success_at = self._unexplained_at
             self.client_errors = 0
-        elif errors > 0 and not is_generating:
+        elif clients.errors > 0 and not is_generating:
             self.first_error_at = self.first_error_at if self.client_errors else now
-            self.client_errors = self.client_errors + errors
+            self.client_errors += clients.errors
             self.last_error_at = now
         elif now - self.last_error_at > 2 * self.stall_threshold_s:
             self.client_errors = 0
-
-    def _subtract_tests(self, tokens: float, successes: float, errors: float) -> tuple[float, float, float]:
-        short = [test for test in self._tests if test.is_short and test.outcomes]
-        # The shares that expire first are used first.
-        for test in sorted(self._tests, key=lambda test: test.readings):
-            tokens, test.tokens = _cancel_out(tokens, test.tokens)
-            successes, test.outcomes = _cancel_out(successes, test.outcomes)
-            errors, test.outcomes = _cancel_out(errors, test.outcomes)
-            test.readings -= 1
-        self.short_tests = sum(not test.outcomes for test in short)
-        self._tests = [test for test in self._tests if test.readings]
-        return tokens, successes, errors
-
-    def _is_router_test(self, tokens: float, successes: float, now: float) -> bool:
-        """Another node may send it, so it is recognized by its single token and its rate."""
-        if now - self._router_test_at < self.router_period_s / 2 or self.router_period_s == math.inf:
-            return False
-        return 0 < successes <= 1 + (now - self._read_at) / self.router_period_s and tokens <= successes
 
     def do_clients_succeed(self, at: float) -> bool:
         return at - self.client_success_at < SUCCESS_FACTOR * self.stall_threshold_s
@@ -231,14 +221,8 @@ class EngineActivity:
 
     def get_requests_stalled_s(self, now: float) -> float:
         """For how long it has had requests of clients, and has worked at most for tests."""
-        return max(0.0, now - max(self.worked_for_clients_at, self._clients_since))
+        return max(0.0, now - max(self.worked_for_clients_at, self._presumed_work_at, self._clients_since))
 
     def get_backlog_s(self, now: float) -> float:
         """For how long several requests of clients have been unfinished at all times."""
         return max(0.0, now - self._backlog_since)
-
-
-def _cancel_out(rise: float, share: float) -> tuple[float, float]:
-    """Return what remains of a counter's rise, and of the share in it that a test may have."""
-    common = max(0.0, min(rise, share))
-    return rise - common, share - common

@@ -14,11 +14,11 @@ from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import stall_limit
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
-from yrnode.programs.base.checks.http import describe_request_error
+from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.per_engine import select_worst_result
 from yrnode.programs.vllm.checks.rank_check import RankCheck, RankContext
-from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_histograms
+from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
@@ -28,8 +28,9 @@ from yrnode.programs.vllm.client.engine_metrics import (
     parse_metrics_by_engine,
     read_engines,
     read_load,
-    read_metrics,
 )
+from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
+from yrnode.store.http_responses import MAX_PAGE_BYTES
 from yrnode.timing import run_with_timeout
 
 OVERTAKEN_PERIODS = 30
@@ -41,6 +42,7 @@ LATE_READING_S = 60.0
 """An overloaded API server answers late, so a reading continues beyond its probe, for up to this time."""
 WAIT_SHARE = 0.8
 """Of the check's timeout. The rest is for its result."""
+UNREADABLE = "cannot read the server's metrics"
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0
 VARIABLE_IGNORED_SINCE = "0.35.0"
@@ -54,6 +56,7 @@ class EngineProgressCheck(RankCheck):
     params: ProgressParams
     _reading: asyncio.Task[None] | None = None
     _metrics_read_at = -math.inf
+    _metrics_error = ""
     _was_busy = True
     _errors_may_be_rejections = True
 
@@ -65,9 +68,7 @@ class EngineProgressCheck(RankCheck):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         activities = [self.get_engine_activity(subject, rank) for rank in self._ranks or (None,)]
-        for activity in activities:
-            activity.stall_threshold_s = stall_limit.STALL_PERIODS * self.spec.period_s
-            activity.router_period_s = self.params.get("router_period_s", math.inf)
+        self._configure(activities)
         error = await self._await_reading(subject, activities)
         now = self.get_time()
         results = [self._evaluate(activity, error, now) for activity in activities]
@@ -78,45 +79,65 @@ class EngineProgressCheck(RankCheck):
             flags["works"] = 1
         if any(a.do_clients_succeed(now) for a in activities):
             flags["clients_succeed"] = 1
+        if self._metrics_error and subject.is_ready and not error:
+            flags["no_verdict"] = 1
+            worst = replace(worst, detail=f"{worst.detail}; for the cause: yrnode logs {subject.component}")
         return replace(worst, measurements={**worst.measurements, **flags})
 
+    def _configure(self, activities: list[EngineActivity]) -> None:
+        router = self.shared.find_router(self.params["group"])
+        router_tests = len(router.all_nodes) * (2 if router.sends_requests_twice else 1) if router else 1
+        for activity in activities:
+            activity.stall_threshold_s = stall_limit.STALL_PERIODS * self.spec.period_s
+            activity.tests.ledger.router.set_rate(router_tests, self.params.get("router_period_s", math.inf))
+        if len(activities) == 1:
+            self.shared.owners[self.params["url"]] = activities[0].tests
+
     async def _await_reading(self, subject: CheckSubject, activities: list[EngineActivity]) -> str:
-        """Return why there is no new reading, or an empty string."""
+        """Return why the server has not answered, or an empty string."""
         began_at = self.get_time()
         if self._reading is None:
             self._reading = asyncio.create_task(run_with_timeout(self._read(subject, activities), LATE_READING_S))
-        await asyncio.wait([self._reading], timeout=WAIT_SHARE * self.spec.timeout_s)
+        reading = self._reading
+        half_s = WAIT_SHARE * self.spec.timeout_s / 2
+        await asyncio.wait([reading], timeout=half_s)
         try:
-            if not self._reading.done():
-                raise asyncio.TimeoutError
-            reading = self._reading
-            self._reading = None
-            reading.result()
+            if not reading.done():
+                await self._await_late_reading(reading, activities, half_s)
+            if reading.done():
+                self._reading = None
+                reading.result()
         except READ_ERRORS as e:
             for activity in activities:
                 activity.is_silent = isinstance(e, asyncio.TimeoutError)
-                activity.record_demand(0, 0, began_at)
-            return f"cannot read the server's metrics: {describe_request_error(e)}"
+                activity.record_demand(0, 0, began_at, is_known=False)
+            return f"{UNREADABLE}: {describe_request_error(e)}"
         return ""
+
+    async def _await_late_reading(
+        self, reading: asyncio.Task[None], activities: list[EngineActivity], timeout_s: float
+    ) -> None:
+        """A server that answers another request meanwhile only lacks its metrics. Raises one of READ_ERRORS."""
+        request = run_with_timeout(self._read_load(), timeout_s)
+        load, _ = await asyncio.gather(request, asyncio.wait([reading], timeout=timeout_s), return_exceptions=True)
+        if reading.done():
+            return
+        if isinstance(load, BaseException):
+            raise load
+        self._record_missing_metrics(activities, "no answer in time")
+        self._record_demand(activities, load if self.params["load"] else None, None)
 
     async def _read(self, subject: CheckSubject, activities: list[EngineActivity]) -> None:
         http = self.context.http
         url = self.params["url"]
-        load = await read_load(http, url) if self.params["load"] else None
+        for activity in activities:
+            activity.tests.ledger.begin_reading()
+        load = await self._read_load() if self.params["load"] else None
         is_busy = load != 0 or not subject.is_ready or any(a.canary_fails or a.client_errors for a in activities)
         is_due = is_busy or self._was_busy or self.get_time() - self._metrics_read_at >= IDLE_READING_PERIOD_S
-        page = await read_metrics(http, url) if is_due else b""
+        page, readings = await self._read_metrics(activities) if is_due else (b"", None)
         self._was_busy, now = is_busy, self.get_time()
-        readings = parse_metrics_by_engine(page, self._ranks)
-        loads = distribute_load(load, [reading.unfinished for reading in readings])
-        for activity, in_flight, reading in zip(activities, loads, readings, strict=True):
-            activity.is_silent = False
-            if is_due:
-                activity.record_reading(reading, now)
-            activity.record_demand(in_flight, reading.unfinished, now)
-            # A request may also wait in the API server.
-            waiting = max(reading.waiting, in_flight - reading.running)
-            activity.overtaken.add_reading(waiting, reading.answered_wait_s, now, activity.tests_in_flight)
+        self._record_demand(activities, load, readings)
         if is_due:
             self._metrics_read_at = now
             self._record_figures(subject, activities, page, now)
@@ -127,8 +148,49 @@ class EngineProgressCheck(RankCheck):
             for activity in starved:
                 activity.record_client_work(self.get_time())
 
+    async def _read_load(self) -> int | None:
+        try:
+            return await read_load(self.context.http, self.params["url"])
+        except FORM_ERRORS:
+            return None
+
+    async def _read_metrics(self, activities: list[EngineActivity]) -> tuple[bytes, list[EngineReading] | None]:
+        """Record the readings, and return them with their page."""
+        request = send_request(self.context.http, "GET", f"{self.params['url']}/metrics", MAX_PAGE_BYTES)
+        try:
+            status, page = await run_with_timeout(request, WAIT_SHARE * LATE_READING_S)
+            if status != 200:
+                raise ValueError(f"HTTP {status}")
+            readings = parse_metrics_by_engine(page, self._ranks)
+        except READ_ERRORS as e:
+            self._record_missing_metrics(activities, describe_request_error(e))
+            return b"", None
+        for activity, reading in zip(activities, readings, strict=True):
+            activity.record_reading(reading, self.get_time())
+        is_as_expected = self.params.get("without_stats") or all(reading.has_metrics for reading in readings)
+        self._metrics_error = "" if is_as_expected else f"{UNREADABLE}: the page has none of the engine"
+        return page, readings
+
+    def _record_missing_metrics(self, activities: list[EngineActivity], reason: str) -> None:
+        self._metrics_error = f"{UNREADABLE}: {reason}"
+        for activity in activities:
+            activity.lacks_metrics = True
+
+    def _record_demand(
+        self, activities: list[EngineActivity], load: int | None, readings: list[EngineReading] | None
+    ) -> None:
+        now = self.get_time()
+        readings = readings or [EngineReading()] * len(activities)
+        loads = distribute_load(load, [reading.unfinished for reading in readings])
+        for activity, in_flight, reading in zip(activities, loads, readings, strict=True):
+            activity.is_silent = False
+            activity.record_demand(in_flight, reading.unfinished, now, is_known=load is not None)
+            # A request may also wait in the API server.
+            waiting = max(reading.waiting, in_flight - reading.running) if reading.has_metrics else 0
+            activity.overtaken.add_reading(waiting, reading.answered_wait_s, now, activity.tests.ledger.in_flight)
+
     def _evaluate(self, activity: EngineActivity, error: str, now: float) -> CheckResult:
-        reading = activity.reading or EngineReading()
+        reading = activity.reading if activity.reading and not activity.lacks_metrics else EngineReading()
         threshold_s = activity.stall_threshold_s
         stalled_s = activity.get_stalled_s(now)
         stuck_s = activity.get_requests_stalled_s(now)
@@ -138,15 +200,21 @@ class EngineProgressCheck(RankCheck):
         requests = f"{activity.client_requests} in flight"
         facts = Measurements(stall_limit_s=limit_s, in_flight=activity.client_requests)
         facts |= Measurements(cache_usage=reading.cache_usage, running=reading.running, waiting=reading.waiting)
+        no_metrics = self._metrics_error or "the server publishes no metrics of its engine"
+        if threshold_s <= stalled_s < limit_s and activity.may_be_in_step(now) and reading.has_metrics and not error:
+            return ok(f"{requests}, making progress in slow steps")
         # Without metrics, only an unanswered canary shows that there is no work.
         if stalled_s >= threshold_s and (reading.has_metrics or activity.missed_canaries or activity.is_silent):
             facts["stalled_s"] = stalled_s
+            if activity.may_hide_queue and stalled_s < limit_s:
+                facts["queued"] = 1
+                return unknown(f"{no_metrics}; restart after {limit_s:.0f} s without an answered test", **facts)
             # A short test that slips through a full KV cache ends the stall, but not the wait of the clients.
             if stuck_s - stalled_s >= threshold_s:
                 facts |= Measurements(requests_stalled_s=stuck_s, backlog_s=activity.get_backlog_s(now))
             return fail(f"no progress for {stalled_s:.0f} s ({error or requests})", **facts)
-        if error or (activity.client_requests and not reading.has_metrics):
-            return unknown(error or f"{requests}; the server publishes no metrics of its engine")
+        if error or (not reading.has_metrics and (activity.client_requests or self._metrics_error)):
+            return unknown(error or no_metrics)
         errors_s = activity.last_error_at - activity.first_error_at
         if activity.client_errors >= CLIENT_ERRORS and errors_s >= threshold_s:
             facts["failing_s"] = errors_s
@@ -182,12 +250,14 @@ class EngineProgressCheck(RankCheck):
                     counter_start, counts = counters
                     self.shared.cache_history.add_sample(name, (subject.instance, counter_start), counts, now)
             router = self.shared.find_router(self.params["group"])
-            engines = zip(names, self._meters, activities, parse_histograms(page, self._ranks), strict=True)
-            for name, meter, activity, histograms in engines:
-                if sample := meter.measure(activity, histograms, router, time.monotonic()):
+            engines = zip(names, self._meters, activities, parse_latencies(page, self._ranks), strict=True)
+            is_sent_twice = router is not None and router.sends_requests_twice
+            for name, meter, activity, latencies in engines:
+                if sample := meter.measure(activity, latencies, time.monotonic(), is_sent_twice=is_sent_twice):
                     self.shared.traffic.add_sample(self.params["group"], name, sample)
 
     async def close(self) -> None:
+        self.shared.owners.pop(self.params["url"], None)
         if self._reading is not None:
             self._reading.cancel()
             await asyncio.gather(self._reading, return_exceptions=True)
@@ -196,7 +266,7 @@ class EngineProgressCheck(RankCheck):
 def _may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
     """A full KV cache and a stuck transfer belong to one rank, so the work of others does not explain them."""
     reading = activity.reading
-    if reading is None or activity.get_stalled_s(now) < activity.stall_threshold_s / 2:
+    if reading is None or activity.lacks_metrics or activity.get_stalled_s(now) < activity.stall_threshold_s / 2:
         return False
     return reading.waiting > 0 and not reading.running and not reading.deferred and reading.cache_usage < FULL_CACHE
 

@@ -59,8 +59,7 @@ class PeriodicCompletionCheck(PromptCheck):
         return replace(self._last, detail=f"{self._last.detail}{reason}")
 
     async def send_test(self, activity: EngineActivity, prompt: Prompt) -> CheckResult:
-        with activity.count_test():
-            result = await probe_server(self.context.http, self.server, prompt)
+        result = await probe_server(self.context.http, self.attach_owner(activity), prompt)
         task = f"test {self.server.url} with the check {self.spec.name}"
         if "refused" in result.measurements:
             FAILURES.add(task, result.detail)

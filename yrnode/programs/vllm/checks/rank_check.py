@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from yrnode.config.router import Router
@@ -19,6 +18,12 @@ from yrnode.programs.vllm.checks.answer_records import AnswerRecords
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, read_engines
+from yrnode.programs.vllm.client.own_requests import GroupTurns, OwnRequests, create_turns
+from yrnode.timing import run_with_timeout
+
+READ_TIMEOUT_S = 4.0
+"""Metrics that do not come must not use up the time of a test."""
 
 
 @dataclass
@@ -26,8 +31,10 @@ class RankContext:
     """What the checks of a node's ranks know together. Each `Callable` takes the name of a group."""
 
     activities: dict[str, EngineActivity] = field(default_factory=dict)
-    canary_locks: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
-    """By group. Held while an idle rank gets a canary, so that only one rank of the group does at a time."""
+    turns: defaultdict[str, GroupTurns] = field(default_factory=lambda: defaultdict(create_turns))
+    """By group, for the owners of its engines."""
+    owners: dict[str, OwnRequests] = field(default_factory=dict)
+    """By the URL of each server with a single engine."""
     answer_records: AnswerRecords = field(default_factory=AnswerRecords)
     cache_history: CacheHistory = field(default_factory=CacheHistory)
     traffic: TrafficHistory = field(default_factory=TrafficHistory)
@@ -56,8 +63,14 @@ class RankContext:
         activity = self.activities.get(component)
         if activity is None or activity.instance != instance:
             longest_stall_s = activity.longest_stall_s if activity else 0.0
-            activity = self.activities[component] = EngineActivity(instance, longest_stall_s=longest_stall_s)
+            group = component.rpartition("/")[0]
+            activity = EngineActivity(instance, tests=OwnRequests(self.turns[group]), longest_stall_s=longest_stall_s)
+            self.activities[component] = activity
         return activity
+
+    def attach_owners(self, servers: Sequence[ModelServer]) -> list[ModelServer]:
+        """Return the servers so that those of this node count a request as a test."""
+        return [replace(server, owner=self.owners.get(server.url)) for server in servers]
 
 
 class RankCheck(Check):
@@ -94,7 +107,25 @@ class PromptCheck(RankCheck):
         return create_server(self.params)
 
     async def read_counts(self) -> CacheCounts | None:
-        return await read_cache_counts(self.context.http, self.server.url, self.server.ranks)
+        reading = read_cache_counts(self.context.http, self.server.url, self.server.ranks)
+        try:
+            return await run_with_timeout(reading, READ_TIMEOUT_S)
+        except READ_ERRORS:
+            return None
+
+    def attach_owner(self, activity: EngineActivity) -> ModelServer:
+        """Return the server so that a request to it counts as a test of this instance."""
+        self.server.owner = activity.tests
+        return self.server
+
+    async def require_room(self, activity: EngineActivity, text: str) -> None:
+        """Call this just before a long prompt is sent. Raises NoRoom."""
+        try:
+            [reading] = await read_engines(self.context.http, self.server.url, self.server.ranks, READ_TIMEOUT_S)
+        except READ_ERRORS:
+            reading = EngineReading()
+        are_stuck = activity.are_requests_stuck(self.get_time())
+        activity.tests.admit_long_prompt(text, reading, clients=activity.client_requests, are_stuck=are_stuck)
 
     def is_due(self, period_s: float) -> bool:
         return self.get_time() - self._sent_at >= period_s

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from random import Random
 
@@ -14,6 +15,7 @@ from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, create_recall
 from yrnode.programs.vllm.checks.answer_requests import Answer, ProbingCheck
 from yrnode.programs.vllm.checks.cache_retrieval import STORE_DELAY_S
 from yrnode.programs.vllm.client.cache_counters import find_external_hit, find_local_hit, read_rise
+from yrnode.programs.vllm.client.own_requests import NoRoom, OwnRequests, Turn
 from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, Hit, PromptLength
 
 Sender = tuple[ProbingCheck, CheckSubject]
@@ -26,37 +28,46 @@ _UNAVAILABLE = 503
 class Recall:
     """One kind of probe, for the ranks of a group on this node. `hit`: of the last probe.
 
-    `senders`: for `shared-cache`, the running check of each engine.
+    `senders`: for `shared-cache`, the running check of each engine. `lack_of_room`: why the last probe was not sent.
     """
 
     length: PromptLength = field(default_factory=PromptLength)
     hit: Hit = Hit.NONE
+    lack_of_room: str = ""
     senders: dict[ProbingCheck, CheckSubject] = field(default_factory=dict)
     _sent_at: float = -math.inf
     _sent_words: int = 0
-    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def is_tested(self) -> bool:
+        return self.length.is_proven and not self.lack_of_room
 
     @property
     def is_cheap(self) -> bool:
         """It has hits with the first length, so it can be sent as often as any other kind."""
-        return self.length.is_proven and self.length.worked <= FIRST_WORDS
+        return self.is_tested and self.length.worked <= FIRST_WORDS
 
-    def is_due(self, now: float, period_s: float) -> bool:
+    def is_due(self, tests: OwnRequests, now: float, period_s: float) -> bool:
         """A new length is tried at once. After that, a longer prompt is sent as much less often as it costs more."""
         length = self.length
         length.resume(now)
         if not length.is_long:
             return True
         is_due = length.words != self._sent_words or now - self._sent_at >= period_s * length.cost
-        return is_due and not self._lock.locked()
+        return is_due and tests.is_free(Turn.LENGTHENED)
 
     async def send(self, random: Random, first: Sender, second: Sender, is_calibrated: bool) -> Answer:
         """The answer is wrong only if the same prompt was answered rightly before. If the hits may be those of
         clients, a wrong answer counts, and a right one if the kind `is_calibrated`."""
-        if not self.length.is_long:
-            return await self._send_twice(random, first, second, is_calibrated)
-        async with self._lock:
-            return await self._send_twice(random, first, second, is_calibrated)
+        check, subject = second
+        tests = check.get_activity(subject).tests
+        self.lack_of_room = ""
+        try:
+            async with tests.take_turn(Turn.LENGTHENED) if self.length.is_long else nullcontext():
+                return await self._send_twice(random, first, second, is_calibrated)
+        except NoRoom as e:
+            self.lack_of_room = str(e)
+            return _UNTESTED
 
     async def _send_twice(self, random: Random, first: Sender, second: Sender, is_calibrated: bool) -> Answer:
         check, subject = second
@@ -87,13 +98,14 @@ class Recall:
         check, subject = sender
         if not check.may_send(subject):
             return Answer(Outcome.UNANSWERED)
-        answer = Answer(Outcome.UNANSWERED)
         try:
             answer = await check.send_probe(subject, probe)
-        finally:
-            # The probe is cancelled if the engine has died of the prompt.
-            if answer.outcome is Outcome.UNANSWERED:
-                self.length.record_no_answer(words, is_late=answer.is_late or answer.status == _UNAVAILABLE)
+        except asyncio.CancelledError:
+            # The engine may have died of the prompt.
+            self.length.record_no_answer(words, is_late=False)
+            raise
+        if answer.outcome is Outcome.UNANSWERED:
+            self.length.record_no_answer(words, is_late=answer.is_late or answer.status == _UNAVAILABLE)
         if answer.status == _BAD_REQUEST:
             self.length.record_rejection(words)
             return _UNTESTED

@@ -99,7 +99,7 @@ class ResumeCheck(PromptCheck):
             prefill = servers[0].with_default_key(self.server)
             prompt = await handshake.prefill_prompt(http, prefill, self.spec.timeout_s / 4, prompt)
         prompt = completion.Prompt(text, {**prompt.fields, "stream": True, "ignore_eos": True})
-        with self.get_activity(subject).count_test(TOKENS):
-            status, body = await completion.request_completion(http, self.server, prompt, TOKENS)
+        server = self.attach_owner(self.get_activity(subject))
+        status, body = await completion.request_completion(http, server, prompt, TOKENS)
         lines = str(body).encode().split(b"\n")
         return status, [line.removeprefix(marks.PREFIX) for line in lines if line.startswith(marks.PREFIX)]

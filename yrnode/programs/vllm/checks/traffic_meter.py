@@ -3,39 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
-from yrnode.config.router import Router
 from yrnode.explain.status.traffic_history import TrafficSample
 from yrnode.model.traffic import Flow
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
-from yrnode.programs.vllm.client.engine_metrics import EngineReading, split_by_engine, sum_values
+from yrnode.programs.vllm.client.engine_metrics import split_by_engine, sum_values
+from yrnode.programs.vllm.client.request_ledger import Counts, count_short_requests
 
 _FIRST_TOKENS = b"vllm:time_to_first_token_seconds_bucket{"
 _GAPS = b"vllm:inter_token_latency_seconds_count{"
 _GAPS_S = b"vllm:inter_token_latency_seconds_sum{"
-_MAX_TOKENS = b"vllm:request_params_max_tokens_bucket{"
 _PROMPT_TOKENS = b"vllm:prompt_tokens_total{"
-_NAMES = (_FIRST_TOKENS, _GAPS, _GAPS_S, _MAX_TOKENS, _PROMPT_TOKENS)
-ROUTER_TESTS_AHEAD = 2
-"""A router's test does not keep its period exactly."""
+_NAMES = (_FIRST_TOKENS, _GAPS, _GAPS_S, _PROMPT_TOKENS)
 
 
-@dataclass(frozen=True)
-class Histograms:
-    """`latencies`: only the times of tokens, and the prompts. `short_requests`: those for a single token."""
-
-    latencies: Flow
-    short_requests: float
-
-
-def parse_histograms(page: bytes, ranks: Sequence[int]) -> list[Histograms]:
-    """Those of each engine as in `split_by_engine`. Raises ValueError."""
+def parse_latencies(page: bytes, ranks: Sequence[int]) -> list[Flow]:
+    """The times of tokens, and the prompts, of each engine as in `split_by_engine`. Raises ValueError."""
     lines = [line for line in page.split(b"\n") if line.startswith(_NAMES)]
     return [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
 
 
-def _parse_engine(lines: list[bytes]) -> Histograms:
+def _parse_engine(lines: list[bytes]) -> Flow:
     cumulative: dict[str, float] = {}
     for line in lines:
         if line.startswith(_FIRST_TOKENS):
@@ -45,54 +34,49 @@ def _parse_engine(lines: list[bytes]) -> Histograms:
     below = (0.0, *(cumulative[bound] for bound in bounds))
     buckets = {bound: cumulative[bound] - lower for bound, lower in zip(bounds, below, strict=False)}
     gaps = Flow(token_gaps=sum_values(lines, _GAPS), token_gaps_s=sum_values(lines, _GAPS_S), first_tokens=buckets)
-    flow = replace(gaps, prompt_tokens=sum_values(lines, _PROMPT_TOKENS))
-    return Histograms(flow, sum_values(lines, _MAX_TOKENS, b'le="1.0"'))
+    return replace(gaps, prompt_tokens=sum_values(lines, _PROMPT_TOKENS))
 
 
 class TrafficMeter:
     """For one instance, because the counters of the next one begin at 0."""
 
     def __init__(self) -> None:
-        self._previous: tuple[float, EngineReading, Histograms] | None = None
-        self._router_tests_due = float("inf")
+        self._previous: tuple[float, Flow] | None = None
+        self._first_steps = Counts()
+        """Of requests that are sent twice, as far as the ledger still holds them back."""
+        self._held_latencies = Flow()
+        """The first tokens that may be those of tests in flight."""
 
     def measure(
-        self, activity: EngineActivity, histograms: Histograms, router: Router | None, now: float
+        self, activity: EngineActivity, latencies: Flow, now: float, *, is_sent_twice: bool = False
     ) -> TrafficSample | None:
-        """Call this after each reading of `activity`. None for the first one, and without metrics of the engine.
+        """Call this after each reading of `activity`. None unless this one and the previous one have metrics.
 
-        `router`: the one in front of this engine.
+        `is_sent_twice`: the router sends each request for a single token first.
         """
-        reading = activity.reading or EngineReading()
-        previous, self._previous = self._previous, (now, reading, histograms)
-        if previous is None or not reading.has_metrics:
+        reading = None if activity.lacks_metrics else activity.reading
+        previous = self._previous
+        self._previous = (now, latencies) if reading else None
+        if previous is None or reading is None:
             return None
-        since, before, old = previous
-        rise = activity.rise
-        own_tests = reading.successes - before.successes - rise.requests
-        short = histograms.short_requests - old.short_requests - activity.short_tests
-        # Not every kind of request has max_tokens. Tokens alone mislead, because tests may take those of clients.
-        are_all_short = rise.tokens <= rise.requests and (rise.requests <= 1 or not histograms.short_requests)
-        short = rise.requests if are_all_short else min(max(0.0, short), rise.requests)
-        periods = (now - since) / activity.router_period_s
-        of_router = self._take_router_requests(short, router, periods) if router else 0.0
-        # A failure in the engine may also be a response with status 5xx.
-        engine_errors = reading.engine_errors - before.engine_errors
-        errors = min(rise.errors, max(engine_errors, reading.errors - before.errors - engine_errors))
-        counts = Flow(rise.requests - of_router, max(0.0, rise.tokens - of_router))
+        since, old_latencies = previous
+        ledger = activity.tests.ledger
+        shares = ledger.shares
+        first_steps = shares.clients.short_requests if is_sent_twice else 0.0
+        self._first_steps += count_short_requests(first_steps)
+        clients = shares.clients - self._first_steps
+        self._first_steps -= shares.clients
+        tests = shares.tests.requests + first_steps
+        times = self._remove_tests(latencies + old_latencies * -1, tests, ledger.in_flight)
+        counts = Flow(clients.requests, clients.tokens, clients.errors)
         if counts.requests or counts.tokens:
-            counts += (histograms.latencies + old.latencies * -1).drop_fastest(own_tests + of_router)
+            counts += times
         running = min(reading.running, activity.client_requests)
         waiting = activity.client_requests - running
-        return TrafficSample(since, now, replace(counts, errors=errors), running, waiting, reading.cache_usage)
+        return TrafficSample(since, now, counts, running, waiting, reading.cache_usage)
 
-    def _take_router_requests(self, short_requests: float, router: Router, periods: float) -> float:
-        """Other nodes send the tests, so they are recognized by their single token, up to their rate."""
-        if router.is_sample_proxy and not router.prefill_groups:
-            # It sends each request to a replica twice, first as a prefill.
-            return short_requests
-        routers = len(router.all_nodes)
-        due = min(self._router_tests_due, routers * ROUTER_TESTS_AHEAD) + routers * periods if periods else 0.0
-        taken = min(short_requests, int(due))
-        self._router_tests_due = due - taken
-        return taken
+    def _remove_tests(self, rise: Flow, ended: float, in_flight: int) -> Flow:
+        unexplained = (self._held_latencies + rise).drop_fastest(ended)
+        clients = unexplained.drop_fastest(in_flight)
+        self._held_latencies = unexplained + clients * -1
+        return clients

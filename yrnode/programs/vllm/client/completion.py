@@ -18,6 +18,8 @@ from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknow
 from yrnode.model.json_text import decode_body
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error, send_request
+from yrnode.programs.vllm.client.own_requests import OwnRequests
+from yrnode.programs.vllm.client.request_ledger import RequestLedger
 from yrnode.programs.vllm.client.server_kinds import (
     CHAT,
     COMPLETION,
@@ -54,6 +56,8 @@ class ModelServer:
     is_encoder: bool = False
     first_rank: int = 0
     """With hybrid balancing, a request counts the engines from the server's first one, and the metrics from 0."""
+    owner: OwnRequests | None = field(default=None, compare=False, repr=False)
+    """None unless this process also watches the engine."""
     kind: ServerKind | None = field(default=None, init=False, compare=False, repr=False)
     """None until it has answered a test request that was sent with this object."""
 
@@ -164,8 +168,12 @@ async def _request_kind(
     url = f"{server.url}{kind.path}?probe=yrnode"
     # Some models return a vector for each token.
     limit = MAX_ANSWER_BYTES if kind.generates else MAX_PAGE_BYTES
-    status, body = await send_request(http, "POST", url, limit, headers=server.headers, **content)
-    return status, decode_body(body)
+    ledger = server.owner.ledger if server.owner else RequestLedger()
+    with ledger.count(request.get("max_tokens", 1)) as entry:
+        status, data = await send_request(http, "POST", url, limit, headers=server.headers, **content)
+        body = decode_body(data)
+        entry.record_response(status, _read_usage(body, "completion_tokens"))
+    return status, body
 
 
 def _build_form(request: Mapping[str, Any]) -> aiohttp.FormData:
@@ -186,10 +194,14 @@ def create_long_prompt(words: int, seed: int | None = None) -> Prompt:
 
 def count_prompt_tokens(body: Any) -> int:
     """As the server has counted them, 0 if the answer does not have the number."""
+    return _read_usage(body, "prompt_tokens") or 0
+
+
+def _read_usage(body: Any, key: str) -> int | None:
     try:
-        return int(body["usage"]["prompt_tokens"])
+        return int(body["usage"][key])
     except FORM_ERRORS:
-        return 0
+        return None
 
 
 def evaluate_completion(

@@ -6,6 +6,8 @@ Only a fixed list of counters is used, because several others rise while nothing
 from __future__ import annotations
 
 import asyncio
+import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,13 +17,17 @@ import aiohttp
 from yrnode.model.json_text import parse_json
 from yrnode.model.versions import is_before
 from yrnode.programs.base.checks.http import send_request
+from yrnode.programs.vllm.client.request_ledger import Counts
 from yrnode.store.http_responses import MAX_PAGE_BYTES
 from yrnode.timing import run_with_timeout
 
-READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)
+READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError, OverflowError)
 _RUNNING = b"vllm:num_requests_running{"
 _WAITING_REASONS = b"vllm:num_requests_waiting_by_reason{"
 _FINISHED = b"vllm:request_success_total{"
+_MAX_TOKENS = b"vllm:request_params_max_tokens_bucket{"
+_CACHE_CONFIG = b"vllm:cache_config_info{"
+_NUMERIC_LABEL = re.compile(rb'[{,](\w+)="(\d+)"')
 _HTTP = b"http_requests_total{"
 
 
@@ -33,6 +39,7 @@ class EngineReading:
     with status 2xx, also to clients that have left; None if not known. `answered_wait_s`: the sum of all times to a
     first token. `deferred`: those of the waiting requests that wait for a KV transfer. `errors`: `engine_errors`, and
     responses with status 5xx. `has_waiting_reasons`: without them, as in vLLM 0.18, `deferred` is always 0.
+    `short_requests`: finished ones for a single token. `cache_tokens`: the size of the KV cache, if it is known.
     """
 
     has_metrics: bool = False
@@ -48,10 +55,26 @@ class EngineReading:
     deferred: int = 0
     cache_usage: float = 0.0
     has_waiting_reasons: bool = False
+    short_requests: float = 0.0
+    cache_tokens: float = math.inf
 
     @property
     def unfinished(self) -> int:
         return self.running + self.waiting
+
+    def count_rise_since(self, before: EngineReading) -> Counts:
+        tokens = self.tokens - before.tokens
+        requests = self.successes - before.successes
+        # The API server may fail after the engine has finished.
+        successes = requests if self.answers is None else min(requests, self.answers - (before.answers or 0))
+        short_requests = self.short_requests - before.short_requests
+        # Not every kind of request has max_tokens.
+        if not self.short_requests and tokens <= requests:
+            short_requests = requests
+        # A failure in the engine may also be a response with status 5xx.
+        engine_errors = self.engine_errors - before.engine_errors
+        errors = max(engine_errors, self.errors - before.errors - engine_errors)
+        return Counts(*(max(0.0, rise) for rise in (tokens, requests, successes, short_requests, errors)))
 
     def has_computed_since(self, before: EngineReading) -> bool:
         if self.tokens > before.tokens or self.successes > before.successes:
@@ -67,7 +90,8 @@ def parse_engine_metrics(page: bytes) -> EngineReading:
 
 def parse_metrics_by_engine(page: bytes, ranks: Sequence[int]) -> list[EngineReading]:
     """The reading of each engine, or one of all engines together if `ranks` is empty. Raises ValueError."""
-    lines = [line for line in page.split(b"\n") if line.startswith((b"vllm:", _HTTP)) and b"_bucket{" not in line]
+    lines = [line for line in page.split(b"\n") if line.startswith((b"vllm:", _HTTP))]
+    lines = [line for line in lines if b"_bucket{" not in line or line.startswith(_MAX_TOKENS)]
     readings = [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
     if not ranks:
         return readings
@@ -110,7 +134,17 @@ def _parse_engine(lines: list[bytes]) -> EngineReading:
         deferred=int(add(_WAITING_REASONS, b'"deferred"')),
         cache_usage=add(b"vllm:kv_cache_usage_perc{"),
         has_waiting_reasons=any(line.startswith(_WAITING_REASONS) for line in lines),
+        short_requests=add(_MAX_TOKENS, b'le="1.0"'),
+        cache_tokens=_parse_cache_tokens(lines),
     )
+
+
+def _parse_cache_tokens(lines: list[bytes]) -> float:
+    """Earlier releases report only the blocks."""
+    config = next((line for line in lines if line.startswith(_CACHE_CONFIG)), b"")
+    labels = {name.decode(): float(value) for name, value in _NUMERIC_LABEL.findall(config)}
+    in_blocks = labels.get("num_gpu_blocks", 0) * labels.get("block_size", 0)
+    return labels.get("kv_cache_size_tokens") or in_blocks or math.inf
 
 
 async def read_page(http: aiohttp.ClientSession, url: str) -> bytes | None:

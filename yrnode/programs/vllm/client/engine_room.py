@@ -9,14 +9,21 @@ from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.vllm.client.engine_metrics import EngineReading
 
 
-def describe_lack_of_room(reading: EngineReading, *, are_requests_stuck: bool = False) -> str:
+def describe_lack_of_room(
+    reading: EngineReading, tokens: int = 0, *, clients: int = 0, are_requests_stuck: bool = False
+) -> str:
     """Return why the engine must get no long prompt now, or an empty string.
 
     Requests that wait for a KV transfer are no reason, because a test of the cache may show why they are stuck.
+    `tokens`: the most that the prompt may have. `clients`: their requests at the API server.
     `are_requests_stuck`: earlier readings have shown that later requests overtake the waiting ones.
     """
+    if clients and not reading.has_metrics:
+        return "the engine has requests, and no metrics show whether it has room"
     if reading.cache_usage >= FULL_CACHE:
         return "the engine's KV cache is nearly full"
+    if reading.cache_usage > 0 and tokens > (1 - reading.cache_usage) * reading.cache_tokens:
+        return "the prompt may not fit into the engine's free blocks"
     if reading.has_waiting_reasons:
         has_queue = reading.waiting > reading.deferred
     else:

@@ -8,6 +8,7 @@ Then the ranks get long prompts (`cache_verification.py`).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -38,7 +39,7 @@ from yrnode.programs.vllm.client.completion import (
     request_token,
 )
 from yrnode.programs.vllm.client.connector import ServerConnector
-from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_engines
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, read_engines, read_load
 from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE, send_test_request
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ENCODER
@@ -95,7 +96,7 @@ class RankToVerify:
         prompt = completion.create_long_prompt(words, seed)
         try:
             async with _open_session() as http:
-                if reason := await _find_lack_of_room(http, self.server):
+                if reason := await _find_lack_of_room(http, self.server, prompt.text):
                     return PromptResult(withheld=reason)
                 request = request_completion(http, self.server, prompt, 2, chat=self.server.kind is CHAT)
                 status, body = await run_with_timeout(request, timeout_s)
@@ -253,15 +254,19 @@ def _open_session() -> aiohttp.ClientSession:
     return open_session(ServerConnector(), TIMEOUT_S)
 
 
-async def _find_lack_of_room(http: aiohttp.ClientSession, server: ModelServer) -> str:
-    """Return why the server must get no long prompt now. A server without usable metrics gets it."""
+async def _find_lack_of_room(http: aiohttp.ClientSession, server: ModelServer, text: str) -> str:
+    """Return why the server must get no long prompt now."""
     try:
         [reading] = await read_engines(http, server.url, server.ranks, METRICS_TIMEOUT_S)
     except asyncio.TimeoutError:
         return f"its metrics did not arrive within {METRICS_TIMEOUT_S:g} s"
     except READ_ERRORS:
-        return ""
-    return describe_lack_of_room(reading)
+        reading = EngineReading()
+    clients = None
+    if not reading.has_metrics:
+        with contextlib.suppress(*READ_ERRORS):
+            clients = await run_with_timeout(read_load(http, server.url), METRICS_TIMEOUT_S)
+    return describe_lack_of_room(reading, len(text), clients=clients or 0)
 
 
 async def _check_routers(http: aiohttp.ClientSession, routers: Sequence[ModelServer]) -> str:

@@ -274,6 +274,8 @@ def _build_checks(
     )
     if ranks:
         prompts["ranks"] = load["ranks"] = ranks
+    if parse_flags(args).get("disable-log-stats"):
+        load["without_stats"] = True
     # Each request to a prefill rank has a single token, as the router's test has.
     if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
         load["router_period_s"] = _get_router_test_period_s(host.cluster)

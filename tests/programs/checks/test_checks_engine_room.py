@@ -1,0 +1,49 @@
+"""When an engine gets a long test prompt."""
+
+from dataclasses import replace
+
+import pytest
+
+from yrnode.programs.vllm.client.engine_metrics import EngineReading, parse_engine_metrics
+from yrnode.programs.vllm.client.own_requests import NoRoom, OwnRequests
+
+BUSY = EngineReading(True, running=4, cache_usage=0.5, has_waiting_reasons=True)
+OLD = replace(BUSY, waiting=3, has_waiting_reasons=False)
+CASES = {
+    "busy": (BUSY, {}, ""),
+    "nearly full": (replace(BUSY, cache_usage=0.8), {}, "nearly full"),
+    "full of stuck requests": (replace(BUSY, cache_usage=0.9), {"are_stuck": True}, "nearly full"),
+    "it just fits": (replace(BUSY, cache_tokens=2000), {}, ""),
+    "it does not fit": (replace(BUSY, cache_tokens=1900), {}, "free blocks"),
+    "an empty small cache": (replace(BUSY, cache_usage=0, cache_tokens=900), {}, ""),
+    "a queue": (replace(BUSY, waiting=3, deferred=2), {}, "queue"),
+    "stuck transfers": (replace(BUSY, waiting=3, deferred=3), {}, ""),
+    "no reasons": (OLD, {}, "queue"),
+    "no reasons, and nothing runs": (replace(OLD, running=0), {}, ""),
+    "no reasons, and others overtake": (OLD, {"are_stuck": True}, ""),
+    "no metrics": (EngineReading(), {}, "no metrics"),
+    "no metrics and no clients": (EngineReading(), {"clients": 0}, ""),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_long_prompt_needs_room(name):
+    reading, facts, reason = CASES[name]
+    refusal = ""
+    try:
+        OwnRequests().admit_long_prompt("x" * 1000, reading, **{"clients": 7, "are_stuck": False} | facts)
+    except NoRoom as e:
+        refusal = str(e)
+    assert reason in refusal if reason else not refusal
+
+
+@pytest.mark.parametrize(
+    ("labels", "tokens"),
+    [
+        ('block_size="128",mamba_block_size="9",num_gpu_blocks="32",num_gpu_blocks_override="7"', 4096),
+        ('block_size="128",kv_cache_size_tokens="1000",num_gpu_blocks="32"', 1000),
+        ('block_size="128",kv_cache_size_tokens="None",num_gpu_blocks="None"', float("inf")),
+    ],
+)
+def test_the_size_of_the_cache(labels, tokens):
+    assert parse_engine_metrics(f"vllm:cache_config_info{{{labels}}} 1.0".encode()).cache_tokens == tokens
