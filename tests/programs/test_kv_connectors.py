@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.programs.conftest import HostOf, by_name, flags
 from tests.support.rendering import compute_group_digest
+from yrnode.config.load import parse_cluster_file
+from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.ports import list_group_port_usages
+from yrnode.model.errors import UsageError
 from yrnode.programs.vllm.spec import rank_spec
 
 PD = """
@@ -37,6 +41,7 @@ nodes: {{n0: {{address: 10.0.0.1}}}}
 groups: {{s: {{ranks: {{n0: 2}}, model: m, role: {role}, kv_connector: {{ascend_store: {{}}}}}}}}
 """
 MOONCAKE = "mooncake: {kv_port: 30100}"
+POLICY = "extra: {kv_load_failure_policy: recompute}"
 
 
 def transfer(host_of: HostOf, rank: str, node: str, p: str = MOONCAKE, d: str = MOONCAKE) -> Any:
@@ -164,3 +169,39 @@ def test_later_keys_change_the_digest_only_if_they_are_used(create_host: HostOf)
     # As release 0.2.0 computes it.
     assert compute("", "") == compute("connector: MooncakeConnectorV1", "client: {}") == "6a63e6794beb"
     assert len({compute("", ""), compute("connector: Other", ""), compute("", "client: {a: 1}")}) == 3
+
+
+@pytest.mark.parametrize("parts", [MOONCAKE, "ascend_store: {}", f"{MOONCAKE}, ascend_store: {{}}"])
+def test_further_keys_go_to_the_top_of_the_json(create_host: HostOf, parts: str) -> None:
+    without, found = (transfer(create_host, "rank/p/0", "n0", p=p, d=parts) for p in (parts, f"{parts}, {POLICY}"))
+    assert found == {**without, "kv_load_failure_policy": "recompute"}
+
+
+def test_further_keys_need_a_rollout_and_the_fourth_version(create_host: HostOf) -> None:
+    texts = [PD.format(p=p, d=MOONCAKE) for p in (MOONCAKE, f"{MOONCAKE}, {POLICY}")]
+    old, new = (create_host(text).cluster for text in texts)
+    assert compute_group_digest(old, "p") != compute_group_digest(new, "p")
+    assert find_newer_settings(new, texts[1], "0.3.0", {}) == {"groups.p.kv_connector.extra": "0.4.0"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "advice"),
+    [
+        (POLICY, "it needs mooncake or ascend_store"),
+        (f"{MOONCAKE}, kv_load_failure_policy: recompute", "write extra: {kv_load_failure_policy: "),
+        (f"{MOONCAKE}, extra: {{kv_role: kv_both}}", "it follows from groups.p.role"),
+        (f"{MOONCAKE}, extra: {{engine_id: a}}", "it follows from groups.p.kv_connector.mooncake.engine_id"),
+        (f"{MOONCAKE}, extra: {{kv_connector_extra_config: {{a: 1}}}}", "in extra of mooncake or ascend_store"),
+    ],
+)
+def test_a_further_key_that_cannot_work_is_rejected(create_host: HostOf, keys: str, advice: str) -> None:
+    with pytest.raises(UsageError) as caught:
+        create_host(PD.format(p=keys, d=MOONCAKE if MOONCAKE in keys else ""))
+    (line,) = caught.value.lines
+    assert advice in line
+
+
+def test_a_policy_inside_one_connector_gets_a_warning(tmp_path: Path) -> None:
+    text = PD.format(p=f"ascend_store: {{{POLICY}}}", d=f"ascend_store: {{}}, {POLICY}")
+    (warning,) = parse_cluster_file(text.encode(), "c.yaml", tmp_path).warnings
+    assert warning.endswith("move it to groups.p.kv_connector.extra")

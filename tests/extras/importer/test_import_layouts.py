@@ -230,7 +230,7 @@ def test_all_on_localhost_is_one_node(convert: Import) -> None:
     [
         (mooncake("producer", 37000), True),
         (mooncake("producer", 37000, prefill_ranks=2), False),
-        (mooncake("producer", 37000, kv_buffer_device="npu"), False),
+        (mooncake("producer", 37000, kv_buffer_device="npu"), True),
     ],
 )
 def test_mooncake_gets_its_key_if_that_gives_the_same_json(convert: Import, flag: str, has_key: bool) -> None:
@@ -240,6 +240,37 @@ def test_mooncake_gets_its_key_if_that_gives_the_same_json(convert: Import, flag
         (has_key, "decode"),
         (has_key, "prefill"),
     ]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_further_keys_of_the_json_become_extra(convert: Import, is_nested: bool) -> None:
+    further = {"kv_load_failure_policy": "recompute", "enable_permute_local_kv": False}
+    files = {}
+    for host, role in ((A, "producer"), (B, "consumer")):
+        common = {"kv_role": f"kv_{role}"}
+        config = {
+            "kv_connector": "AscendStoreConnector",
+            **common,
+            "kv_connector_extra_config": {"backend": "yuanrong"},
+        }
+        if is_nested:
+            parts = [json.loads(mooncake(role, 37000).split("'")[1]), config]
+            config = {"kv_connector": "MultiConnector", **common, "kv_connector_extra_config": {"connectors": parts}}
+        files[f"{host}/run.sh"] = f"vllm serve /m --kv-transfer-config '{json.dumps(config | further)}'"
+    assert [group["kv_connector"]["extra"] for group in convert(files)["groups"].values()] == [further, further]
+
+
+@pytest.mark.parametrize(
+    ("query", "note"),
+    [
+        ("ifconfig | grep -B1 10.1.0 | head -1", ""),
+        ("ip -o addr | grep 10.1.0", ""),
+        ("cat /etc/nic", "is not known"),
+    ],
+)
+def test_a_search_for_the_interface_is_left_to_yrnode(convert: Import, query: str, note: str) -> None:
+    file = convert({f"{A}/run.sh": f"nic=$({query})\nexport HCCL_SOCKET_IFNAME=$nic\nvllm serve /m"}, note)
+    assert "IFNAME" not in file["text"]
 
 
 def test_similar_groups_share_their_flags(convert: Import) -> None:
