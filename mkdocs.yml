@@ -15,6 +15,7 @@ nav:
   - index.md
   - Tutorials:
       - tutorials/demo.md
+      - tutorials/trial.md
       - tutorials/first-machine.md
       - tutorials/several-machines.md
   - How-to guides:
@@ -63,6 +64,7 @@ nav:
       - explanation/measurements.md
   - 中文:
       - tutorials/demo.zh.md
+      - tutorials/trial.zh.md
       - tutorials/first-machine.zh.md
       - tutorials/several-machines.zh.md
       - runbook.zh.md

@@ -31,8 +31,9 @@ def test_a_complete_import_exits_with_0_and_passes_the_check(run_main, tmp_path:
 def test_several_nodes_lead_to_certificates_and_three_members(run_main) -> None:
     code, out, err = run_main("import", *sorted((SCRIPTS / "pd").rglob("*.sh")))
     assert (code, "  nodes: [p0, p1, p2] " in out, "  tls: /etc/yrnode/certs " in out) == (0, True, True)
-    script, members, certificates, check = err.splitlines()[:4]
-    assert script.startswith("next: copy load_balance_proxy_server_example.py to /etc/yrnode/load_balance_proxy")
+    script, _, members, trial, switch, certificates, check = err.splitlines()[:7]
+    assert script == "next: put load_balance_proxy_server_example.py beside the cluster file"
+    assert (": yrnode check --all --trial " in trial, ": yrnode deploy " in switch) == (True, True)
     assert members.startswith("next: install etcd on p0, p1, p2; several members need another etcd than 3.5.0")
     assert (certificates.endswith(": yrnode certs --shared"), check.endswith(": yrnode check")) == (True, True)
 

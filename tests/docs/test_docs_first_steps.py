@@ -23,7 +23,10 @@ from tests.support.waiting import scale, wait_until
 from yrnode.cli.main import create_parser
 from yrnode.programs.base.spec.environment import filter_environment
 
-HOST_PAGES = ("README.md", *(f"docs/tutorials/{name}.md" for name in ("demo", "first-machine", "several-machines")))
+HOST_PAGES = (
+    "README.md",
+    *(f"docs/tutorials/{name}.md" for name in ("demo", "trial", "first-machine", "several-machines")),
+)
 CONTAINERS = "docs/guides/containers.md"
 _CODE = re.compile(r"```(\w*)\n(.*?)```|`([^`\n]+)`", re.DOTALL)
 

@@ -22,9 +22,12 @@ class SteadyClient:
     `prefix`: of every prompt. A long one is read from the cache.
     """
 
-    def __init__(self, url: str, model: str = "demo", stream_tokens: int = 40, prefix: str = "") -> None:
+    def __init__(
+        self, url: str, model: str = "demo", stream_tokens: int = 40, prefix: str = "", period_s: float = PERIOD_S
+    ) -> None:
         self._url, self._model, self._stream_tokens = f"{url}/v1/completions", model, stream_tokens
         self._prefix = prefix
+        self._period_s = period_s
         self.sent = self.completed = 0
         self.failed: list[str] = []
         self.cut: list[str] = []
@@ -49,7 +52,7 @@ class SteadyClient:
             while not self._done.is_set():
                 tasks.append(asyncio.create_task(self._send_request(http, self.sent)))
                 self.sent += 1
-                await asyncio.sleep(PERIOD_S)
+                await asyncio.sleep(self._period_s)
             await asyncio.gather(*tasks)
 
     async def _send_request(self, http: aiohttp.ClientSession, number: int) -> None:

@@ -24,7 +24,7 @@ def run(args: argparse.Namespace) -> int:
     result = import_scripts(args.files, args.deployment)
     notes = result.notes
     proof = prove_import(result.text, result.processes, notes)
-    steps = [*list_copy_steps(proof.relative_scripts), *result.next_steps, *list_image_steps(result.processes)]
+    steps = [*list_copy_steps(proof.relative_scripts), *list_image_steps(result.processes), *result.next_steps]
     answer = {
         "file": result.text,
         **{kind: list(map(asdict, dict.fromkeys(found))) for kind, found in vars(notes).items()},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.config.layout import list_node_servers
@@ -11,7 +12,8 @@ from yrnode.extras.deploy.site import Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import sanitize_text
 from yrnode.programs.router.router_spec import find_prompt_hazard
-from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, VerificationReport
+from yrnode.programs.vllm.client.cache_verification import NO_SECOND_RANK
+from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankReport, VerificationReport
 from yrnode.programs.vllm.preflight import npus
 
 TOOL_TIMEOUT_S = 10
@@ -30,11 +32,18 @@ def verify_hosts(site: Site) -> VerificationReport:
             gaps[node.name] = sanitize_text(e)
     hazard = find_prompt_hazard(site.cluster)
     return VerificationReport(
-        ranks=tuple(rank for report in reports.values() for rank in report.ranks),
+        ranks=tuple(_explain_single_rank(rank) for report in reports.values() for rank in report.ranks),
         router=f"not tested: {hazard}" if hazard else _join_router_results(reports),
         cluster_ranks=sum(len(list_node_servers(site.cluster, name)) for name in site.cluster.nodes),
         gaps=gaps,
     )
+
+
+def _explain_single_rank(rank: RankReport) -> RankReport:
+    """The report may show a second rank, but on another node."""
+    if rank.external_cache != NO_SECOND_RANK:
+        return rank
+    return replace(rank, external_cache=f"{NO_SECOND_RANK}, in a trial on one node")
 
 
 def _join_router_results(reports: dict[str, VerificationReport]) -> str:

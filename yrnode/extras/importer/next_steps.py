@@ -13,7 +13,7 @@ SEVERAL_MEMBERS = "several members need another etcd than 3.5.0 to 3.5.2, which 
 
 
 def list_copy_steps(relative_scripts: Iterable[str]) -> list[str]:
-    return [f"copy {script} to {CLUSTER_FILE.parent / script} on the router's node" for script in relative_scripts]
+    return [f"put {script} beside the cluster file" for script in relative_scripts]
 
 
 def list_image_steps(processes: Iterable[StartedProcess]) -> list[str]:
@@ -33,11 +33,15 @@ def list_next_steps(etcd: YamlTable) -> list[str]:
         steps.append(f"install etcd on {', '.join(members)}; {SEVERAL_MEMBERS}")
     if "external" in etcd:
         steps.append(f"let etcd require client certificates, and name them in etcd.tls; until then {DANGER}")
-    save = f"save the file as {CLUSTER_FILE}"
+    steps += [
+        "before you stop the scripts, check the hosts: yrnode check --all --trial --config cluster.yaml",
+        "to switch, stop the scripts, and run: yrnode deploy cluster.yaml",
+    ]
+    save = f"to switch without ssh, save the file as {CLUSTER_FILE}"
     if "tls" not in etcd:
         return [*steps, f"{save} on each node, and run there: yrnode check"]
     return [
         *steps,
         f"{save} on one node, and create etcd's certificates, without which {DANGER}: yrnode certs --shared",
-        "copy the file and the certificates to all nodes, and run on each: yrnode check",
+        "then copy the file and the certificates to all nodes, and run on each: yrnode check",
     ]

@@ -29,6 +29,7 @@ SEED_BITS = 56
 TIMED_OUT = "long prompt timed out"
 UNAVAILABLE = "long prompt: HTTP 503"
 NO_HIT = "no hit for a prompt that "
+NO_SECOND_RANK = f"{NOT_TESTED}it needs two working ranks with the same model and block format"
 
 
 @dataclass(frozen=True)
@@ -227,7 +228,7 @@ class CacheVerification:
         if member.hit is Hit.PROVEN:
             return "ok"
         if not self._is_testable or (any(source.error for source in self._sources) and not length.is_proven):
-            return f"{NOT_TESTED}it needs two working ranks with the same model and block format"
+            return NO_SECOND_RANK
         if busy := next((m for m in (member, *self._sources) if m.withheld), None):
             return f"{NOT_TESTED}{busy.rank.name} is busy"
         must_hit = length.is_proven or self._is_long_enough or (length.is_exhausted and self._longest_must_hit)
