@@ -25,6 +25,7 @@ from yrnode.model.text import sanitize_text
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import node_differences, secret_files
 from yrnode.programs.base.checks.address import check_address
+from yrnode.programs.base.preflight import ports
 from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
 from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
 from yrnode.programs.etcd import host_checks
@@ -74,6 +75,8 @@ def run(args: argparse.Namespace) -> int:
         print("\n".join(e.lines), file=sys.stderr)
         return 2
     notes += describe_file_difference(args)
+    if not args.trial and any(f.name == ports.NAME and f.severity == "blocker" for f in findings):
+        notes.append("if your old deployment still serves on the ports below, leave it running and add --trial")
     blockers = [finding.line for finding in findings if finding.severity == "blocker"]
     result: HostCheckJson = {
         "ok": not blockers,
