@@ -259,6 +259,19 @@ def test_a_new_instance_keeps_the_longest_stall_that_ended_by_itself() -> None:
     assert ranks.get_activity("other", "i1").longest_stall_s == 0
 
 
+@pytest.mark.parametrize(
+    ("name", "step_s", "stalled_s", "is_excused"),
+    [("rank/a/1", 8, 12, True), ("rank/a/1", 8, 16, False), ("rank/a/1", 2, 12, False), ("rank/b/0", 8, 12, False)],
+)
+def test_an_engine_may_wait_for_two_slow_steps_of_its_group(name, step_s, stalled_s, is_excused) -> None:
+    ranks = RankContext()
+    working, waiting = ranks.get_activity("rank/a/0", "i1"), ranks.get_activity(name, "i2")
+    for now in range(0, 41, step_s):
+        read(working, now, 1, flops=1 + now, running=1)
+    read(waiting, 41 - stalled_s, 1)
+    assert waiting.may_be_in_step(41) is is_excused
+
+
 def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:
     activity = EngineActivity()
     for now, load, unfinished in ((1, 9, 9), (5, 2, 2), (9, 4, 3)):

@@ -59,7 +59,7 @@ class EngineActivity:
     answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
     ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
     `lacks_metrics`: it answers, but without those of the engine, so `reading` may be old. `stepped_at`: when the
-    engine last showed that no step blocks it.
+    engine last showed that no step blocks it. `group`: all engines of its group on this node, by name.
     """
 
     instance: str = ""
@@ -70,6 +70,7 @@ class EngineActivity:
     reading: EngineReading | None = None
     lacks_metrics: bool = False
     tests: OwnRequests = field(default_factory=OwnRequests)
+    group: dict[str, EngineActivity] = field(default_factory=dict, repr=False, compare=False)
     client_requests: int = 0
     missed_canaries: int = 0
     canary_fails: bool = False
@@ -109,8 +110,17 @@ class EngineActivity:
         return self.lacks_metrics and not (self.is_silent or self.process_stopped or self._has_missed_alone)
 
     def may_be_in_step(self, now: float) -> bool:
-        """Whether slow steps, such as the chunks of a long prompt, explain why there is no new work yet."""
-        return 0 <= now - self.worked_at < STEP_FACTOR * self._step_s and not self.process_stopped
+        """Whether slow steps, such as the chunks of a long prompt, explain why there is no new work yet.
+
+        The engines of a group step together, so the prompt may be that of another one.
+        """
+        longest_s = max(engine.get_step_limit_s(now) for engine in (self, *self.group.values()))
+        return self.get_stalled_s(now) < longest_s and not self.process_stopped
+
+    def get_step_limit_s(self, now: float) -> float:
+        """How long its present step may take, or 0 if that time is over."""
+        limit_s = STEP_FACTOR * self._step_s
+        return limit_s if now - self.worked_at < limit_s else 0.0
 
     def are_requests_stuck(self, now: float) -> bool:
         """Whether requests of clients wait while later ones are answered."""

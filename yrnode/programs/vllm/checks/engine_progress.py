@@ -136,6 +136,9 @@ class EngineProgressCheck(RankCheck):
         is_busy = load != 0 or not subject.is_ready or any(a.canary_fails or a.client_errors for a in activities)
         is_due = is_busy or self._was_busy or self.get_time() - self._metrics_read_at >= IDLE_READING_PERIOD_S
         page, readings = await self._read_metrics(activities) if is_due else (b"", None)
+        if is_due and readings is None and self.params["load"]:
+            # The failure may have taken long, and the load is now the only sign of a queue.
+            load = await self._read_load()
         self._was_busy, now = is_busy, self.get_time()
         self._record_demand(activities, load, readings)
         if is_due:

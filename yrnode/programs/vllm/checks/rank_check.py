@@ -30,7 +30,8 @@ READ_TIMEOUT_S = 4.0
 class RankContext:
     """What the checks of a node's ranks know together. Each `Callable` takes the name of a group."""
 
-    activities: dict[str, EngineActivity] = field(default_factory=dict)
+    activities: defaultdict[str, dict[str, EngineActivity]] = field(default_factory=lambda: defaultdict(dict))
+    """By group and engine."""
     turns: defaultdict[str, GroupTurns] = field(default_factory=lambda: defaultdict(create_turns))
     """By group, for the owners of its engines."""
     owners: dict[str, OwnRequests] = field(default_factory=dict)
@@ -60,12 +61,14 @@ class RankContext:
 
     def get_activity(self, component: str, instance: str) -> EngineActivity:
         """The activity of this instance. A new instance keeps only the longest stall of the previous one."""
-        activity = self.activities.get(component)
+        group = component.rpartition("/")[0]
+        engines = self.activities[group]
+        activity = engines.get(component)
         if activity is None or activity.instance != instance:
             longest_stall_s = activity.longest_stall_s if activity else 0.0
-            group = component.rpartition("/")[0]
-            activity = EngineActivity(instance, tests=OwnRequests(self.turns[group]), longest_stall_s=longest_stall_s)
-            self.activities[component] = activity
+            tests = OwnRequests(self.turns[group])
+            activity = EngineActivity(instance, tests=tests, group=engines, longest_stall_s=longest_stall_s)
+            engines[component] = activity
         return activity
 
     def attach_owners(self, servers: Sequence[ModelServer]) -> list[ModelServer]:
