@@ -22,6 +22,8 @@ from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 ROUNDS = 3
 ROUND_S = 35.0
 """Each check is due at least once in this time."""
+SETTLE_S = 5.0
+"""For the first prompts of the checks that have been switched on."""
 FREE_BLOCKS = 8
 """Enough for a client, but not for a long test prompt."""
 CHECKS = {"with tests": {}, "without tests": {"rank.canary": {"mode": "off"}, "rank.generate": {"mode": "off"}}}
@@ -51,21 +53,13 @@ def compare_rounds(file: ClusterFile) -> None:
         for name in [*CHECKS] * ROUNDS:
             node.config.write_text(str(file.changed({"checks": CHECKS[name]})))
             run_command(node, "apply")
-            # The first prompts of a check that begins are not its steady state.
-            node.wait("an idle rank", lambda: has_settled(base), READY_S)
+            time.sleep(SETTLE_S)
             times, usage = time_first_tokens(base)
             totals[name] += times
             canary = node.component(full_cache.RANK)["checks"]["canary"]["detail"]
             print(f"{name}: {describe_times(times)}; KV cache {usage:.0%} full; canary: {canary}", flush=True)
     for name, times in totals.items():
         print(f"all rounds {name}: {describe_times(times)}")
-
-
-def has_settled(base: str) -> bool:
-    """Whether the rank has had no request for two seconds."""
-    before = parse_engine_metrics(vllm.page(base))
-    time.sleep(2)
-    return parse_engine_metrics(vllm.page(base)).tokens == before.tokens
 
 
 def main() -> None:
