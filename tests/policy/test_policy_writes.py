@@ -74,7 +74,8 @@ KEPT = {
     "left_blocks": (BlockKind("model"),),
     "nodes": (ME,),
     "rollout": RolloutState("1-abc"),
-    "longest_stall_s", "longest_start_s": 200.0,
+    "longest_stall_s": 200.0,
+    "longest_start_s": 1800.0,
     "incident": Incident("serve/3", NodeTime(), (DEATH,)),
     "unknown_fields": (("later", "1"),),
 }
