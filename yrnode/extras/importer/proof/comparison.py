@@ -10,9 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.documented_rules import find_broken_rules
 from yrnode.config.layout import list_backends
 from yrnode.config.limits import AboveLimit
 from yrnode.config.load import parse_cluster_file
+from yrnode.config.yaml import format_key_path
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNote, ImportNotes, ScriptLine
 from yrnode.extras.importer.model.partial_values import (
     VARIABLE,
@@ -87,7 +89,8 @@ def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNote
     Raises UsageError if the file exceeds a limit.
     """
     try:
-        rendered = _list_rendered_processes(text, started)
+        cluster = parse_cluster_file(text.encode(), FILE_NAME, Path.cwd()).cluster
+        rendered = _list_rendered_processes(cluster, started)
     except AboveLimit as error:
         # The file is not written, so its name and line would lead nowhere.
         problem = re.sub(rf"^{re.escape(FILE_NAME)}(:\d+)?: ", "", str(error))
@@ -96,10 +99,12 @@ def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNote
         for line in error.lines:
             notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will reject the file: {line}")
         return ImportProof()
+    for path, problem in find_broken_rules(cluster):
+        notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will warn of {format_key_path(path)}: {problem}")
     return _Comparison(started, rendered, notes).run()
 
 
-def _list_rendered_processes(text: str, started: Sequence[StartedProcess]) -> list[StartedProcess]:
+def _list_rendered_processes(cluster: Cluster, started: Sequence[StartedProcess]) -> list[StartedProcess]:
     """List what a cluster file would start. No program runs, and no script of `env_from` is sourced.
 
     `text` of each process is the name of its component. Raises UsageError for an invalid file.
@@ -107,7 +112,6 @@ def _list_rendered_processes(text: str, started: Sequence[StartedProcess]) -> li
     `started`: the processes of the scripts. A variable that they read or remove, but do not set, is in yrnode's own
     environment with its mark as the value, so that both sides have the same unknown parts.
     """
-    cluster = parse_cluster_file(text.encode(), FILE_NAME, Path.cwd()).cluster
     removed = {name for process in started for name in process.unset}
     outside = {name: mark_unknown(VARIABLE, name) for name in {"PATH", *removed, *_list_read_variables(started)}}
     # A sourced script may set any variable.
