@@ -64,13 +64,13 @@ def sort_problems(problems: list[Problem]) -> tuple[Problem, ...]:
 
 def limit_problems(problems: tuple[Problem, ...], node: str) -> tuple[Problem, ...]:
     """Return those to publish, and the count of the others."""
-    # Without the withheld restarts, other nodes would announce a restart.
-    omitted = [p for p in problems[MAX_PUBLISHED_PROBLEMS:] if p.cause.reason is not Reason.RESTART_WITHHELD]
-    if not omitted:
+    further = problems[MAX_PUBLISHED_PROBLEMS:]
+    # Without these, other nodes would announce a restart.
+    withheld = [problem for problem in further if problem.cause.reason is Reason.RESTART_WITHHELD]
+    if not (omitted := [problem for problem in further if problem not in withheld]):
         return problems
-    kept = (problem for problem in problems if problem not in omitted)
     cause = Cause(Reason.DEGRADED, f"further problems, which yrnode status shows there: {len(omitted)}", node=node)
-    return *kept, Problem(cause, omitted[0].since)
+    return *problems[:MAX_PUBLISHED_PROBLEMS], *withheld, Problem(cause, omitted[0].since)
 
 
 def get_outline(health: NodeHealth) -> object:
