@@ -6,12 +6,13 @@ import pytest
 
 from tests.programs.checks.engine_model import ROUTER_PERIOD_S, EngineModel, Request
 
-SEEDS = 20
+SEEDS = (*range(20), 43, 45)
+"""The last two have a long pause between tests, and a router's test that is held back for long."""
 READING_S = 3
 """The period of the readings, and their longest delay."""
 
 
-@pytest.fixture(params=range(SEEDS))
+@pytest.fixture(params=SEEDS)
 def engine(request):
     random = Random(request.param)
     return EngineModel(random, routers=random.choice((0, 1, 3)), doubles=random.random() < 0.3)

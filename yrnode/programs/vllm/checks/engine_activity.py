@@ -127,7 +127,9 @@ class EngineActivity:
         return self.overtaken.waited_s >= self.stall_threshold_s or self._are_only_tests_answered(now)
 
     def _are_only_tests_answered(self, now: float) -> bool:
-        return self.get_stalled_s(now) < self.stall_threshold_s <= self.get_requests_stalled_s(now)
+        stalled_s = self.get_stalled_s(now)
+        stuck_s = self.get_requests_stalled_s(now)
+        return stalled_s < self.stall_threshold_s <= stuck_s or stuck_s - stalled_s >= self.stall_threshold_s
 
     def record_answer(self, now: float) -> None:
         """A test request has got a valid answer."""
