@@ -7,10 +7,12 @@ import pytest
 from tests.policy import test_policy_engine_recovery as recovery
 from tests.policy import test_policy_ladder as ladder
 from tests.policy.incident_snapshots import cluster, get_status
-from tests.policy.snapshots import ACTS, DEATH, FAILING, RANKS, record, snapshot, view
+from tests.policy.snapshots import ACTS, DEATH, FAILING, RANKS, record, serve, snapshot, view
+from tests.policy.test_policy_wrong_answers import ON_TRIAL
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import Failure
+from yrnode.policy.components import phase
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.revisions import trial
 from yrnode.policy.withheld_restarts import find_withheld_restarts
@@ -68,6 +70,12 @@ def test_a_late_start_still_fails_a_new_revision():
     assert trial.find_group_failure(s.groups["serve"], None, s).reason == "start-timeout"
     assert trial.find_component_failure(s.components["router"], s).reason == "start-timeout"
     assert trial.find_group_failure(s.groups["serve"], None, replace(s, now=49.0)) is None
+
+
+@pytest.mark.parametrize(("create", "fails"), [(view, False), (failing, True)])
+def test_a_new_revision_does_not_pass_while_its_restart_is_withheld(create, fails):
+    s = switch_on(snapshot(create(RANK), group=serve(record(rollout=ON_TRIAL))))
+    assert phase.build_report(s.groups["serve"], s).fails_probes is fails
 
 
 @pytest.mark.parametrize(("direct", "target"), [({}, "router"), ({"ranks_fail": 1}, "dec")])

@@ -47,10 +47,14 @@ def test_the_work_of_another_node_counts(generation, expected):
     assert get_next_limit(replace(s, cluster=s.cluster.with_phase_report("serve", "n1", report))) == expected
 
 
-@pytest.mark.parametrize(("waited_s", "is_late"), [(129, False), (130, True)])
-def test_other_nodes_wait_for_the_longer_limit(waited_s, is_late):
+@pytest.mark.parametrize(
+    ("is_working", "waited_s", "is_late"),
+    [(False, 129, False), (False, 130, True), (True, 1039, False), (True, 1040, True)],
+)
+def test_other_nodes_wait_for_the_longer_limit(is_working, waited_s, is_late):
     s = snapshot(group=serve(record(longest_start_s=60, nodes=("n0", "n1"))), now=100 + waited_s)
-    s = replace(s, cluster=s.cluster.with_phase_report("serve", "n1", PhaseReport(1, Phase.STARTING)))
+    report = PhaseReport(1, Phase.STARTING, is_working=is_working)
+    s = replace(s, cluster=s.cluster.with_phase_report("serve", "n1", report))
     assert bool(serving.find_failure(s.groups["serve"], s)) is is_late
 
 

@@ -124,7 +124,8 @@ class Phase(OpenEnum):
 class PhaseReport:
     """The phase that a node has published. `detail`: what it waits for. `ended`: how the last generation ended
     there, while the record needs reports. `awaits_probes`, `fails_probes`: of the check `answers`, until the revision
-    is the good one. `is_stuck`: see `policy/ranks/stuck_starts.py`. `is_working`: a starting member computes."""
+    is the good one; a withheld restart also counts as failing. `is_stuck`: see `policy/ranks/stuck_starts.py`.
+    `is_working`: a starting member computes."""
 
     generation: Count
     phase: Phase

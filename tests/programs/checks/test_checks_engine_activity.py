@@ -270,6 +270,8 @@ def test_an_engine_may_wait_for_two_slow_steps_of_its_group(name, step_s, stalle
         read(working, now, 1, flops=1 + now, running=1)
     read(waiting, 41 - stalled_s, 1)
     assert waiting.may_be_in_step(41) is is_excused
+    waiting.stall_limit_s = waiting.get_stalled_s(41)
+    assert not waiting.may_be_in_step(41), "slow steps never postpone the stall limit"
 
 
 def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:

@@ -29,7 +29,9 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
         return replace(report, is_stuck=is_stuck_here(group, snapshot), is_working=is_working)
     if phase is not Phase.READY or not group.record.rollout.may_return:
         return report
-    fails_probes = wrong_answers.find_failed_trial(group, snapshot) is not None
+    # A revision that runs only because of `restarts.only_exits` must not become the good one.
+    is_spared = any(component.find_withheld_failure(member, snapshot) for member in snapshot.list_members(group))
+    fails_probes = is_spared or wrong_answers.find_failed_trial(group, snapshot) is not None
     return replace(report, awaits_probes=wrong_answers.awaits_probes(group, snapshot), fails_probes=fails_probes)
 
 

@@ -88,10 +88,11 @@ def _find_late_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
     for node, report in snapshot.cluster.phase_reports(group.name).items():
         is_current = report.generation == group.record.generation and node in group.record.nodes
         # A new daemon may adopt ranks as starting that have served for a long time.
-        is_late = snapshot.now >= group.starting_since.get(node, group.record_read_at) + timeout_s
+        began_at = group.starting_since.get(node, group.record_read_at)
         # A node with working members applies their limit itself, which its scripts of `env_from` may have raised.
-        if is_current and is_late and report.phase in BEFORE_READY and not report.is_working:
-            message = f"did not become ready within {timeout_s:g} s"
+        allowed_s = start_limit.MAX_FACTOR * timeout_s if report.is_working else timeout_s
+        if is_current and snapshot.now >= began_at + allowed_s and report.phase in BEFORE_READY:
+            message = f"did not become ready within {allowed_s:g} s"
             return Cause(Reason.START_TIMEOUT, message, report.detail or f"phase {report.phase.value}", node=node)
     return None
 

@@ -77,6 +77,7 @@ class EngineActivity:
     lost_retrievals: int = 0
     longest_stall_s: float = 0.0
     stall_threshold_s: float = 10.0
+    stall_limit_s: float = math.inf
     overtaken: OvertakenRequests = field(default_factory=OvertakenRequests)
     worked_at: float = -math.inf
     stepped_at: float = -math.inf
@@ -115,7 +116,7 @@ class EngineActivity:
         The engines of a group step together, so the prompt may be that of another one.
         """
         longest_s = max(engine.get_step_limit_s(now) for engine in (self, *self.group.values()))
-        return self.get_stalled_s(now) < longest_s and not self.process_stopped
+        return self.get_stalled_s(now) < min(longest_s, self.stall_limit_s) and not self.process_stopped
 
     def get_step_limit_s(self, now: float) -> float:
         """How long its present step may take, or 0 if that time is over."""

@@ -200,11 +200,12 @@ class EngineProgressCheck(RankCheck):
         timeout_s = self.params["stall_timeout_s"]
         ended_s = self.shared.get_longest_stall_s(self.params["group"])
         limit_s = stall_limit.compute_limit(timeout_s, max(activity.longest_stall_s, ended_s))
+        activity.stall_limit_s = limit_s
         requests = f"{activity.client_requests} in flight"
         facts = Measurements(stall_limit_s=limit_s, in_flight=activity.client_requests)
         facts |= Measurements(cache_usage=reading.cache_usage, running=reading.running, waiting=reading.waiting)
         no_metrics = self._metrics_error or "the server publishes no metrics of its engine"
-        if threshold_s <= stalled_s < limit_s and activity.may_be_in_step(now) and reading.has_metrics and not error:
+        if stalled_s >= threshold_s and activity.may_be_in_step(now) and reading.has_metrics and not error:
             return ok(f"{requests}, making progress in slow steps")
         # Without metrics, only an unanswered canary shows that there is no work.
         if stalled_s >= threshold_s and (reading.has_metrics or activity.missed_canaries or activity.is_silent):
