@@ -59,6 +59,7 @@ SCENARIOS = {
         "incidents/test_rank_rows.py::test_a_killed_rank[short]",
         "incidents/test_rank_rows.py::test_a_frozen_rank[short]",
     ),
+    "tutorials/trial.md": ("deploy/test_trial.py",),
     "security": ("node/test_accounts.py", "node/test_local_attacker.py", "node/test_secrets.py"),
     "the browser": ("api/test_page_in_browser.py",),
     "the event loop": ("node/test_event_loop_guard.py::test_the_event_loop_uses_no_file_in_the_life_of_a_node",),

@@ -31,6 +31,9 @@ class ResultWriter:
     def pytest_runtest_logreport(self, report):
         """A test counts once its fixtures have ended too."""
         self.reports[report.nodeid].append(report)
+        if report.failed:
+            # An interrupted run may never print its summary.
+            print(f"\n{report.nodeid} has failed:\n{report.longreprtext}", flush=True)
         if report.when in ("setup", "call"):
             return
         reports = self.reports.pop(report.nodeid)

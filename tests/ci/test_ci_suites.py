@@ -126,6 +126,20 @@ def test_interrupted():
 """
 
 
+KILLED = """
+def test_fails():
+    assert "seen" == "expected"
+
+def test_killed():
+    import os
+    os._exit(1)
+"""
+
+
+def test_a_killed_run_has_shown_its_failures(run_suite):
+    assert "'seen' == 'expected'" in run_suite(KILLED, "effects", "--results=results").stdout
+
+
 def test_a_second_run_leaves_out_what_has_passed(run_suite, tmp_path):
     results = tmp_path / "results"
     arguments = (SKIP + KNOWN_FAULT + INTERRUPTED, "effects", f"--results={results}")
