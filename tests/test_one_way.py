@@ -14,13 +14,14 @@ NAME_THE_INTERPRETER = {
     "yrnode.programs.relay.program",  # with a filtered environment
     "yrnode.extras.deploy.machine",  # in isolated mode
     "yrnode.extras.deploy.wheels",  # in isolated mode
+    "yrnode.extras.fake_vllm.faults",  # in isolated mode
     "yrnode.extras.demo.stack",
     "yrnode.config.programs",
     "yrnode.extras.collect.sources",
     "yrnode.process.standby_template",
     "yrnode.extras.importer.proof.intended",
 }
-"""Only the first four start the interpreter. The others use its path to find programs, show it or compare it."""
+"""Only the first five start the interpreter. The others use its path to find programs, show it or compare it."""
 
 
 def own_interpreter(source: str) -> Iterator[int]:
