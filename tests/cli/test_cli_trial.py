@@ -2,6 +2,7 @@
 
 import json
 import socket
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,6 +11,10 @@ from tests.cli.test_cli_collect import list_errors, read_archive
 from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.revisions import change_file
+from yrnode.cli.check import _summarize_trial
+from yrnode.extras.collect.collector import SourceUnavailable, read_both_ends
+from yrnode.extras.deploy.findings import merge_findings
+from yrnode.programs.base.preflight.finding import Finding
 
 
 @pytest.fixture
@@ -24,7 +29,9 @@ def test_a_check_needs_no_certificates_yet(node, run_main):
     assert run_main(*check)[0] == 2
     code, out, _ = run_main(*check, "--trial")
     assert code == 0, out
-    assert out.splitlines()[-1].startswith("nothing was found that would block the switch")
+    summary = out.splitlines()[-1]
+    assert summary.startswith("not checked: ")
+    assert "vLLM for serve; the other checks found nothing" in summary
 
 
 def test_a_busy_port_leads_to_the_option(node, run_main):
@@ -71,3 +78,22 @@ def test_wrong_usage(node, run_main, command, message):
     code, out, err = run_main(*command.split(), "--config", node.config)
     assert (code, out, err.count("\n")) == (2, "", 1)
     assert message in err
+
+
+@pytest.mark.parametrize(
+    ("finding", "start"),
+    [
+        (Finding.expected("NPUs", "in use"), "nothing was found that would block"),
+        (Finding.expected("NPUs", "hidden").as_unchecked(), "not checked: NPUs;"),
+        (Finding.not_applicable("router's flags", "left out").as_unchecked(), "not checked: router's flags;"),
+    ],
+)
+def test_the_summary_names_what_one_host_has_not_checked(finding, start):
+    machine = SimpleNamespace(name="n0", container=None, stage="/stage")
+    assert _summarize_trial(merge_findings([(machine, [finding])], is_trial=True), all_hosts=True).startswith(start)
+
+
+def test_a_link_to_a_log_is_not_followed(tmp_path):
+    (tmp_path / "link").symlink_to(__file__)
+    with pytest.raises(SourceUnavailable, match="name the file itself"):
+        read_both_ends(tmp_path / "link", 100)

@@ -52,3 +52,8 @@ def test_ranks_that_are_not_tested_for_one_reason_share_a_line() -> None:
 def test_a_node_that_is_lost_after_the_check_of_its_ranks_fails() -> None:
     lines = format_text(VerificationReport((GOOD,), cluster_ranks=1, gaps={"b": "no answer"}))
     assert (lines[-3], lines[-1]) == ("node b not reached: no answer", "FAILED: node b")
+
+
+def test_a_trial_recommends_a_trial_of_all_nodes():
+    lines = format_text(VerificationReport((GOOD,), cluster_ranks=2), is_trial=True)
+    assert lines[-2].endswith("yrnode verify --all --trial")

@@ -195,6 +195,8 @@ def test_the_advice_for_hccl_names_its_variable():
     with pytest.raises(UsageError, match=r"g141: it reaches .* lower port as HCCL_IF_BASE_PORT in its env$"):
         read_groups(142, {})
     assert read_groups(142, {141: {"HCCL_IF_BASE_PORT": 50000}}).warnings == ()
+    for port, warnings in {65505: 0, 65520: 0, 65535: 1, 70000: 1}.items():
+        assert len(read_groups(2, {0: {"HCCL_IF_BASE_PORT": port}}).warnings) == warnings
     with pytest.raises(UsageError, match=r"g1: port 61032 .* another port as HCCL_IF_BASE_PORT in its env$"):
         read_groups(2, {0: {"HCCL_IF_BASE_PORT": 61020}})
 

@@ -265,3 +265,17 @@ def test_urls_and_json_are_redacted() -> None:
         "VLLM_API_KEY": "***",
         "A": "b",
     }
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "+ vllm serve /m --api-key KEY KEY --port 1",
+        "vllm --api_key 'KEY' 'KEY' KEY 2> log",
+        "vllm --api-key KEY KEY\nnext line",
+        "['--api-key', 'KEY', 'KEY', '--port', '1']",
+        '{"command": "vllm --api-key KEY KEY ", "next": "word"}',
+    ],
+)
+def test_every_api_key_of_a_command_is_redacted(line):
+    assert Redactor()(line.replace("KEY", "SEKRET2222")) == line.replace("KEY", "***")

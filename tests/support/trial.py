@@ -119,7 +119,8 @@ def check_results(results):
     )
     assert [line for line in lines if line not in blocked] == []
     assert [advice for advice in ("end that process", "end the process", "move it away") if advice in blocked] == []
-    assert corrected.splitlines()[-1].startswith("nothing was found that would block")
+    summary = corrected.splitlines()[-1]
+    assert [text for text in ("not checked: ", "vLLM for prefill", "vLLM for decode") if text not in summary] == []
     rows = [line.split()[:3] for line in verified.splitlines() if line.startswith("rank/")]
     assert rows[:2] == [["rank/prefill/0", "ok", "ok"], ["rank/decode/0", "ok", "ok"]]
     assert "completion through the router: ok" in verified

@@ -105,6 +105,8 @@ def _summarize_trial(findings: list[Finding], *, all_hosts: bool) -> str:
     place = "" if all_hosts else " on this host"
     if names := dict.fromkeys(finding.name for finding in findings if finding.severity == "blocker"):
         return f"the switch to yrnode would be blocked{place} by: {', '.join(names)}; keep the old deployment running"
+    if names := dict.fromkeys(finding.name for finding in findings if finding.is_unchecked):
+        return f"not checked{place}: {', '.join(names)}; the other checks found nothing that would block the switch"
     return f"nothing was found{place} that would block the switch to yrnode, once the old deployment has stopped"
 
 
@@ -191,7 +193,9 @@ def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> 
     """`is_node`: yrnode is meant to run here. On other hosts it is usual to check only the file."""
     create = Finding.blocker if is_node else Finding.warning
     found = [host_checks.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
-    return apply_warn_only([*found, create("this host", f"only the file was checked: {problem}")], cluster)
+    return apply_warn_only(
+        [*found, create("this host", f"only the file was checked: {problem}").as_unchecked()], cluster
+    )
 
 
 def _check_other_nodes(cluster: Cluster, args: argparse.Namespace) -> list[Finding]:

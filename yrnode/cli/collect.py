@@ -69,7 +69,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="PATH",
-        help="with --trial: add the beginning and the end of this log of the old deployment",
+        help="with --trial: add the beginning and the end of this log of the old deployment (no symbolic link)",
     )
     add_trial_option(parser, "--all uses ssh, and needs no certificates")
     add_host_options(parser, "with --all --trial")

@@ -61,7 +61,7 @@ def run(args: argparse.Namespace) -> int:
             report = verify_hosts(site)
     else:
         report = run_verification(args.config, args.node, all_nodes=args.all)
-    print_result(args, report.to_dict(), format_text(report))
+    print_result(args, report.to_dict(), format_text(report, is_trial=args.trial))
     return 0 if report.passed else 1
 
 
@@ -156,7 +156,7 @@ def _create_router_servers(running: RunningConfig, url: str) -> list[ModelServer
     return list({params["model"]: create_server(params) for params in by_group.values()}.values())
 
 
-def format_text(report: VerificationReport) -> list[str]:
+def format_text(report: VerificationReport, *, is_trial: bool = False) -> list[str]:
     keys = ("health", "completion", "local_hits", "external_hits", "external_queries")
     rows = []
     ranks: Mapping[str, Mapping[str, Any]] = report.to_dict()["ranks"]
@@ -172,7 +172,7 @@ def format_text(report: VerificationReport) -> list[str]:
     table = format_table(titles, rows) if rows else []
     gaps = [f"node {node} not reached: {reason}" for node, reason in sorted(report.gaps.items())]
     verdict = "passed" if report.passed else f"FAILED: {_describe_failure(report)}"
-    return [*table, *router, "", *method, *gaps, *_list_notes(report), _describe_coverage(report), verdict]
+    return [*table, *router, "", *method, *gaps, *_list_notes(report), _describe_coverage(report, is_trial), verdict]
 
 
 def _list_notes(report: VerificationReport) -> list[str]:
@@ -188,10 +188,11 @@ def _list_notes(report: VerificationReport) -> list[str]:
     return [sanitize_text(f"{shorten_names(ranks)}: {note}") for note, ranks in names.items()]
 
 
-def _describe_coverage(report: VerificationReport) -> str:
+def _describe_coverage(report: VerificationReport, is_trial: bool) -> str:
     cache = "external cache tested" if report.is_cache_tested else "external cache not tested"
     is_local = len(report.ranks) < report.cluster_ranks and not report.gaps
-    more = "; for all nodes: yrnode verify --all" if is_local else ""
+    options = "--all --trial" if is_trial else "--all"
+    more = f"; for all nodes: yrnode verify {options}" if is_local else ""
     return f"{report.tested_ranks} of {report.cluster_ranks} ranks tested; {cache}{more}"
 
 

@@ -75,7 +75,10 @@ def find_hccl_ports(cluster: Cluster, name: str, node: str) -> PortUsage | None:
     highest = hccl.PORTS_PER_GROUP - 1
     if configured := hccl.find_configured_port(cluster, name, node, hccl.BASE_PORT):
         path, value = configured
-        return create(int(value), int(value) + highest, path=path) if value.isdecimal() else None
+        if not value.isdecimal() or int(value) > LAST_PORT:
+            return None
+        # HCCL may need fewer ports. A base outside its documented range gives a warning.
+        return create(int(value), min(int(value) + highest, LAST_PORT), path=path)
     if base := hccl.get_derived_base(cluster, name):
         return create(base, base + highest)
     # A device uses the base port plus its own number.

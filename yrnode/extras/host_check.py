@@ -37,6 +37,8 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
     if not is_quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.
         findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))
+    elif context.is_trial:
+        findings += vllm_config.report_unchecked_groups(context, "a quick check does not ask vLLM")
     return apply_warn_only(findings, context.host.cluster)
 
 

@@ -53,6 +53,11 @@ _ASSIGNMENT = re.compile(rf"({_NAME}\\*[\"']?\s{{0,3}}(?:=>|[:=])\s{{0,3}}){_VAL
 _FLAG = re.compile(
     rf"((?<![\w-])\w*-[\w-]*{_NAME}(?:\\*[\"']\s*,\s*|\s+))(?!(?-i:{FLAG_FORM})(?!\S)){_VALUE}", re.IGNORECASE
 )
+# vLLM's --api-key takes all words up to the next flag. For other flags, that would hide the rest of a command.
+_QUOTED_KEY = rf"\\*[\"'](?!{FLAG_FORM}\\*[\"'])[^\s\"'\\,:}}\]][^\s\"'\\]*\\*[\"']"
+_KEY = rf"{_QUOTED_KEY}|(?!{FLAG_FORM}(?![\w.-])|\d?[<>]|#)[^\s\"'\\,;&|)}}\]]+"
+_API_KEYS = re.compile(rf"(--api[-_]key)((?:[ \t]+(?:{_KEY}))+|\\*[\"'](?:, ?{_QUOTED_KEY})+)")
+_NEXT_KEY = re.compile(rf"([ \t,])(?:{_KEY})")
 _URL_CREDENTIALS = re.compile(r"(://)([^/\s\"']+)@")
 _KNOWN_FORM = re.compile(
     r"(\bbearer\s+)[\w.~+/=-]{8,}"
@@ -94,6 +99,7 @@ class Redactor:
         text = _PRIVATE_KEY.sub(rf"\1{REDACTED}", text)
         text = _URL_CREDENTIALS.sub(rf"\1{REDACTED}@", redact_probable_secrets(text))
         text = _ASSIGNMENT.sub(_redact_value, _FLAG.sub(_redact_value, text))
+        text = _API_KEYS.sub(lambda match: match[1] + _NEXT_KEY.sub(_redact_value, match[2]), text)
         return _KNOWN_FORM.sub(lambda match: (match[1] or "") + REDACTED, text)
 
 

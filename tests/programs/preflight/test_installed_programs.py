@@ -4,13 +4,15 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
 from yrnode.programs import host_checks
+from yrnode.programs.base.preflight import query
 from yrnode.programs.datasystem.preflight_client import check_datasystem_client
-from yrnode.programs.router.preflight_router import check_router_imports
+from yrnode.programs.router.preflight_router import check_router_flags, check_router_imports
 from yrnode.programs.vllm.preflight import backend_source
 from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
 
@@ -195,3 +197,24 @@ router: {{node: n0, groups: [a, b], user: root, script: {tmp_path}/proxy.py, env
     (found,) = check_router_imports(create_context(tmp_path, text))
     assert found.severity == "warning"
     assert f"cannot enter {tmp_path}/home" in found.message
+
+
+@pytest.mark.parametrize("is_trial", [False, True])
+@pytest.mark.parametrize("check", [check_router_imports, check_router_flags])
+def test_in_a_trial_the_router_is_kept_from_the_npus(tmp_path, monkeypatch, check, is_trial):
+    def refuse(settings, *_):
+        raise OSError(f"must avoid {settings['npus']}")
+
+    write_files(tmp_path, {"davinci0": "", "router": f"#!{sys.executable}\n"})
+    (tmp_path / "router").chmod(0o755)
+    monkeypatch.setattr(query, "DEVICES", tmp_path)
+    monkeypatch.setattr(query, "_run_in_sandbox", refuse)
+    text = f"""
+cluster: c
+nodes: {{n0: {{address: 127.0.0.1}}}}
+bin: {{vllm_router: {tmp_path}/router}}
+groups: {{a: {{ranks: {{n0: 1}}, model: m}}}}
+router: {{node: n0, groups: [a], user: root, kind: vllm-router}}
+"""
+    (found,) = check(replace(create_context(tmp_path, text), is_trial=is_trial))
+    assert (found.is_unchecked, "davinci0" in found.message) == (True, is_trial)

@@ -118,6 +118,8 @@ def read_tail(paths: Sequence[Path], max_bytes: int) -> bytes:
 
 def read_both_ends(path: Path, max_bytes: int) -> bytes:
     """The beginning of a log shows the start, and its end the present."""
+    if path.is_symlink():
+        raise SourceUnavailable("it is a symbolic link, which may lead to another user's file; name the file itself")
     with open_regular(path) as file:
         size = os.fstat(file.fileno()).st_size
         if size <= max_bytes:

@@ -45,14 +45,15 @@ def merge_findings(
 
 def _is_shown(finding: Finding, is_trial: bool) -> bool:
     """A trial also shows what was read of the hardware, and whether vLLM has checked the flags."""
-    if finding.severity not in (Severity.OK, Severity.NOT_APPLICABLE):
+    if finding.severity not in (Severity.OK, Severity.NOT_APPLICABLE) or (is_trial and finding.is_unchecked):
         return True
     return is_trial and (UNVERIFIED_ON_HARDWARE in finding.needed or finding.name.startswith(name_flag_check("")))
 
 
 def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:
     message = f"{', '.join(nodes)}: {replace(finding, note='').line}"
-    return Finding(finding.name, finding.severity, message, command=finding.command, note=finding.note)
+    named = Finding(finding.name, finding.severity, message, command=finding.command, note=finding.note)
+    return replace(named, is_unchecked=finding.is_unchecked)
 
 
 def _advise(finding: Finding, machine: StagedMachine) -> Finding:

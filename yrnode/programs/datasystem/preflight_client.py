@@ -25,7 +25,9 @@ def check_datasystem_client(context: PreflightContext) -> list[Finding]:
             QUERY, (python, "-I"), replace(worker, env=client["env"]), source=HELPER.read_text(), address=worker.url
         )
     except NoResult as e:
-        return [Finding.warning(NAME, f"the SDK of {python} could not be tried: {e}", "", "see bin.dscli")]
+        return [
+            Finding.warning(NAME, f"the SDK of {python} could not be tried: {e}", "", "see bin.dscli").as_unchecked()
+        ]
     if not error:
         return [Finding.ok(NAME, "accepts the calls of the health checks")]
     advice = "install a supported openyuanrong-datasystem, such as 0.8.1, and name its dscli as bin.dscli"

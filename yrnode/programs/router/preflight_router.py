@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.config import layout
@@ -16,7 +17,6 @@ from yrnode.process.paths import read_text
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_as_component, run_query
 from yrnode.programs.base.spec.environment import find_program
-from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.python_programs import find_python_command, locate_word
 from yrnode.programs.router import router_spec
 from yrnode.programs.router.vllm_router import ENGINES_FLAG, count_engines
@@ -43,9 +43,10 @@ def check_router_imports(context: PreflightContext) -> list[Finding]:
     if not python or not os.path.isfile(script):
         return [Finding.not_applicable(IMPORTS, "the router is not a Python script on this host")]
     try:
-        error = run_query(QUERY, python, spec, script=script)
+        error = run_query(replace(QUERY, must_avoid_npus=context.is_trial), python, spec, script=script)
     except NoResult as e:
-        return [Finding.warning(IMPORTS, f"the imports of {script} could not be tried: {e}", "", f"see {key}")]
+        message = f"the imports of {script} could not be tried: {e}"
+        return [Finding.warning(IMPORTS, message, "", f"see {key}").as_unchecked()]
     if not error:
         return [Finding.ok(IMPORTS, f"{shlex.join(python)} has the packages of {script}")]
     advice = f"install what is missing for that Python, or name another program as {key}"
@@ -59,19 +60,20 @@ def check_router_flags(context: PreflightContext) -> list[Finding]:
         return []
     found = list(_compare_engines(context.host.cluster, router))
     try:
-        found += _compare_flags(spec, _list_known_flags(context.host, router, spec))
+        found += _compare_flags(spec, _list_known_flags(context, router, spec))
     except NoResult as e:
-        found.append(Finding.not_applicable(FLAGS, f"not tested, because the router's flags cannot be listed: {e}"))
+        reason = f"not tested, because the router's flags cannot be listed: {e}"
+        found.append(Finding.not_applicable(FLAGS, reason).as_unchecked())
     return found or [Finding.ok(FLAGS, "the installed router has all of them")]
 
 
-def _list_known_flags(host: Host, router: Router, spec: ComponentSpec) -> set[str]:
+def _list_known_flags(context: PreflightContext, router: Router, spec: ComponentSpec) -> set[str]:
     """A script is only read, because some import vLLM before they print their help."""
-    program = find_program(router_spec.find_program(host, router)[1], host.engine_env)
+    program = find_program(router_spec.find_program(context.host, router)[1], context.host.engine_env)
     if router.script is not None:
         text = read_text(router.script)
     else:
-        output, _ = run_as_component([*program, "--help"], spec)
+        output, _ = run_as_component([*program, "--help"], spec, must_avoid_npus=context.is_trial)
         text = output.decode("utf-8", "replace")
     flags = set(_FLAG.findall(text))
     if "--port" not in flags:

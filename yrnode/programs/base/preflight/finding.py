@@ -54,6 +54,8 @@ class Finding:
     """Something ends soon, or has ended, by the calendar."""
     note: str = ""
     """How a blocker can be made a warning, or why it has become one."""
+    is_unchecked: bool = False
+    """The check was left out or gave no result, so it may have missed a blocker."""
 
     @classmethod
     def summary(cls, name: str, message: str) -> Finding:
@@ -86,6 +88,9 @@ class Finding:
     def as_warning(self, note: str) -> Finding:
         """Return a blocker as a warning that stops nothing. `note`: the reason."""
         return replace(self, severity=Severity.WARNING, blocks_start=False, note=note)
+
+    def as_unchecked(self) -> Finding:
+        return replace(self, is_unchecked=True)
 
     @property
     def line(self) -> str:

@@ -17,14 +17,18 @@ NamedChecks = Sequence[tuple[str, HostCheck]]
 def run_concurrently(checks: NamedChecks, context: PreflightContext, timeout_s: float) -> list[Finding]:
     """Run each check in a thread, and return the findings in the order of the checks. `timeout_s`: for all."""
     advice = "look for a mount or a driver that does not respond"
-    found = [[Finding.warning(name, f"no result within {timeout_s:g} s", "", advice)] for name, _ in checks]
+    found = [
+        [Finding.warning(name, f"no result within {timeout_s:g} s", "", advice).as_unchecked()] for name, _ in checks
+    ]
 
     def run(index: int) -> None:
         name, check = checks[index]
         try:
             found[index] = check(context)
         except Exception as e:
-            found[index] = [Finding.warning(name, f"the check itself failed: {e!r}", "", "please report it")]
+            found[index] = [
+                Finding.warning(name, f"the check itself failed: {e!r}", "", "please report it").as_unchecked()
+            ]
 
     # A thread pool would delay the exit of yrnode until its threads have ended.
     threads = [threading.Thread(target=run, args=(index,), daemon=True) for index in range(len(checks))]

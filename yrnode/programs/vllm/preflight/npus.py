@@ -80,7 +80,9 @@ def check_npus(context: PreflightContext) -> list[Finding]:
         return [Finding.not_applicable(NAME, "no rank on this node")]
     if path is None:
         advice = f"mount {TOOL} into the container, as in the deployment guide"
-        return [Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice)]
+        return [
+            Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice).as_unchecked()
+        ]
     result = run_command([path, "info"], _get_tool_env(context))
     if context.is_trial:
         return _evaluate_busy_npus(result, required, _count_device_files(context))
@@ -90,7 +92,8 @@ def check_npus(context: PreflightContext) -> list[Finding]:
 def _evaluate_busy_npus(result: CommandResult, required: Mapping[int, float], device_files: int) -> list[Finding]:
     """For a trial. One line names all devices that are in use."""
     if _IN_OTHER_CONTAINER in result.output + result.stderr:
-        return [Finding.expected(NAME, "another container has them, so their number and health were not checked")]
+        message = "another container has them, so their number and health were not checked"
+        return [Finding.expected(NAME, message).as_unchecked()]
     found = evaluate_npus(result, required, node_running=True, device_files=device_files)
     devices = parse_npu_info(result.output)
     if busy := [number for number in required.keys() & devices if devices[number].lacks_memory(required[number])]:
@@ -108,7 +111,8 @@ def evaluate_npus(
     devices = parse_npu_info(result.output)
     if not devices or not _is_complete(result.output):
         message = f"{TOOL} info: {result.error or ('incomplete table' if devices else 'unknown output')}"
-        return [Finding.warning(NAME, message, f"its table ({UNVERIFIED_ON_HARDWARE})", f"run {TOOL} info yourself")]
+        needed = f"its table ({UNVERIFIED_ON_HARDWARE})"
+        return [Finding.warning(NAME, message, needed, f"run {TOOL} info yourself").as_unchecked()]
     found = _find_missing_devices(devices, required, device_files)
     for device in (devices[number] for number in sorted(required) if number in devices):
         found += _evaluate_device(device, 0.0 if node_running else required[device.number])

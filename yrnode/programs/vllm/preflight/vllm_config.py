@@ -29,10 +29,7 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
     ranks = list(first_ranks.values())
     modules = {find_module(rank) for rank in ranks}
     if modules == {""}:
-        return [
-            Finding.not_applicable(name_flag_check(name), "bin.vllm is not vLLM's own program")
-            for name in first_ranks
-        ]
+        return report_unchecked_groups(context, "bin.vllm is not vLLM's own program")
     if VLLM_MODULE in modules:
         announce(
             f"waiting for vLLM to check {', '.join(first_ranks)}: about 30 s, at most {QUERY.timeout_s:g} s; "
@@ -46,6 +43,11 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
         found.append(evaluate_rank_check(name, group, check))
         found += _evaluate_switches(name, merge_rank_args(group, context.host.node, rank.rank or 0), check)
     return found
+
+
+def report_unchecked_groups(context: PreflightContext, reason: str) -> list[Finding]:
+    groups = dict.fromkeys(spec.group for spec in context.select_specs("rank") if spec.group)
+    return [Finding.not_applicable(name_flag_check(name), reason).as_unchecked() for name in groups]
 
 
 def _evaluate_switches(name: str, args: Mapping[str, Any], check: CheckedRank) -> Iterator[Finding]:
@@ -69,8 +71,8 @@ def evaluate_rank_check(name: str, group: Group, check: CheckedRank) -> Finding:
         )
     message = f"vLLM could not check the {stage} of {name}: {detail}"
     if check.stage is FlagStage.CONFIGURATION and not group.model.startswith("/"):
-        return Finding.not_applicable(finding, message)
-    return Finding.warning(finding, message, "", "watch its first start with yrnode status")
+        return Finding.not_applicable(finding, message).as_unchecked()
+    return Finding.warning(finding, message, "", "watch its first start with yrnode status").as_unchecked()
 
 
 def _advise(name: str, group: Group, check: CheckedRank) -> str:

@@ -77,7 +77,7 @@ def _check_installation(ranks: Sequence[ComponentSpec], has_npus: bool) -> list[
         ]
     except (NoResult, SyntaxError) as e:
         advice = f"run yourself: {shlex.join(python)} -c 'import {SDK}'"
-        return [Finding.warning(ASCEND, f"its yuanrong backend could not be checked: {e}", "", advice)]
+        return [Finding.warning(ASCEND, f"its yuanrong backend could not be checked: {e}", "", advice).as_unchecked()]
 
 
 def _evaluate_ascend(installed: InstalledBackend, has_npus: bool) -> Finding:
