@@ -36,7 +36,6 @@ async def record_setbacks(state: NodeState, events: EventLog) -> None:
 
 async def record_withheld_restarts(state: NodeState, events: EventLog) -> None:
     now = time.monotonic()
-    withheld = find_withheld_restarts(state.create_snapshot(now))
-    record_findings(
-        state, events, "withheld restarts", {name: Failure(now, cause) for name, cause in withheld.items()}
-    )
+    withheld = find_withheld_restarts(state.create_snapshot(now)) if state.settings.only_exits else {}
+    found = {name: Failure(now, cause) for name, cause in withheld.items()}
+    record_findings(state, events, "withheld restarts", found)
