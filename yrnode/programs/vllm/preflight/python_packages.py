@@ -90,5 +90,5 @@ def _evaluate_transformers(installed: InstalledPackages) -> Finding:
     advice = f"pip install transformers=={FIRST_WITH_GLM5} --no-deps --force-reinstall, in the ranks' Python"
     if model_files.GLM5 in installed.model_types:
         return Finding.ok(TRANSFORMERS, version or "unknown version", needed)
-    # Only a guide says that vLLM needs the model from there. If it does, its own check of the group fails.
+    # This requirement is from a guide. If it holds, vLLM's own check of the group fails.
     return Finding.warning(TRANSFORMERS, version or "not installed", needed, advice)
