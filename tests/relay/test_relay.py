@@ -11,7 +11,7 @@ from aiohttp import web
 from tests.support.relay import relay_before
 from tests.support.waiting import until
 from yrnode.model.traffic import RelayCounts
-from yrnode.relay import verdict
+from yrnode.relay import failure_cause
 from yrnode.relay.rank import marks
 
 DONE = b"data: [DONE]\n\n"
@@ -89,7 +89,7 @@ async def test_a_ranks_error_is_repeated_once_unless_the_daemon_finds_a_fault(fi
             if answer.done():
                 break
             # The daemon needs longer for a rank that gives errors than for one that has died.
-            await relay.publish(is_complete=not (finds_fault and seconds_after_retry > verdict.NEWS_S))
+            await relay.publish(is_complete=not (finds_fault and seconds_after_retry > failure_cause.UPDATE_S))
             await asyncio.wait([answer], timeout=1)
             seconds_after_retry += len(requests) > 1
         assert (len(requests), answer.result().status) == (sent, status)

@@ -19,7 +19,7 @@ from tests.support.waiting import until
 from yrnode.config.relay import Relay
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.programs.relay import program
-from yrnode.programs.relay.relay_health import exchange_board
+from yrnode.programs.relay.relay_health import exchange_state
 from yrnode.relay import messages
 
 
@@ -94,7 +94,7 @@ class RunningRelay:
     settings: messages.RelaySettings
     process: subprocess.Popen
     http: aiohttp.ClientSession
-    board: dict = field(
+    state: dict = field(
         default_factory=lambda: {
             "departures": {},
             "groups": [],
@@ -113,8 +113,8 @@ class RunningRelay:
 
     async def publish(self, **changes):
         """Do what the daemon does. Return the reports."""
-        self.board |= changes
-        return [await exchange_board(path, self.board) for path in self.settings.list_sockets()]
+        self.state |= changes
+        return [await exchange_state(path, self.state) for path in self.settings.list_sockets()]
 
     async def read_counts(self):
         return sum_relay_counts([report["counts"] for report in await self.publish()])

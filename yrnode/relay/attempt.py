@@ -10,16 +10,14 @@ import aiohttp
 from aiohttp import web
 from yarl import URL
 
-from yrnode.relay.client import EVENT_STREAM, RelayClient, RelayError, copy_headers
+from yrnode.relay.client import RelayClient, RelayError, copy_headers
+from yrnode.relay.event_stream import EventStreamReader
 from yrnode.relay.messages import NO_ROUTER
 from yrnode.relay.rank import marks
 
-PROOF_EVENTS = 8
-"""A request that gets so many new events does not kill at this place."""
 MAX_HELD_BYTES = 16 << 20
 """A longer answer is passed on before its end, and is then not requested again."""
 _NOT_IMPLEMENTED = 501
-_MARK_AT = len(marks.PREFIX)
 
 
 def _send(
@@ -52,15 +50,12 @@ async def pass_through(http: aiohttp.ClientSession, client: RelayClient) -> web.
 class RelayAttempt:
     def __init__(self, client: RelayClient, on_proof: Callable[[], None]) -> None:
         self.began_at = time.monotonic()
-        self.group = ""
-        """Known only for a stream."""
-        self.events = 0
+        self.stream = EventStreamReader(client, on_proof)
         self.was_taken = True
         """A rank may have had it."""
         self.error: web.Response | None = None
         self._is_rejected = False
         self._client = client
-        self._on_proof = on_proof
         self._is_resumed = client.writes > 0
 
     @property
@@ -80,20 +75,17 @@ class RelayAttempt:
         """None if the request needs another attempt."""
         try:
             async with _send(http, self._client, "accept-encoding") as upstream:
-                if upstream.status != 200 or not (upstream.content_type == EVENT_STREAM or self._expects_events):
+                if not self.stream.accepts(upstream):
                     return await self._read_answer(upstream)
-                self._client.take_headers(200, upstream.headers)
-                # Some releases of the sample proxy declare a stream as JSON.
-                if not self._client.response.prepared:
-                    self._client.response.content_type = EVENT_STREAM
-                return self._client.response if await self._copy_events(upstream.content) else None
+                if await self.stream.copy(upstream):
+                    return self._client.response
+                self.error = self.stream.error
+                self._is_rejected = self.stream.is_replay_ignored
+                self.was_taken = not self._is_rejected
+                return None
         except (aiohttp.ClientError, ConnectionError) as e:
             self.was_taken = not isinstance(e, aiohttp.ClientConnectorError)
             return None
-
-    @property
-    def _expects_events(self) -> bool:
-        return self._client.is_stream and self._client.is_completion
 
     async def _read_answer(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | None:
         client = self._client
@@ -114,53 +106,3 @@ class RelayAttempt:
         self._is_rejected = status < 500
         self.was_taken = status >= 500 and (status != 503 or self.saw_dead_engine)
         return None
-
-    async def _copy_events(self, content: aiohttp.StreamReader) -> bool:
-        """Return whether the answer is complete. Events of a marked stream are held until their mark."""
-        client = self._client
-        is_marked = has_end = False
-        events: list[bytes] = []
-        rest = b""
-        while data := await content.readany():
-            *blocks, rest = (rest + data).replace(b"\r\n", b"\n").split(b"\n\n")
-            safe = 0
-            for block in blocks:
-                if not block.startswith(marks.PREFIX):
-                    if marks.is_server_error(block):
-                        self.error = web.Response(status=500, body=block[5:], content_type="application/json")
-                        break
-                    if block.startswith(b"data") or not self._expects_events:
-                        events.append(block)
-                elif block.startswith(b"[", _MARK_AT):
-                    client.steps += b"," + block[_MARK_AT:]
-                    safe = len(events)
-                elif (word := self._read_mark(block)) == marks.END:
-                    has_end = True
-                else:
-                    is_marked = word == marks.BEGIN
-            if events and not is_marked:
-                if self._is_resumed:
-                    self.was_taken = False
-                    self._is_rejected = True
-                    return False
-                safe = len(events) - (events[-1] == marks.DONE)
-            if safe:
-                if self.events < PROOF_EVENTS <= self.events + safe:
-                    self._on_proof()
-                self.events += safe
-                await client.write(b"\n\n".join(events[:safe]) + b"\n\n")
-                del events[:safe]
-            if self.error is not None:
-                return False
-        if events[-1:] == [marks.DONE] and (has_end or not is_marked):
-            await client.write(b"\n\n".join(events) + b"\n\n")
-            return True
-        # Only completions have a last event that the relay knows.
-        return self.events > 0 and not rest and not client.is_completion
-
-    def _read_mark(self, block: bytes) -> bytes:
-        word, _, text = block[_MARK_AT:].partition(b" ")
-        if word == marks.REFUSE:
-            raise RelayError(502, "stream_lost", f"the stream cannot continue: {text.decode(errors='replace')}")
-        self.group = text.decode(errors="replace") or self.group
-        return word

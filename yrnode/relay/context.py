@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 
 import aiohttp
 
-from yrnode.relay.messages import Conviction, RelayReport, RelaySettings
-from yrnode.relay.news import News
+from yrnode.relay.messages import BlockedRequest, RelayReport, RelaySettings
 from yrnode.relay.quarantine import Quarantine
+from yrnode.relay.state_updates import StateUpdates
 
-MAX_CONVICTIONS = 16
+MAX_BLOCKED_REQUESTS = 16
 
 
 @dataclass
@@ -21,12 +21,14 @@ class RelayContext:
     settings: RelaySettings
     quarantine: Quarantine
     http: aiohttp.ClientSession
-    news: News = field(default_factory=News)
+    updates: StateUpdates = field(default_factory=StateUpdates)
     counts: Counter[str] = field(default_factory=Counter)
-    convictions: deque[tuple[float, Conviction]] = field(default_factory=lambda: deque(maxlen=MAX_CONVICTIONS))
-    verdicts: set[asyncio.Task[str]] = field(default_factory=set)
+    blocked_requests: deque[tuple[float, BlockedRequest]] = field(
+        default_factory=lambda: deque(maxlen=MAX_BLOCKED_REQUESTS)
+    )
+    diagnoses: set[asyncio.Task[str]] = field(default_factory=set)
     """They go on after their clients have left."""
 
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
-        return {"counts": self.counts, "convictions": [found for at, found in self.convictions if at > oldest]}
+        return {"counts": self.counts, "convictions": [found for at, found in self.blocked_requests if at > oldest]}

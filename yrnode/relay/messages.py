@@ -1,6 +1,7 @@
 """What the daemon and a relay send each other. A relay outlives upgrades, so keys may only be added.
 
-The daemon connects to the socket of each process, writes a `Board` as one line of JSON, and reads a `RelayReport`.
+The daemon connects to the socket of each process, writes a `RelayClusterState` as one line of JSON, and reads a
+`RelayReport`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Literal, TypedDict
 NO_ROUTER = "router_unavailable"
 """The code of the error for a request that does not wait."""
 MAX_MESSAGE_BYTES = 1 << 20
-DepartureCause = Literal["unknown", "raised", "hung", "lost", "other"]
+RemovalCause = Literal["unknown", "raised", "hung", "lost", "other"]
 
 
 @dataclass(frozen=True)
@@ -40,17 +41,17 @@ class RelaySettings:
         return max(1, limit // self.processes)
 
 
-class Departure(TypedDict):
+class RemovedBackend(TypedDict):
     """A group has ceased to serve. Without a group, the router has."""
 
     group: str
-    cause: DepartureCause
+    cause: RemovalCause
     incident: str
 
 
-class Board(TypedDict):
-    departures: dict[str, Departure]
-    """One is new if the previous board did not have its key."""
+class RelayClusterState(TypedDict):
+    departures: dict[str, RemovedBackend]
+    """One is new if the previous state did not have its key."""
     groups: list[str]
     """Those in the router. Empty unless it can answer."""
     is_complete: bool
@@ -61,7 +62,7 @@ class Board(TypedDict):
     """The fingerprints of the deadly requests of all relays."""
 
 
-class Conviction(TypedDict):
+class BlockedRequest(TypedDict):
     fingerprint: str
     request_id: str
     client: str
@@ -71,4 +72,4 @@ class Conviction(TypedDict):
 class RelayReport(TypedDict):
     counts: dict[str, int]
     """See `RelayCounts`."""
-    convictions: list[Conviction]
+    convictions: list[BlockedRequest]

@@ -17,7 +17,7 @@ _ENTRY = struct.Struct("16sBd")
 _ENTRIES = 1 << 16
 
 
-class Standing(IntEnum):
+class QuarantineState(IntEnum):
     CLEAR = 0
     HELD = 1  # it has failed early, and the cause is not known yet
     SUSPECT = 2  # it had just begun when an engine raised
@@ -27,25 +27,29 @@ class Standing(IntEnum):
 class Quarantine:
     def __init__(self, settings: RelaySettings) -> None:
         self._table = mmap.mmap(-1, _ENTRY.size * _ENTRIES)
-        self._lock_file = f"{settings.run_dir}/turn.lock"
+        self._lock_file = f"{settings.run_dir}/permit.lock"
         self._places = asyncio.Semaphore(settings.divide(settings.max_resuming))
         self._single_place = asyncio.Semaphore()
 
-    def get_standing(self, fingerprint: str) -> Standing:
-        found, standing, until = _ENTRY.unpack_from(self._table, _locate(fingerprint))
-        return Standing(standing) if found.hex() == fingerprint and time.monotonic() < until else Standing.CLEAR
+    def get_state(self, fingerprint: str) -> QuarantineState:
+        found, quarantine_state, until = _ENTRY.unpack_from(self._table, _locate(fingerprint))
+        return (
+            QuarantineState(quarantine_state)
+            if found.hex() == fingerprint and time.monotonic() < until
+            else QuarantineState.CLEAR
+        )
 
-    def set_standing(self, fingerprint: str, standing: Standing, duration_s: float = 0.0) -> None:
+    def set_state(self, fingerprint: str, quarantine_state: QuarantineState, duration_s: float = 0.0) -> None:
         """It may replace that of another request, which is rare."""
         until = time.monotonic() + duration_s
-        _ENTRY.pack_into(self._table, _locate(fingerprint), bytes.fromhex(fingerprint), standing, until)
+        _ENTRY.pack_into(self._table, _locate(fingerprint), bytes.fromhex(fingerprint), quarantine_state, until)
 
-    async def take_turn(self, turn: ExitStack, *, alone: bool) -> None:
-        """Wait until a broken request may be sent again. Its turn lasts until the stack is closed."""
+    async def take_permit(self, permit: ExitStack, *, alone: bool) -> None:
+        """Wait until a broken request may be sent again. Its permit lasts until the stack is closed."""
         places = self._single_place if alone else self._places
         await places.acquire()
-        turn.callback(places.release)
-        file = turn.enter_context(open(self._lock_file, "a"))  # noqa: ASYNC230, SIM115  run_dir is local
+        permit.callback(places.release)
+        file = permit.enter_context(open(self._lock_file, "a"))  # noqa: ASYNC230, SIM115  run_dir is local
         while True:
             try:
                 return fcntl.flock(file, (fcntl.LOCK_EX if alone else fcntl.LOCK_SH) | fcntl.LOCK_NB)

@@ -107,7 +107,7 @@ class RelayServer:
 
     async def _answer_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError):
-            self._context.news.update(json.loads(await reader.readline()))
+            self._context.updates.update(json.loads(await reader.readline()))
             writer.write(json.dumps(self._context.build_report()).encode() + b"\n")
 
     def _return_memory(self) -> None:

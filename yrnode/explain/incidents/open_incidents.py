@@ -14,7 +14,7 @@ from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
-from yrnode.policy.routing.relay_board import list_deadly_requests
+from yrnode.policy.routing.relay_state import list_deadly_requests
 
 
 def list_open_incidents(snapshot: Snapshot) -> list[IncidentSummary]:

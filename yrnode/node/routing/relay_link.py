@@ -13,8 +13,8 @@ from yrnode.model.snapshot import Failure
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.node.findings import record_findings
 from yrnode.node.state import NodeState
-from yrnode.policy.routing.relay_board import build_board
-from yrnode.relay.messages import Board, RelayReport
+from yrnode.policy.routing.relay_state import build_relay_state
+from yrnode.relay.messages import RelayClusterState, RelayReport
 from yrnode.store import codec
 from yrnode.telemetry.events import EventLog
 
@@ -26,8 +26,8 @@ class RelayLink:
     state: NodeState
     events: EventLog
 
-    def build_board(self) -> Board:
-        return build_board(self.state.create_snapshot(time.monotonic()))
+    def build_relay_state(self) -> RelayClusterState:
+        return build_relay_state(self.state.create_snapshot(time.monotonic()))
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
         """Those of all processes. There are none after the end of the relay."""

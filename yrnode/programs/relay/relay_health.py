@@ -1,4 +1,4 @@
-"""Check each process of the relay by giving it the board, and reading its report."""
+"""Check each process of the relay by giving it the state, and reading its report."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from yrnode.model.check_params import RelayParams
 from yrnode.model.check_result import CheckResult, ok
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
-from yrnode.relay.messages import Board, RelayReport
+from yrnode.relay.messages import RelayClusterState, RelayReport
 
 
 class RelayOwner(Protocol):
-    def build_board(self) -> Board: ...
+    def build_relay_state(self) -> RelayClusterState: ...
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None: ...
 
@@ -26,9 +26,9 @@ class RelayHealthCheck(Check):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         owner: RelayOwner = self.context.shared[RelayOwner]
-        board = owner.build_board()
+        state = owner.build_relay_state()
         try:
-            reports = await asyncio.gather(*(exchange_board(path, board) for path in self.params["sockets"]))
+            reports = await asyncio.gather(*(exchange_state(path, state) for path in self.params["sockets"]))
         except (OSError, ValueError) as e:
             return classify_request_error(e, f"a process does not report: {describe_request_error(e)}")
         owner.record_reports(reports)
@@ -39,9 +39,9 @@ class RelayHealthCheck(Check):
             owner.record_reports(())
 
 
-async def exchange_board(path: str, board: Board) -> RelayReport:
+async def exchange_state(path: str, state: RelayClusterState) -> RelayReport:
     reader, writer = await asyncio.open_unix_connection(path)
     with closing(writer):
-        writer.write(json.dumps(board).encode() + b"\n")
+        writer.write(json.dumps(state).encode() + b"\n")
         report: RelayReport = json.loads(await reader.readline())
         return report

@@ -16,17 +16,17 @@ from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components.routers import list_other_serving_routers, list_present_routers
 from yrnode.policy.routing.backends import find_fault
 from yrnode.policy.routing.route import list_routes
-from yrnode.relay.messages import Board, Departure, DepartureCause
+from yrnode.relay.messages import RelayClusterState, RemovalCause, RemovedBackend
 
 _MAY_BE_RAISED = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT, Reason.HUNG)
 
 
-def build_board(snapshot: Snapshot) -> Board:
+def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
     layout = snapshot.router_layout
     groups = [name for route in list_routes(snapshot) for name in route.groups]
     has_fault = snapshot.ladder.failing_since or any(find_fault(name, snapshot) for name in groups)
     return {
-        "departures": dict(_list_departures(snapshot)),
+        "departures": dict(_list_removals(snapshot)),
         "groups": groups,
         "is_complete": layout.can_serve_with(groups) and not has_fault,
         "has_substitute": bool(list_other_serving_routers(snapshot.node_name, snapshot)),
@@ -38,9 +38,9 @@ def list_deadly_requests(snapshot: Snapshot) -> list[DeadlyRequest]:
     return [request for node in list_present_routers(snapshot).values() for request in node.health.deadly_requests]
 
 
-def _list_departures(snapshot: Snapshot) -> Iterator[tuple[str, Departure]]:
+def _list_removals(snapshot: Snapshot) -> Iterator[tuple[str, RemovedBackend]]:
     if snapshot.components[ROUTER].state is not ComponentState.READY:
-        yield ROUTER, Departure(group="", cause="other", incident="")
+        yield ROUTER, RemovedBackend(group="", cause="other", incident="")
     for name in snapshot.router_layout.groups:
         if record := get_group_record(name, snapshot):
             incident = record.incident.name if record.incident else ""
@@ -51,12 +51,12 @@ def _list_departures(snapshot: Snapshot) -> Iterator[tuple[str, Departure]]:
                 or not _list_backends(name, snapshot)
                 or record.recovery.count
             ):
-                yield key, Departure(group=name, cause=_classify_end(name, record), incident=incident)
+                yield key, RemovedBackend(group=name, cause=_classify_end(name, record), incident=incident)
         if cause := _find_silence(name, snapshot):
-            yield f"{name} {cause}", Departure(group=name, cause=cause, incident="")
+            yield f"{name} {cause}", RemovedBackend(group=name, cause=cause, incident="")
 
 
-def _classify_end(name: str, record: GroupRecord) -> DepartureCause:
+def _classify_end(name: str, record: GroupRecord) -> RemovalCause:
     """Why the requests of the previous generation have ended, or those before a recovery inside the engines."""
     if record.recovery.count:
         return "raised" if record.recovery.cause and _has_raised(record.recovery.cause) else "other"
@@ -82,7 +82,7 @@ def _list_backends(name: str, snapshot: Snapshot) -> list[BackendStatus]:
     return [s for s in (snapshot.router.backends.values() if snapshot.router else ()) if s.backend.group == name]
 
 
-def _find_silence(name: str, snapshot: Snapshot) -> DepartureCause | None:
+def _find_silence(name: str, snapshot: Snapshot) -> RemovalCause | None:
     """Only after the group has left the router, or its requests would return to it."""
     backends = _list_backends(name, snapshot)
     if any(status.serving for status in backends):
