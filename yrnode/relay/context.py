@@ -8,9 +8,12 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 
 import aiohttp
+from aiohttp import web
 
+from yrnode.relay.client import RelayError
 from yrnode.relay.messages import BlockedRequest, RelayReport, RelaySettings
 from yrnode.relay.quarantine import Quarantine
+from yrnode.relay.request_log import RequestLog, get_request_id
 from yrnode.relay.state_updates import StateUpdates
 
 MAX_BLOCKED_REQUESTS = 16
@@ -28,6 +31,13 @@ class RelayContext:
     )
     diagnoses: set[asyncio.Task[str]] = field(default_factory=set)
     """They go on after their clients have left."""
+    log: RequestLog = field(default_factory=RequestLog)
+
+    def record_refusal(self, request: web.Request, error: RelayError) -> None:
+        """Count and log a request that is refused on arrival. The message is left out: it may quote the request."""
+        code = str(getattr(error, "code", ""))
+        self.counts["refused"] += 1
+        self.log.write(code, f"request {get_request_id(request)} of {request.remote} refused: {error.status} {code}")
 
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for

@@ -1,0 +1,57 @@
+"""Log the requests that the relay has lost or refused: at a bounded rate, and without their text."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import time
+from collections import Counter
+
+from aiohttp import web
+
+BURST_LINES = 2048
+"""An outage ends all waiting requests at once, and each of them should get its line."""
+LINES_PER_S = 5.0
+SUMMARY_PERIOD_S = 1.0
+MAX_ID_LENGTH = 64
+
+
+def get_request_id(request: web.BaseRequest, fingerprint: str = "") -> str:
+    """Return the client's own ID in a form that is safe to print, or else the fingerprint of the body."""
+    name = request.headers.get("X-Request-Id") or fingerprint or "-"
+    return re.sub(r"[^\w.:-]", "_", name[:MAX_ID_LENGTH], flags=re.ASCII)
+
+
+class RequestLog:
+    """Writes one line for each request. Beyond the limit, it writes only their number.
+
+    Each code has a limit of its own, so that a flood of wrong keys cannot hide a lost stream.
+    """
+
+    def __init__(self) -> None:
+        self._backlog_ends_at: dict[str, float] = {}
+        """By code: when all its lines would have been written at the steady rate."""
+        self._omitted: Counter[str] = Counter()
+
+    def write(self, code: str, line: str) -> None:
+        now = time.monotonic()
+        ends_at = max(now, self._backlog_ends_at.get(code, now))
+        if (ends_at - now) * LINES_PER_S < BURST_LINES:
+            self._backlog_ends_at[code] = ends_at + 1 / LINES_PER_S
+            _print_line(line)
+            return
+        if not self._omitted:
+            asyncio.get_running_loop().call_later(SUMMARY_PERIOD_S, self._write_summary)
+        self._omitted[code] += 1
+
+    def _write_summary(self) -> None:
+        counts = ", ".join(f"{count} {code}" for code, count in self._omitted.items())
+        _print_line(f"further requests were not logged: {counts}")
+        self._omitted.clear()
+
+
+def _print_line(line: str) -> None:
+    # A full disk must not change the answer to a request.
+    with contextlib.suppress(OSError):
+        print(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}", flush=True)
