@@ -1,14 +1,16 @@
 """The model names and API keys that a group accepts in requests."""
 
+import json
 from collections.abc import Iterator
 
 from yrnode.config import layout
 from yrnode.config.arguments import list_arg_tables, merge_rank_args, merge_rank_env
 from yrnode.config.cluster import Cluster
-from yrnode.config.group import Group
+from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.yaml import KeyProblem
 from yrnode.model.derived import derive_once
 from yrnode.model.grouping import group_pairs
+from yrnode.relay.messages import ANY_MODEL
 
 _NAME_FLAG = "served-model-name"
 
@@ -17,6 +19,31 @@ _NAME_FLAG = "served-model-name"
 def collect_served_names(group: Group) -> frozenset[str]:
     values = (merge_rank_args(group, *head).get(_NAME_FLAG) or group.model for head in _list_heads(group))
     return frozenset(word for value in values for word in _list_words(value))
+
+
+def list_request_names(cluster: Cluster, group: Group) -> list[str]:
+    """List what a request to the group may have as its `model`: the first served name, aliases and LoRA adapters."""
+    names: list[str] = []
+    for node, rank in _list_heads(group):
+        args = merge_rank_args(group, node, rank)
+        names += _list_words(args.get(_NAME_FLAG) or group.model)
+        names += _list_adapter_names(args.get("lora-modules"))
+        takes_all_names = "VLLM_SKIP_MODEL_NAME_VALIDATION" in merge_rank_env(cluster, group, node, rank)
+        # Adapters can be loaded at run time, and the file of `config` is only on the rank's node.
+        if takes_all_names or args.get("enable-lora") or args.get(CONFIG_FLAG):
+            names.append(ANY_MODEL)
+    return list(dict.fromkeys(names)) or [group.model]
+
+
+def _list_adapter_names(modules: object) -> Iterator[str]:
+    """vLLM takes each adapter as `name=path`, or as JSON."""
+    for module in modules if isinstance(modules, tuple) else (modules,):
+        try:
+            fields = json.loads(module) if isinstance(module, str) else module
+        except ValueError:
+            fields = {"name": str(module).partition("=")[0]}
+        if isinstance(fields, dict) and fields.get("name"):
+            yield str(fields["name"])
 
 
 def collect_api_keys(cluster: Cluster, group: Group) -> frozenset[str]:

@@ -11,6 +11,8 @@ from typing import Any
 
 from aiohttp import web
 
+from yrnode.relay.demand import read_demand
+from yrnode.relay.headers import copy_headers
 from yrnode.relay.rank import marks
 
 COMMENT_PERIOD_S = 1.0
@@ -20,14 +22,6 @@ _INFERENCE = (
     *(marks.PATH_SUFFIX, "/messages", "/responses", "/generate", "/invocations", "/transcriptions", "/translations"),
     *("/embeddings", "/embed", "/pooling", "/classify", "/score", "/rerank"),
 )
-_OF_CONNECTION = frozenset(
-    ("connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade", "expect", "content-length")
-)
-
-
-def copy_headers(headers: Mapping[str, str], *without: str) -> list[tuple[str, str]]:
-    dropped = _OF_CONNECTION.union(without)
-    return [(name, value) for name, value in headers.items() if name.lower() not in dropped]
 
 
 class RelayError(Exception):
@@ -55,6 +49,7 @@ class RelayClient:
         is_stored = request.path.endswith("/responses") and (fields.get("store") or fields.get("background"))
         is_test = request.query.get("probe") == "yrnode"
         self.request = request
+        self.demand = read_demand(request.method, request.path, fields, body)
         self.may_repeat = (
             request.method == "POST" and request.path.endswith(_INFERENCE) and not (is_stored or is_test)
         )

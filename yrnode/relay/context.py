@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import aiohttp
 from aiohttp import web
 
+from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayError
 from yrnode.relay.messages import BlockedRequest, RelayReport, RelaySettings
 from yrnode.relay.quarantine import Quarantine
@@ -32,6 +33,10 @@ class RelayContext:
     diagnoses: set[asyncio.Task[str]] = field(default_factory=set)
     """They go on after their clients have left."""
     log: RequestLog = field(default_factory=RequestLog)
+    balancer: Balancer = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.balancer = Balancer(self.settings)
 
     def record_refusal(self, request: web.Request, error: RelayError) -> None:
         """Count and log a request that is refused on arrival. The message is left out: it may quote the request."""

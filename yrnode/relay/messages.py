@@ -11,6 +11,8 @@ from typing import Literal, TypedDict
 
 NO_ROUTER = "router_unavailable"
 """The code of the error for a request that does not wait."""
+ANY_MODEL = "*"
+"""Stands among the models of a group that may serve names which the cluster file does not have."""
 MAX_MESSAGE_BYTES = 1 << 20
 RemovalCause = Literal["unknown", "raised", "hung", "lost", "other"]
 

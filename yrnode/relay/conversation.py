@@ -1,0 +1,80 @@
+"""Hash the beginning of a conversation, which is the same in all its turns."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+PLAIN_PROMPT_LENGTH = 256
+"""So many characters or token IDs are the beginning of a prompt that shows no turns."""
+MAX_SEARCHED_LENGTH = 1 << 17
+_INSTRUCTION_ROLES = ("system", "developer")
+_MEDIA_KEYS = ("image_url", "video_url", "audio_url", "input_audio", "source")
+_ATTRIBUTION = "x-anthropic-billing-header"
+"""Claude Code sends such a text with a new value in each request, and vLLM removes it from the prompt."""
+_FIRST_ANSWER = re.compile(r"[\n>|\uff5c](?:[Aa]ssistant|ASSISTANT)[\n:<|\uff5c]|>model\n|\[/INST\]")
+"""How the common chat templates begin an answer."""
+
+
+def hash_conversation(fields: Mapping[str, Any]) -> bytes | None:
+    """Hash all that precedes the first answer in a request of any API. Return None if it has no prompt."""
+    beginning = "".join(_list_beginning(fields))
+    return hashlib.sha256(beginning.encode(errors="replace")).digest() if beginning else None
+
+
+def _list_beginning(fields: Mapping[str, Any]) -> Iterator[str]:
+    yield from _list_texts(fields.get("system") or fields.get("instructions"))
+    messages = fields.get("messages") or fields.get("input")
+    if isinstance(messages, list):
+        for message in _select_first_turn(messages):
+            yield from _list_texts(message.get("content"))
+    elif isinstance(messages, str):
+        yield messages
+    else:
+        yield _cut_prompt(fields.get("prompt"))
+
+
+def _select_first_turn(messages: list[Any]) -> list[dict[str, Any]]:
+    """Select the messages up to the user's last one before the first answer.
+
+    The user's first message is not enough, because agents begin every conversation with the same description of
+    the project. A greeting of the assistant before it is no answer.
+    """
+    end = 0
+    for number, message in enumerate(messages, start=1):
+        if not isinstance(message, dict):
+            break
+        if message.get("role") == "user":
+            end = number
+        elif end and message.get("role") not in _INSTRUCTION_ROLES:
+            break
+    return messages[:end]
+
+
+def _list_texts(content: object) -> Iterator[str]:
+    """List only text and media. Between turns, clients move `cache_control` and change a list into a string."""
+    for part in content if isinstance(content, list) else [content]:
+        text = part.get("text") if isinstance(part, dict) else part
+        if isinstance(text, str) and not text.startswith(_ATTRIBUTION):
+            yield text
+        elif isinstance(part, dict):
+            yield from (_identify_media(part[key]) for key in _MEDIA_KEYS if key in part)
+
+
+def _identify_media(media: object) -> str:
+    source = (media.get("url") or media.get("data")) if isinstance(media, dict) else media
+    return source if isinstance(source, str) else ""
+
+
+def _cut_prompt(prompt: object) -> str:
+    """Return the beginning of a completion's prompt: a text, token IDs, or a batch of either."""
+    if isinstance(prompt, list) and prompt and isinstance(prompt[0], str | list):
+        prompt = prompt[0]
+    if isinstance(prompt, list):
+        return " ".join(str(token) for token in prompt[:PLAIN_PROMPT_LENGTH] if isinstance(token, int))
+    if not isinstance(prompt, str):
+        return ""
+    answer = _FIRST_ANSWER.search(prompt, endpos=MAX_SEARCHED_LENGTH)
+    return prompt[: answer.start() if answer else PLAIN_PROMPT_LENGTH]

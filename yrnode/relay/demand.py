@@ -1,0 +1,54 @@
+"""Read from a request what decides where it is sent."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from yrnode.relay.conversation import hash_conversation
+
+_FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
+"""Audio is uploaded as a multipart form."""
+
+
+@dataclass(frozen=True)
+class Demand:
+    """The properties of a request that decide where it is sent."""
+
+    method: str
+    path: str
+    model: str = ""
+    """The name of the model, or an empty string if the request has none."""
+    conversation: bytes | None = None
+    """The hash of the conversation's beginning."""
+    fits_vllm_router: bool = True
+    """False for a body that vLLM accepts, and that vllm-router rejects with status 422."""
+
+
+def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) -> Demand:
+    """`fields`: the parsed body. It is empty if the body is no JSON object."""
+    return Demand(method, path, _read_model(fields, body), hash_conversation(fields), _fits_vllm_router(path, fields))
+
+
+def _read_model(fields: Mapping[str, Any], body: bytes) -> str:
+    if not fields and (found := _FORM_MODEL.search(body)):
+        return found[1].decode(errors="replace")
+    model = fields.get("model")
+    return model if isinstance(model, str) else ""
+
+
+def _fits_vllm_router(path: str, fields: Mapping[str, Any]) -> bool:
+    never_null = ("stream", "logprobs") if path.endswith("/chat/completions") else ("stream", "echo", "prompt")
+    if any(name in fields and fields[name] is None for name in never_null):
+        return False
+    tools = fields.get("tools")
+    return not isinstance(tools, list) or all(map(_is_complete_tool, tools))
+
+
+def _is_complete_tool(tool: object) -> bool:
+    match tool:
+        case {"type": _, "function": {"parameters": _}}:
+            return True
+    return False

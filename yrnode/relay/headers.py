@@ -1,0 +1,33 @@
+"""Which headers the relay passes on, and which it adds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from aiohttp import web
+
+MAX_HEADER_BYTES = 1 << 16
+"""The limit for one header. Tokens and cookies of a gateway exceed aiohttp's default of 8 kB."""
+_HOP_BY_HOP = frozenset(
+    (
+        *("connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade", "expect", "content-length"),
+        *("proxy-authorization", "proxy-authenticate", "proxy-connection"),
+    )
+)
+
+
+def copy_headers(headers: Mapping[str, str], *without: str) -> list[tuple[str, str]]:
+    """Copy the headers that are not about one connection. `without`: further names, in lower case."""
+    named = ",".join(value for name, value in headers.items() if name.lower() == "connection")
+    dropped = _HOP_BY_HOP.union(without, map(str.strip, named.lower().split(",")))
+    return [(name, value) for name, value in headers.items() if name.lower() not in dropped]
+
+
+def build_request_headers(request: web.BaseRequest, *without: str) -> list[tuple[str, str]]:
+    """Build the headers for a rank or the router. The client's address is the last one in `X-Forwarded-For`."""
+    addresses = [*request.headers.getall("X-Forwarded-For", ()), request.remote or "unknown"]
+    headers = copy_headers(request.headers, "x-forwarded-for", *without)
+    headers.append(("X-Forwarded-For", ", ".join(addresses)))
+    if "X-Forwarded-Proto" not in request.headers:
+        headers.append(("X-Forwarded-Proto", request.scheme))
+    return headers
