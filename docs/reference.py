@@ -85,10 +85,13 @@ etcd: {nodes: [n0, n1, n2]}
 groups:
   serve: {ranks: {n0: 1}, model: m, args: {enable-sleep-mode: true}, kv_connector: {ascend_store: {}}}
   other: {ranks: {n1: 1}, model: other}
-router: {node: n0, kind: command, argv: [r], relay: {router_port: 8001}, groups: [serve, other]}
 services: {s: {nodes: [n0], argv: [s], check: "tcp://127.0.0.1:9000"}}
 """
-"""Its first node has every check."""
+EXAMPLE_ROUTERS = (
+    b"router: {node: n0, kind: command, argv: [r], relay: {router_port: 8001}, groups: [serve, other]}",
+    b"router: {node: n0, kind: relay, groups: [serve, other]}",
+)
+"""With one of them or the other, the first node of the example has every check."""
 _PART = re.compile(r"(<!-- ([a-z-]+): begin -->\n).*?(<!-- \2: end -->)", re.DOTALL)
 _ENUM_LINE = re.compile(r" {4}(?:# (?P<heading>.+)|(?P<name>[A-Z_0-9]+) = [^#]*(?:# (?P<comment>.+))?)$")
 
@@ -229,8 +232,10 @@ def format_checks() -> str:
 
 def list_checks() -> dict[str, CheckSpec]:
     """Every check, by its name in the cluster file."""
-    cluster = parse_cluster_file(EXAMPLE_CLUSTER, "example.yaml", Path("/")).cluster
-    components = specs.build_specs(specs.create_host(cluster, "n0", {}))
+    components = []
+    for router in EXAMPLE_ROUTERS:
+        cluster = parse_cluster_file(EXAMPLE_CLUSTER + router, "example.yaml", Path("/")).cluster
+        components += specs.build_specs(specs.create_host(cluster, "n0", {}))
     return {f"{component.kind}.{check.name}": check for component in components for check in component.checks}
 
 

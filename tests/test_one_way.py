@@ -35,7 +35,7 @@ def own_interpreter(source: str) -> Iterator[int]:
 
 
 READ_ANSWERS = {
-    "yrnode.programs.relay.relay_health",  # one line, which asyncio limits
+    "yrnode.programs.router.relay_health",  # one line, which asyncio limits
     "yrnode.store.http_responses",
     "yrnode.store.http_transport",
     "yrnode.store.etcd3_client",

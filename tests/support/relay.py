@@ -19,7 +19,7 @@ from tests.support.waiting import until
 from yrnode.config.relay import Relay
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.programs.relay import program
-from yrnode.programs.relay.relay_health import exchange_state
+from yrnode.programs.router.relay_health import exchange_state
 from yrnode.relay import messages
 
 

@@ -260,7 +260,9 @@ def _get_incidents(request: web.Request) -> web.Response:
 async def _get_availability(request: web.Request) -> web.Response:
     node = request.app[NODE]
     await node.refresh_availability()
-    reports = await node.collect_traffic() if RELAY in node.create_snapshot().names.component_nodes else {}
+    snapshot = node.create_snapshot()
+    has_relays = snapshot.router_layout.is_relay or RELAY in snapshot.names.component_nodes
+    reports = await node.collect_traffic() if has_relays else {}
 
     def build_response() -> web.Response:
         now = time.time()

@@ -398,8 +398,10 @@ def get_router_host(cluster: Cluster, router: Router, node: str) -> str:
 
 
 def get_inner_router_url(cluster: Cluster, node: str) -> str:
-    """Return the URL at which a node reaches its own router without the relay."""
+    """Return the URL at which a node reaches its own router without a relay in front of it."""
     router = cluster.router
+    if router and router.is_relay:
+        return get_router_url(cluster, node)
     return f"http://{get_router_host(cluster, router, node)}:{router.own_port}" if router else ""
 
 

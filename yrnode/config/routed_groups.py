@@ -49,4 +49,5 @@ def build_router_layout(cluster: Cluster) -> RouterLayout:
         address=router.address or "",
         encoders=list_encoders(cluster),
         models=tuple(divide_by_model(cluster, groups).values()) if has_models else (),
+        is_relay=router.is_relay,
     )

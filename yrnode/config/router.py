@@ -2,13 +2,13 @@
 
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema
+from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema, model_validator
 
 from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User
 from yrnode.config.relay import Relay, parse_switch
 from yrnode.model.revision import Effect
-from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION
+from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
 
@@ -47,11 +47,13 @@ class Router(Model):
     port: Port = 8000
     """Port for requests."""
     kind: Annotated[
-        Literal["ascend-proxy", "layerwise-proxy", "vllm-router", "command"],
+        Literal["ascend-proxy", "layerwise-proxy", "vllm-router", "command", "relay"],
         AddedIn(SECOND_VERSION, "layerwise-proxy"),
+        AddedIn(FOURTH_VERSION, "relay"),
     ] = "ascend-proxy"
     """ascend-proxy: the sample proxy of vllm-ascend. layerwise-proxy: its proxy for MooncakeLayerwiseConnector.
-    vllm-router: the router of vLLM. command: the program in `argv`."""
+    vllm-router: the router of vLLM. command: the program in `argv`. relay: for replicas; the relay of yrnode chooses
+    the rank itself."""
     script: FilePath | None = None
     """For ascend-proxy: load_balance_proxy_server_example.py. For layerwise-proxy:
     load_balance_proxy_layerwise_server_example.py."""
@@ -71,7 +73,8 @@ class Router(Model):
         BeforeValidator(parse_switch, json_schema_input_type=Relay | bool | None),
         AddedIn(THIRD_VERSION),
     ] = None
-    """`true`, or a mapping with settings: requests wait through faults, and streams continue on another rank."""
+    """`true`, or a mapping with settings: requests wait through faults, and streams continue on another rank.
+    Always on with `kind: relay`."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root
     and can switch to it, otherwise the user that runs yrnode."""
@@ -79,6 +82,23 @@ class Router(Model):
     """More flags of the router."""
     env: Env = Field(default={})
     """Environment variables of the router."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _add_default_relay(cls, data: object) -> object:
+        if isinstance(data, dict) and data.get("kind") == "relay" and data.get("relay") is None:
+            return {**data, "relay": True}
+        return data
+
+    @property
+    def is_relay(self) -> bool:
+        """Whether the relay is the router itself, with no program behind it."""
+        return self.kind == "relay"
+
+    @property
+    def has_managed_backends(self) -> bool:
+        """Whether yrnode determines which ranks get its requests."""
+        return self.kind not in ("command", "layerwise-proxy")
 
     @property
     def all_nodes(self) -> tuple[str, ...]:
@@ -101,7 +121,7 @@ class Router(Model):
     @property
     def own_port(self) -> int:
         """Of the router itself."""
-        if self.relay is None:
+        if self.relay is None or self.is_relay:
             return self.port
         return self.relay.router_port or self.port + self.may_share_address
 

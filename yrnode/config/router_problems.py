@@ -18,6 +18,9 @@ _WRONG_ROLES = {"prefill": "consumer", "decode": "producer"}
 def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
     if router.address is not None:
         yield from _check_address(router.address, router.nodes, cluster)
+    if router.is_relay and (misfits := list(_check_relay_kind(router))):
+        yield from misfits
+        return
     if router.relay is not None:
         yield from _check_relay(cluster, router, router.relay)
     places = _locate_groups(router)
@@ -38,6 +41,20 @@ def _check_address(address: str, nodes: tuple[str, ...], cluster: Cluster) -> It
         yield path, f"it is the address of node {owner}; write an unused one of the same subnet"
     elif address.startswith("127."):
         yield path, "a loopback address cannot move between machines; write an unused one of their subnet"
+
+
+def _check_relay_kind(router: Router) -> Iterator[KeyProblem]:
+    """Yield the keys that need a program behind the relay."""
+    no_program = "kind: relay runs no second program that could use it; remove it"
+    if router.prefill or router.decode:
+        yield ("router", "kind"), "relay cannot connect prefill and decode; write kind: ascend-proxy and relay: true"
+    for key, value in (("args", router.args), ("env", router.env), ("health", router.health)):
+        if value:
+            yield ("router", key), no_program
+    if router.relay is None:
+        yield ("router", "relay"), "with kind: relay it cannot be off; remove it, or write another kind"
+    elif router.relay.router_port is not None:
+        yield ("router", "relay", "router_port"), no_program
 
 
 def _check_relay(cluster: Cluster, router: Router, relay: Relay) -> Iterator[KeyProblem]:

@@ -105,6 +105,8 @@ class RouterLayout:
     encoders: tuple[str, ...] = ()
     models: tuple[tuple[str, ...], ...] = ()
     """The groups of each model, if there are several models."""
+    is_relay: bool = False
+    """`router.kind` is `relay`."""
 
     @cached_property
     def replicas(self) -> tuple[str, ...]:

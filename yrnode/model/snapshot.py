@@ -24,7 +24,7 @@ from yrnode.model.remedy import Ladder
 from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
-from yrnode.model.routing import DrainStatus, RouterStatus
+from yrnode.model.routing import Backend, DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
 from yrnode.model.traffic import RelayCounts
@@ -394,6 +394,9 @@ class NodeView:
     # RouterReconciler, and `restore_node`
     known_backends: frozenset[str] = frozenset()
     """The URLs that the router should have, as last known. Saved."""
+    # RouterReconciler
+    relay_backends: tuple[Backend, ...] | None = None
+    """Those to which this node's relay may send new requests. None until this daemon can know them."""
     # ReplicaProbes
     replica_failures: tuple[ReplicaFailure, ...] = ()
     # Remedies, and `restore_node`

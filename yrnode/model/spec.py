@@ -178,6 +178,8 @@ class ComponentSpec:
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
     resumption: Mapping[str, str] = field(default_factory=dict)
     """For a rank behind a relay: the settings of the part that runs inside vLLM."""
+    is_relay: bool = False
+    """It runs the relay: in front of the router, or as the router itself."""
     earlier_commands: tuple[EarlierCommand, ...] = ()
     """The oldest one is first."""
 

@@ -80,6 +80,7 @@ class RoutingNode:
             clients={"n0": self.router},
             backends=list_backends(self.cluster),
             former_backends={},
+            manages_backends=True,
         )
         self.reconciler = RouterReconciler(self.node_state, self.access, self.events)
 

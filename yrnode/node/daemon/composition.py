@@ -79,7 +79,7 @@ from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.etcd.member_list import EtcdContext
 from yrnode.programs.node_facts import collect_node_facts
-from yrnode.programs.relay.relay_health import RelayOwner
+from yrnode.programs.router.relay_health import RelayOwner
 from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.programs.vllm.checks.rank_check import RankContext

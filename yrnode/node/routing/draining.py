@@ -29,7 +29,7 @@ from yrnode.model.snapshot import Connection
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.operator import operator_requests
-from yrnode.node.routing.router_access import RouterAccess, list_live_clients
+from yrnode.node.routing.router_access import RouterAccess, list_lagging_routers, list_live_clients
 from yrnode.policy.cluster.operator_requests import (
     choose_draining_node,
     find_draining_groups,
@@ -90,7 +90,7 @@ class Draining:
 
     @property
     def _backends(self) -> tuple[Backend, ...]:
-        return self._access.backends if self._access.clients else ()
+        return self._access.backends if self._access.manages_backends else ()
 
     async def request_drain(
         self, target: str, requester: Requester, reason: str, timeout_s: float, dry_run: bool
@@ -182,6 +182,8 @@ class Draining:
         removals = (_deregister_rank(client, backend) for client in clients for backend in backends)
         errors = [] if status.deregistered else await asyncio.gather(*removals)
         error = next(filter(None, errors), "")
+        if lagging := list_lagging_routers(self._access, self._node_state, drain.groups):
+            error = error or f"the router on {lagging[0]} still has the ranks"
         counts = await self._count_by_rank(drain.groups)
         total = _sum_counts(counts.values())
         busy = [f"{rank} has {'?' if count is None else count}" for rank, count in counts.items() if count != 0]
@@ -199,7 +201,7 @@ class Draining:
             status,
             deregistered=status.deregistered or not error,
             unfinished_requests=total,
-            idle_polls=status.idle_polls + 1 if total == 0 else 0,
+            idle_polls=status.idle_polls + 1 if total == 0 and not lagging else 0,
             detail=self._node_state.redact(error) or ", ".join(busy),
             transfer_goals=goals,
         )

@@ -83,7 +83,8 @@ class ReplicaProbes:
     def _update_targets(self) -> None:
         state = self._node_state
         cluster = self._access.cluster
-        is_needed = state.may_use_address and state.node_name in state.router_layout.nodes and self._access.clients
+        has_router = state.node_name in state.router_layout.nodes
+        is_needed = state.may_use_address and has_router and self._access.manages_backends
         replicas = state.router_layout.replicas if is_needed else ()
         records = state.cluster.records
         lost = {rank for name in replicas if name in records for rank in records[name].record.recovery.lost_ranks}

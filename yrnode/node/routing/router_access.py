@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import aiohttp
 
 from yrnode.config.cluster import Cluster
@@ -27,6 +29,10 @@ class RouterAccess:
         self.former_backends: dict[str, Backend] = {}
         self.backends: tuple[Backend, ...] = ()
         self._read(library.get_running_cluster())
+
+    @property
+    def manages_backends(self) -> bool:
+        return self.cluster.router is not None and self.cluster.router.has_managed_backends
 
     def follow_revisions(self) -> None:
         if (cluster := self._library.get_running_cluster()) is not self.cluster:
@@ -59,4 +65,25 @@ def list_live_clients(access: RouterAccess, state: NodeView) -> list[RouterClien
     down = {node for node, connection in state.router_connections.items() if connection is Connection.NO_ANSWER}
     if own is not None and own.state not in RUNNING:
         down.add(state.node_name)
-    return [client for node, client in access.clients.items() if node not in down]
+    return [client for node, client in _select_clients(access, state).items() if node not in down]
+
+
+def list_lagging_routers(access: RouterAccess, state: NodeView, groups: Collection[str]) -> list[str]:
+    """List the nodes whose router still has one of the groups, and is changed only by its own daemon."""
+    if not state.cluster_synced or not access.manages_backends:
+        return []
+    clients = _select_clients(access, state)
+    routed = {node: found.health.routed_groups or () for node, found in state.cluster.nodes.items()}
+    return [node for node, names in routed.items() if node not in clients and any(name in groups for name in names)]
+
+
+def _select_clients(access: RouterAccess, state: NodeView) -> dict[str, RouterClient]:
+    """During a rollout, some nodes may run `kind: relay`, which has no API."""
+    return {node: client for node, client in access.clients.items() if not _runs_relay_kind(node, state)}
+
+
+def _runs_relay_kind(node: str, state: NodeView) -> bool:
+    found = state.cluster.nodes.get(node)
+    reported = found.health.revisions.components.get(ROUTER) if found else None
+    layout = state.revisions.get_router_layout(reported.rollout.revision) if reported else None
+    return layout is not None and layout.is_relay

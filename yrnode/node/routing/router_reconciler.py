@@ -13,7 +13,7 @@ from yrnode.model.event import EventType
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.routing import BackendStatus, Desired, DesiredBackend, RouterStatus
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import may_restart_unnoticed
@@ -22,6 +22,7 @@ from yrnode.policy.routing.backends import (
     Operation,
     evaluate_backends,
     plan_changes,
+    select_relay_backends,
     update_known_backends,
 )
 from yrnode.programs.router.router_api import RouterBusy, RouterClient, RouterError
@@ -115,7 +116,8 @@ class RouterReconciler:
         former = dict.fromkeys(self._access.former_backends, DesiredBackend(Desired.ABSENT, "of an earlier revision"))
         desired = evaluate_backends(self._access.backends, snapshot) | former
         router = snapshot.components.get(ROUTER)
-        inputs = (desired, router and (router.instance, router.state))
+        self._node_state.relay_backends = select_relay_backends(self._access.backends, desired, snapshot)
+        inputs = (desired, self._node_state.relay_backends, router and (router.instance, router.state))
         if inputs != self._last_inputs:
             self._last_inputs = inputs
             self._set_desired_backends(desired)
@@ -154,7 +156,7 @@ class RouterReconciler:
         """Request the changes that the router's backends need. Return the seconds until the next reconcile."""
         router = self._node_state.components.get(ROUTER)
         client = self._access.clients.get(self._node_state.node_name)
-        if router is None or client is None:
+        if router is None or (client is None and not router.spec.is_relay):
             self._publish_status("yrnode cannot manage the backends of this kind of router")
             return RECONCILE_PERIOD_S
         if self._adopted is None:
@@ -165,6 +167,20 @@ class RouterReconciler:
             return RECONCILE_PERIOD_S
         if router.instance != self._instance:
             self._reset_observed_state(router.instance)
+        if client is None:
+            self._report_relay_backends()
+            return RECONCILE_PERIOD_S
+        return await self._change_backends(client, router)
+
+    def _report_relay_backends(self) -> None:
+        """A relay gets its whole list with each check, so no change has to be requested."""
+        if (backends := self._node_state.relay_backends) is not None:
+            self._observed.listed = frozenset(backend.url for backend in backends)
+            self._emit_changes()
+            self._publish_status("")
+
+    async def _change_backends(self, client: RouterClient, router: ComponentView) -> float:
+        """Use the router's API. Return the seconds until the next reconcile."""
         try:
             # A router that starts does not listen yet.
             with FAILURES.attempt("read the ranks of the router", *(() if router.missing_gates else (RouterError,))):
@@ -277,7 +293,8 @@ class RouterReconciler:
         if cluster.router is None or ROUTER not in state.components:
             state.router = None
             return
-        backends = {status.backend.url: status for status in self._list_statuses() if self._access.clients}
+        statuses = self._list_statuses() if self._access.manages_backends else []
+        backends = {status.backend.url: status for status in statuses}
         unknown = tuple(state.redact(url) for url in sorted(self._observed.listed - backends.keys()))
         status = RouterStatus(
             cluster.router.kind,

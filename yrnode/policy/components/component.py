@@ -10,7 +10,6 @@ from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.group import GroupKind, GroupState
-from yrnode.model.layout import RELAY
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
@@ -265,7 +264,7 @@ def _may_recover_by_itself(snapshot: Snapshot) -> bool:
 
 def may_stop(component: ComponentView, snapshot: Snapshot) -> bool:
     """Whether all components that depend on this one have stopped, if they should. Applies to requested stops."""
-    if component.tier is Tier.ENGINE and RELAY in snapshot.components and not snapshot.shutting_down:
+    if component.tier is Tier.ENGINE and routers.has_relay(snapshot) and not snapshot.shutting_down:
         # A relay that finishes its requests moves those of a rank that stops.
         return True
     higher = (c for c in snapshot.list_higher_components(component.tier) if not mounts.is_stop_blocked(c, snapshot))

@@ -84,6 +84,10 @@ def list_parts(snapshot: Snapshot) -> list[ComponentView]:
     return [snapshot.components[name] for name in (ROUTER, RELAY) if name in snapshot.components]
 
 
+def has_relay(snapshot: Snapshot) -> bool:
+    return any(part.spec.is_relay for part in list_parts(snapshot))
+
+
 def may_restart_unnoticed(snapshot: Snapshot) -> bool:
     """Whether a relay would hold the requests during a restart of the router, and no operator has other plans."""
     return RELAY in snapshot.components and all(
@@ -117,7 +121,7 @@ def choose_stop_grace_s(component: ComponentView, snapshot: Snapshot) -> float:
     drain = find_node_stop(snapshot.node_name, snapshot)
     if drain is not None and drain.drain_s:
         # At the limit the ranks stop, and a relay then moves their streams.
-        return drain.drain_s + FINISH_REQUESTS_S * (component.name == RELAY)
+        return drain.drain_s + FINISH_REQUESTS_S * component.spec.is_relay
     rollout = snapshot.operator_requests.get(ROUTER) if snapshot.revisions.is_outdated(ROUTER) else None
     return FINISH_REQUESTS_S if rollout is None else max(usual_s, rollout.drain_s)
 

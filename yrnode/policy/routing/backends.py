@@ -14,7 +14,7 @@ from enum import Enum
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
-from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, DrainStatus
+from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, DrainStatus, Role
 from yrnode.model.snapshot import ComponentView, Connection, Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import component, phase
@@ -224,6 +224,23 @@ def plan_changes(
         elif not is_wanted and status.listed and _is_dispensable(status.desired, routed):
             changes.append(BackendChange(status.backend, Operation.REMOVE))
     return changes
+
+
+def select_relay_backends(
+    backends: Iterable[Backend], desired: Mapping[str, DesiredBackend], snapshot: Snapshot
+) -> tuple[Backend, ...] | None:
+    """Return the ranks of replicas that may get new requests, by the same rules as `plan_changes`.
+
+    None if a new daemon has neither saved backends nor etcd. A running relay then keeps those that it has.
+    """
+    replicas = [b for b in backends if b.role is Role.REGULAR and not snapshot.router_layout.encoders]
+    wanted = {b for b in replicas if _is_wanted(b.url, desired[b.url].state, snapshot.known_backends)}
+    if not wanted and snapshot.relay_backends is None and not snapshot.cluster_synced:
+        return None
+    routed = {backend.group for backend in wanted}
+    previous = set(snapshot.relay_backends or ())
+    kept = {b for b in replicas if b in previous and not _is_dispensable(desired[b.url], routed)}
+    return tuple(backend for backend in replicas if backend in wanted or backend in kept)
 
 
 def _is_dispensable(desired: DesiredBackend, routed: Collection[str]) -> bool:

@@ -1,4 +1,8 @@
-"""The relay in front of this node's router. Its code is in `yrnode/relay/`, and the router describes its rollout."""
+"""The relay of this node. Its code is in `yrnode/relay/`, and the router describes its rollout.
+
+In front of another program it is the component `relay`. With `kind: relay` it is the component `router`, so that
+commands, rollouts and the status treat it like any other router.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +13,9 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from yrnode.config.layout import get_inner_router_url, get_router_url
+from yrnode.config.router import Router
 from yrnode.model.check_params import RelayParams
-from yrnode.model.layout import RELAY
+from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.model.versions import THIRD_VERSION
@@ -21,8 +26,8 @@ from yrnode.programs.base.rollout import RolloutRules
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.account import find_account_or_default
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.relay.relay_health import RelayHealthCheck
-from yrnode.programs.router.router_spec import DEFAULT_USER, find_node_router
+from yrnode.programs.router.relay_health import RelayHealthCheck
+from yrnode.programs.router.router_spec import DEFAULT_USER, build_request_checks, find_node_router
 from yrnode.relay import messages
 
 CORES_PER_PROCESS = 16
@@ -40,37 +45,45 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
     router = find_node_router(host)
     if router is None or router.relay is None:
         return []
-    run_dir = host.get_run_dir(RELAY)
+    name, tier = (ROUTER, Tier.ROUTER) if router.is_relay else (RELAY, Tier.RELAY)
+    run_dir = host.get_run_dir(name)
     processes = min(MAX_DEFAULT_PROCESSES, (os.cpu_count() or 0) // CORES_PER_PROCESS)
     settings = messages.RelaySettings(
         host=router.relay_host or host.address,
         port=router.port,
-        router_url=get_inner_router_url(host.cluster, host.node),
+        router_url="" if router.is_relay else get_inner_router_url(host.cluster, host.node),
         run_dir=str(run_dir),
         processes=router.relay.processes or processes or 1,
         sends_tickets=router.resumes_streams,
         **{key: value for key, value in router.relay if key not in ("processes", "router_port")},
     )
-    params = RelayParams(sockets=settings.list_sockets())
-    # A restart loses its streams, so a busy relay gets much time.
-    health = CheckSpec("health", period_s=0.5, timeout_s=5.0, gate=True, params=params)
     spec = ComponentSpec(
-        RELAY,
-        RELAY,
-        Tier.RELAY,
+        name,
+        name,
+        tier,
         build_command(settings),
         environment.filter_environment(host.caller_env) | ALLOCATOR,
-        host.get_working_dir(RELAY),
-        host.get_log_file(RELAY),
-        checks=(build_process_check(confirmed_by=("health",)), health),
+        host.get_working_dir(name),
+        host.get_log_file(name),
+        checks=_build_checks(host, router, RelayParams(sockets=settings.list_sockets())),
         required_ports=(RequiredPort(settings.host, router.port, "router.port"),),
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
         url=get_router_url(host.cluster, host.node),
         starts_without=tuple(Tier),
         account=find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir),
+        is_relay=True,
     )
     return [spec]
+
+
+def _build_checks(host: Host, router: Router, params: RelayParams) -> tuple[CheckSpec, ...]:
+    # The settings of `router.health` are meant for a URL, and a longer period would delay the list of ranks.
+    name = "relay" if router.is_relay else "health"
+    # A restart loses its streams, so a busy relay gets much time.
+    health = CheckSpec(name, period_s=0.5, timeout_s=5.0, gate=True, params=params)
+    tests = build_request_checks(host, get_router_url(host.cluster, host.node), health) if router.is_relay else ()
+    return build_process_check(confirmed_by=(name,)), health, *tests
 
 
 PROGRAM = Program(

@@ -7,12 +7,12 @@ from yrnode.programs.base.preflight import programs
 from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import keepalived_spec
-from yrnode.programs.router.router_spec import find_node_router, find_program
+from yrnode.programs.router.router_spec import find_foreign_router, find_node_router, find_program
 
 
 def list_executables(host: Host) -> list[Executable]:
-    if (router := find_node_router(host)) is None:
-        return []
+    if (router := find_foreign_router(host)) is None:
+        return keepalived_spec.list_executables(host)
     key, argv = find_program(host, router)
     own = Executable(key, argv, host.engine_env, must_be_protected=router.kind != "command")
     return [own, *keepalived_spec.list_executables(host)]

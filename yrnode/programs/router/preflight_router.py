@@ -29,7 +29,7 @@ IMPORTS = "router's imports"
 
 
 def check_router_imports(context: PreflightContext) -> list[Finding]:
-    router = context.host.cluster.router
+    router = router_spec.find_foreign_router(context.host)
     spec = next((spec for spec in context.specs if spec.kind == "router"), None)
     if router is None or spec is None:
         return []
@@ -54,7 +54,7 @@ def check_router_imports(context: PreflightContext) -> list[Finding]:
 
 
 def check_router_flags(context: PreflightContext) -> list[Finding]:
-    router = context.host.cluster.router
+    router = router_spec.find_foreign_router(context.host)
     spec = next(iter(context.select_specs("router")), None)
     if router is None or spec is None or router.kind == "command":
         return []

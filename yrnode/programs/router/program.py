@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.model.spec import ComponentSpec
-from yrnode.model.versions import SECOND_VERSION
+from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import host_checks, keepalived_spec, router_spec
+from yrnode.programs.router.relay_health import RelayHealthCheck
 from yrnode.programs.router.rollout import ROLLOUT
 from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, OtherModelsCheck, RouterCompletionCheck
 from yrnode.programs.router.router_health import RouterHealthCheck
@@ -19,8 +20,11 @@ from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
-    router = router_spec.find_node_router(host)
-    return [*keepalived_spec.build_specs(host), router_spec.build_spec(host, router)] if router else []
+    """With `kind: relay`, the router's spec is built in `programs/relay/`."""
+    specs = keepalived_spec.build_specs(host)
+    if router := router_spec.find_foreign_router(host):
+        specs.append(router_spec.build_spec(host, router))
+    return specs
 
 
 class _RouterHooks(LifecycleHooks):
@@ -35,6 +39,12 @@ CHECKS = (
         name="health",
         create=RouterHealthCheck,
         passes_if="its health URL responds; also with 503 after the start, or while a group is not ready",
+    ),
+    CheckDescription(
+        name="relay",
+        create=RelayHealthCheck,
+        passes_if="with `kind: relay`, instead of `health`: each process takes the list of ranks, and reports",
+        added_in=FOURTH_VERSION,
     ),
     CheckDescription(
         name="completion",

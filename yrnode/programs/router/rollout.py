@@ -16,7 +16,7 @@ from yrnode.config.routed_groups import build_router_layout
 from yrnode.config.router import Router
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
-from yrnode.model.rendered import RELAY_DIGEST
+from yrnode.model.rendered import RELAY_DIGEST, name_process_digest
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
 
@@ -42,9 +42,12 @@ def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, Tar
 def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSettings:
     if router is None or router.relay is None:
         return settings
-    target = replace(settings.target, component_nodes=dict.fromkeys((ROUTER, RELAY), router.all_nodes))
     own = {key: settings.values[f"router.{key}"] for key in ("relay", "node", "port", "user")}
     own["router"] = router.relay_host, router.own_port, router.resumes_streams
+    if router.is_relay:
+        # It gets all other settings from the daemon while it runs.
+        return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own})
+    target = replace(settings.target, component_nodes=dict.fromkeys((ROUTER, RELAY), router.all_nodes))
     return replace(settings, target=target, parts={RELAY_DIGEST: own})
 
 

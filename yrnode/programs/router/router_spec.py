@@ -66,6 +66,12 @@ def find_node_router(host: Host) -> Router | None:
     return router if router and host.node in router.all_nodes else None
 
 
+def find_foreign_router(host: Host) -> Router | None:
+    """Return this node's router if it is another program than the relay."""
+    router = find_node_router(host)
+    return router if router and not router.is_relay else None
+
+
 def find_program(host: Host, router: Router) -> tuple[str, tuple[str, ...]]:
     """The key of the cluster file that names the router's program, and its command."""
     programs = host.cluster.bin
@@ -138,6 +144,11 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
     if router.kind == "vllm-router":
         params["headers"] = build_headers(_find_key(host.cluster, host.engine_env))
     health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params=params)
+    return build_process_check(confirmed_by=("health",)), health, *build_request_checks(host, url, health)
+
+
+def build_request_checks(host: Host, url: str, gate: CheckSpec) -> tuple[CheckSpec, ...]:
+    """Build the checks that send requests through the router, once `gate` has passed."""
     by_group = list_completion_params(host, url)
     completion = CheckSpec(
         "completion",
@@ -145,16 +156,15 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
         timeout_s=4.0,
         failure_threshold=2,
         is_signal=True,
-        depends_on=("health",),
+        depends_on=(gate.name,),
         off_reason=find_prompt_hazard(host.cluster) or None,
         params=RouterTestParams(**next(iter(by_group.values())), groups=by_group),
     )
-    checks = build_process_check(confirmed_by=("health",)), health, completion
     if not build_router_layout(host.cluster).models:
-        return checks
+        return (completion,)
     # The ranks distinguish these requests from those of clients by the period of `completion`.
     period_s = (host.cluster.checks.get("router.completion") or CheckSettings()).period or completion.period_s
-    return *checks, replace(completion, name="models", period_s=period_s, is_signal=False, triggers_restart=False)
+    return completion, replace(completion, name="models", period_s=period_s, is_signal=False, triggers_restart=False)
 
 
 def find_prompt_hazard(cluster: Cluster) -> str:
@@ -264,7 +274,7 @@ def create_client(
     scripts of `env_from`.
     """
     router = cluster.router
-    if router is None or router.kind in ("command", "layerwise-proxy"):
+    if router is None or router.is_relay or not router.has_managed_backends:
         return None
     if router.kind == "ascend-proxy":
         return (AscendProxy if router.prefill else ReplicaAscendProxy)(http, url, layout.replicas)
