@@ -13,59 +13,51 @@ from aiohttp import web
 
 from yrnode.relay.demand import read_demand
 from yrnode.relay.headers import copy_headers
+from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.rank import marks
 
 COMMENT_PERIOD_S = 1.0
-RETRY_AFTER_S = 5
 EVENT_STREAM = "text/event-stream"
 _INFERENCE = (
-    *(marks.PATH_SUFFIX, "/messages", "/responses", "/generate", "/invocations", "/transcriptions", "/translations"),
+    *(*marks.APIS, "/count_tokens", "/generate", "/invocations", "/transcriptions", "/translations"),
     *("/embeddings", "/embed", "/pooling", "/classify", "/score", "/rerank"),
 )
 
 
-class RelayError(Exception):
-    """The relay ends a request itself."""
-
-    def __init__(self, status: int, code: str, message: str) -> None:
-        super().__init__(message)
-        self.status = status
-        self.body = {"error": {"message": message, "type": "relay_error", "param": None, "code": code}}
-
-    def create_response(self) -> web.Response:
-        response = web.json_response(self.body, status=self.status)
-        if self.status == 503:
-            response.headers["Retry-After"] = str(RETRY_AFTER_S)
-            # The next connection may reach another relay.
-            response.force_close()
-        return response
-
-
 class RelayClient:
     def __init__(self, request: web.Request, body: bytes, *, sends_tickets: bool) -> None:
-        fields = _parse_object(body)
+        fields = _parse_fields(request, body)
         if marks.has_ticket(fields):
             raise RelayError(400, "reserved_argument", f"{marks.ARGUMENTS}.{marks.TICKET} is reserved; remove it")
-        is_stored = request.path.endswith("/responses") and (fields.get("store") or fields.get("background"))
+        self.api = marks.find_api(request.path)
+        is_background = self.api == marks.RESPONSES and fields.get("background")
         is_test = request.query.get("probe") == "yrnode"
         self.request = request
         self.demand = read_demand(request.method, request.path, fields, body)
         self.may_repeat = (
-            request.method == "POST" and request.path.endswith(_INFERENCE) and not (is_stored or is_test)
+            request.method == "POST" and request.path.endswith(_INFERENCE) and not (is_background or is_test)
         )
-        self.is_completion = request.path.endswith(marks.PATH_SUFFIX)
         self.is_stream = fields.get("stream") is True
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
         self.response = web.StreamResponse(headers={"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache"})
         self.steps = bytearray()
         """The step marks of all that it has received."""
         self.writes = 0
+        self.events = 0
         self._body = body
         self._arguments: dict[str, Any] | None = None
-        arguments = fields.pop(marks.ARGUMENTS, None) or {}
-        if sends_tickets and self.may_repeat and self.is_completion and fields and isinstance(arguments, dict):
-            self._arguments = arguments
-            self._body = _encode(fields)
+        if sends_tickets and self.may_repeat and self.api:
+            self._make_room_for_ticket(fields)
+
+    def _make_room_for_ticket(self, fields: dict[str, Any]) -> None:
+        """Keep the body as a JSON object in UTF-8 without `vllm_xargs`, which each attempt adds at its end."""
+        arguments = fields.get(marks.ARGUMENTS) or {}
+        others = {name: value for name, value in fields.items() if name != marks.ARGUMENTS}
+        if not (others and isinstance(arguments, dict)):
+            return
+        self._arguments = arguments
+        if marks.ARGUMENTS in fields or not (self._body.startswith(b"{") and self._body.endswith(b"}")):
+            self._body = _encode(others)
 
     @property
     def can_continue(self) -> bool:
@@ -107,13 +99,8 @@ class RelayClient:
         if self.response.content_type != EVENT_STREAM:
             self.cut_off()
             return self.response
-        body = answer.body if isinstance(answer.body, bytes) else b""
-        error = _parse_object(body).get("error")
-        if not isinstance(error, dict):
-            error = {"message": body.decode(errors="replace") or answer.reason, "code": answer.status}
-        name = b"" if self.is_completion else b"event: error\n"
         with contextlib.suppress(ConnectionError):
-            await self.response.write(b"%sdata: %s\n\n" % (name, _encode({"error": error})))
+            await self.response.write(format_error_event(self.request.path, answer, self.events))
         return self.response
 
     def cut_off(self) -> None:
@@ -122,13 +109,28 @@ class RelayClient:
             self.request.transport.close()
 
 
-def _parse_object(body: bytes) -> dict[str, Any]:
-    """Empty for anything else."""
+def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
+    """Return the fields of a JSON object. Any other body has none, and is refused where inference needs JSON."""
     try:
-        value = json.loads(body)
+        fields = json.loads(body)
+    except json.JSONDecodeError as e:
+        problem = f"is not valid JSON: {e}"
     except (ValueError, RecursionError):
-        return {}
-    return value if isinstance(value, dict) else {}
+        problem = "is not valid JSON: it is not UTF-8, is nested too deeply, or has too long a number"
+    else:
+        if isinstance(fields, dict):
+            return fields
+        problem = "is not a JSON object"
+    if _needs_json(request):
+        raise RelayError(400, "invalid_json", f"the body of the request {problem}")
+    return {}
+
+
+def _needs_json(request: web.Request) -> bool:
+    if request.method != "POST" or "Content-Encoding" in request.headers:
+        return False
+    is_declared = request.content_type == "application/json"
+    return request.path.endswith(_INFERENCE if is_declared else marks.APIS)
 
 
 def _encode(value: object) -> bytes:

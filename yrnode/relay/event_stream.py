@@ -7,89 +7,114 @@ from collections.abc import Callable
 import aiohttp
 from aiohttp import web
 
-from yrnode.relay.client import EVENT_STREAM, RelayClient, RelayError
+from yrnode.relay.client import EVENT_STREAM, RelayClient
+from yrnode.relay.errors import RelayError, parse_error_event
 from yrnode.relay.rank import marks
 
 PROOF_EVENTS = 8
 """A request that gets so many new events does not kill at this place."""
+_STEP_MARK = marks.PREFIX + b"["
 _MARK_AT = len(marks.PREFIX)
+_BUSY = 429
 
 
 class EventStreamReader:
+    """Holds each event of a marked stream until its mark, so that the client has exactly what a rank can replay."""
+
     def __init__(self, client: RelayClient, on_proof: Callable[[], None]) -> None:
         self.group = ""
         """The group that the marks name. It is empty for a stream without marks."""
         self.events = 0
         """How many events the client has received from this attempt."""
         self.error: web.Response | None = None
-        """The server error that has ended the stream."""
+        """The error that has ended the stream, unless it is the request's own."""
         self.is_replay_ignored = False
         """The rank has begun a new answer instead of continuing the old one."""
         self._client = client
         self._on_proof = on_proof
         self._is_resumed = client.writes > 0
-
-    @property
-    def is_expected(self) -> bool:
-        return self._client.is_stream and self._client.is_completion
+        self._is_marked = False
+        self._has_end_mark = False
+        self._is_complete = False
+        self._held: list[bytes] = []
+        self._rest = b""
+        """The beginning of an event or a mark."""
 
     def accepts(self, upstream: aiohttp.ClientResponse) -> bool:
-        """Return whether the answer is an event stream."""
-        return upstream.status == 200 and (upstream.content_type == EVENT_STREAM or self.is_expected)
+        """Return whether the answer is an event stream. Some releases of the sample proxy declare one as JSON."""
+        is_expected = self._client.is_stream and self._client.api == marks.COMPLETIONS
+        return upstream.status == 200 and (upstream.content_type == EVENT_STREAM or is_expected)
 
     async def copy(self, upstream: aiohttp.ClientResponse) -> bool:
         """Pass the stream on to the client, and return whether the answer is complete."""
-        self._client.take_headers(200, upstream.headers)
-        # Some releases of the sample proxy declare a stream as JSON.
-        if not self._client.response.prepared:
-            self._client.response.content_type = EVENT_STREAM
-        return await self._copy_events(upstream.content)
-
-    async def _copy_events(self, content: aiohttp.StreamReader) -> bool:
-        """Return whether the answer is complete. Events of a marked stream are held until their mark."""
         client = self._client
-        is_marked = has_end = False
-        events: list[bytes] = []
-        rest = b""
-        while data := await content.readany():
-            *blocks, rest = (rest + data).replace(b"\r\n", b"\n").split(b"\n\n")
-            safe = 0
-            for block in blocks:
-                if not block.startswith(marks.PREFIX):
-                    if marks.is_server_error(block):
-                        self.error = web.Response(status=500, body=block[5:], content_type="application/json")
-                        break
-                    if block.startswith(b"data") or not self.is_expected:
-                        events.append(block)
-                elif block.startswith(b"[", _MARK_AT):
-                    client.steps += b"," + block[_MARK_AT:]
-                    safe = len(events)
-                elif (word := self._read_mark(block)) == marks.END:
-                    has_end = True
-                else:
-                    is_marked = word == marks.BEGIN
-            if events and not is_marked:
-                if self._is_resumed:
-                    self.is_replay_ignored = True
-                    return False
-                safe = len(events) - (events[-1] == marks.DONE)
-            if safe:
-                if self.events < PROOF_EVENTS <= self.events + safe:
-                    self._on_proof()
-                self.events += safe
-                await client.write(b"\n\n".join(events[:safe]) + b"\n\n")
-                del events[:safe]
-            if self.error is not None:
+        client.take_headers(200, upstream.headers)
+        if not client.response.prepared:
+            client.response.content_type = EVENT_STREAM
+        while data := await upstream.content.readany():
+            if count := self._read_blocks(data):
+                await client.write(self._release(count))
+            if self.error is not None or self.is_replay_ignored:
                 return False
-        if events[-1:] == [marks.DONE] and (has_end or not is_marked):
-            await client.write(b"\n\n".join(events) + b"\n\n")
+        if self._is_complete:
+            await client.write(self._release(len(self._held)))
             return True
-        # Only completions have a last event that the relay knows.
-        return self.events > 0 and not rest and not client.is_completion
+        # The relay does not know the last event of other APIs.
+        return not client.api and self.events > 0 and not self._rest
 
-    def _read_mark(self, block: bytes) -> bytes:
-        word, _, text = block[_MARK_AT:].partition(b" ")
+    def _read_blocks(self, data: bytes) -> int:
+        """Hold the events of `data`, keep its marks, and return how many of the held events the client may get."""
+        blocks = (self._rest + data).replace(b"\r\n", b"\n").split(b"\n\n")
+        self._rest = blocks.pop()
+        safe = 0
+        for block in blocks:
+            if block.startswith(_STEP_MARK):
+                self._client.steps += b"," + block[_MARK_AT:]
+                safe = len(self._held)
+            elif block.startswith(marks.CLOSING_EVENTS):
+                self._read_closing_event(block)
+                if self.error is not None:
+                    break
+            elif block.startswith(b":") and self._client.api:
+                self._read_comment(block)
+            elif block:
+                self._held.append(block)
+                if not self._is_marked:
+                    safe = len(self._held)
+        if self._is_resumed and self._held and not self._is_marked:
+            self.is_replay_ignored = True
+            return 0
+        return safe
+
+    def _read_closing_event(self, event: bytes) -> None:
+        is_trusted = self._has_end_mark or not self._is_marked
+        if event.startswith(marks.ERROR_EVENTS):
+            error = parse_error_event(event)
+            if marks.is_server_error(event) or error.status == _BUSY:
+                self.error = error
+                return
+        self._held.append(event)
+        self._is_complete = is_trusted
+
+    def _read_comment(self, block: bytes) -> None:
+        if not block.startswith(marks.PREFIX):
+            return
+        word, _, argument = block[_MARK_AT:].partition(b" ")
+        text = argument.decode(errors="replace")
         if word == marks.REFUSE:
-            raise RelayError(502, "stream_lost", f"the stream cannot continue: {text.decode(errors='replace')}")
-        self.group = text.decode(errors="replace") or self.group
-        return word
+            raise RelayError(502, "stream_lost", f"the stream cannot continue: {text}")
+        if word == marks.END:
+            self._has_end_mark = True
+        elif word in (marks.BEGIN, marks.PLAIN):
+            self._is_marked = word == marks.BEGIN
+            self.group = text
+
+    def _release(self, count: int) -> bytes:
+        """Remove the first held events, and return them for the client."""
+        if self.events < PROOF_EVENTS <= self.events + count:
+            self._on_proof()
+        self.events += count
+        self._client.events += count
+        data = b"\n\n".join(self._held[:count]) + b"\n\n"
+        del self._held[:count]
+        return data

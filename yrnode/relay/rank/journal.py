@@ -1,12 +1,15 @@
 """Mark the events of one stream, and leave out those that its client has from an earlier rank.
 
-A step mark is `[CHECKSUM, STEPS]`: of all events so far, and the tokens of each step since the last mark. The first
-one also has the origin of the answer, and its ID.
+A step mark is `[CHECKSUM, STEPS, FIELD...]`: the checksum of all events so far, the tokens of each step since the
+last mark, and the JSON fields with new random values, such as IDs and times. A replay gives its Nth random value the
+Nth earlier one. The first mark is `[CHECKSUM, STEPS, ORIGIN, HEAD, FIELD...]`, where ORIGIN identifies the weights
+and the prompt. Ranks of 0.3.0 ignore the fields, and take the ID and the time of a completion from HEAD.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import zlib
 from collections.abc import Sequence
@@ -15,9 +18,37 @@ from typing import Any
 from yrnode.relay.rank import marks, switch
 
 _HEAD = re.compile(rb'^data: \{"id": ?"(?:[^"\\]|\\.)*",(?: ?"object": ?"[^"]*",)? ?"created": ?\d+')
-_VARYING = re.compile(rb'"(?:id|system_fingerprint)": ?"[^"]*"|"created": ?\d+')
+_RANDOM_FIELD = re.compile(
+    rb'("(?:(?:id|item_id|call_id|signature|system_fingerprint)": ?"[^"]*"|created(?:_at)?": ?\d+))'
+)
+_CACHE_COUNTS = re.compile(rb', ?"prompt_tokens_details": ?\{(?:[^{}]|\{[^{}]*\})*\}|"usage": ?\{"input_tokens".*')
+"""The parts of `usage` that depend on the rank's cache. Anthropic's `input_tokens` excludes the cached ones."""
+_STEP_MARK = marks.format_mark(b"[%d,[%s]%s]")
 _NOT_REPLAYED = ("logprobs", "prompt_logprobs", "echo", "use_beam_search", "prompt_embeds")
+_SERVER_TOOLS = ("mcp", "web_search_preview", "code_interpreter", "container")
+_STORE_VARIABLE = "VLLM_ENABLE_RESPONSES_API_STORE"
 _DIFFERS = "the rank turns the same tokens into another answer"
+
+
+class RandomValues:
+    """Gives the random values of a stream the ones that its client knows, in the order of their first use."""
+
+    def __init__(self, earlier: list[list[Any]]) -> None:
+        self.unmarked: list[str] = []
+        """The fields with values that no mark has yet."""
+        text = ",".join(item for mark in earlier for item in mark if isinstance(item, str))
+        values = (field.partition(b":")[2] for field in _RANDOM_FIELD.findall(text.encode()))
+        self._earlier = iter(dict.fromkeys(values))
+        self._for_client: dict[bytes, bytes] = {}
+
+    def translate(self, field: bytes) -> bytes:
+        key, _, value = field.partition(b":")
+        if value not in self._for_client:
+            earlier = next(self._earlier, None)
+            self._for_client[value] = earlier or value
+            if earlier is None:
+                self.unmarked.append(field.decode())
+        return b"%s:%s" % (key, self._for_client[value])
 
 
 class StreamJournal:
@@ -27,17 +58,23 @@ class StreamJournal:
         self.earlier_tokens = [token for step in self.earlier_steps for token in step]
         self.refusal = ""
         self.is_aborted = False
+        self.is_finished = False
+        """The engine gives no further step. The remaining events get the mark of the end together."""
         self._origin: list[int] = earlier[0][2] if earlier else []
-        self._head: str = earlier[0][3] if earlier else ""
+        self._values = RandomValues(earlier)
+        self._last_fields: list[bytes] = []
+        self._last_translation: list[bytes] = []
         self._earlier_count = len(earlier)
         self._earlier_checksum = earlier[-1][0] if earlier else 0
         self._count = 0
         self._checksum = 0
-        self._steps: list[list[int]] = []
-        self._is_finished = False
+        self._steps: list[bytes] = []
+        self._has_announced_marks = False
+        self._has_prompt = False
         self._has_failed = False
 
     def set_prompt(self, tokens: Sequence[int]) -> None:
+        self._has_prompt = True
         origin = [switch.read_identity()[1], zlib.crc32(repr(tokens).encode())]
         if self._origin not in ([], origin):
             self.refusal = f"the model's {'template has' if origin[0] == self._origin[0] else 'weights have'} changed"
@@ -47,50 +84,86 @@ class StreamJournal:
         """Call this before the events of a new step."""
         if self._count < self._earlier_count and self.is_marked:
             self.refusal = _DIFFERS
-        self._steps.append(list(tokens))
-        self._is_finished = finish_reason is not None
-        self._has_failed |= finish_reason == "error"
-        self.is_aborted |= finish_reason == "abort"
+        self._steps.append(b"[%d]" % tokens[0] if len(tokens) == 1 else b"%a" % list(tokens))
+        if finish_reason is not None:
+            self.is_finished = True
+            self._has_failed |= finish_reason == "error"
+            self.is_aborted |= finish_reason == "abort"
 
     def begin(self) -> bytes:
+        self._has_announced_marks = self.is_marked
         return marks.format_mark(marks.BEGIN if self.is_marked else marks.PLAIN, switch.read_identity()[0].encode())
 
     def mark(self, event: bytes) -> bytes:
-        """Return what is sent in its place. The events of the last step get one mark together."""
-        self._has_failed |= marks.is_server_error(event)
+        """Return what is sent in place of the event."""
         if self.refusal:
             return marks.format_mark(marks.REFUSE, self.refusal.encode())
         if self.is_aborted:
             return b""
-        if self._has_failed or not self.is_marked:
+        if not self.is_marked:
+            # A stream of /v1/responses begins before its grammar is known.
+            return self.begin() + event if self._has_announced_marks else event
+        if self._has_failed or not event.startswith(marks.EVENTS):
             return event
+        event, fixed_text = self._translate(event)
+        if event.startswith(marks.CLOSING_EVENTS):
+            return self._mark_end(event)
+        if self.is_finished:
+            return event
+        if not self._has_prompt:
+            # /v1/responses sends two events before the engine has the request. The first mark covers them.
+            return b"" if self._earlier_count else event
+        return self._mark_step(event, fixed_text)
+
+    def _translate(self, event: bytes) -> tuple[bytes, bytes]:
+        """Return the event with the client's random values, and without any."""
+        parts = _RANDOM_FIELD.split(event)
+        fields = parts[1::2]
+        if fields != self._last_fields:
+            self._last_fields = fields
+            self._last_translation = [self._values.translate(field) for field in fields]
         if self._earlier_count:
-            event = _HEAD.sub(lambda _: self._head.encode(), event)
-        if event.startswith(marks.DONE):
-            return marks.format_mark(marks.END) + event if self._count >= self._earlier_count else b""
-        return event if self._is_finished or not event.startswith(b"data:") else self._count_event(event)
+            parts[1::2] = self._last_translation
+            event = b"".join(parts)
+        return event, b"".join(parts[::2])
 
-    def _count_event(self, event: bytes) -> bytes:
+    def _mark_end(self, event: bytes) -> bytes:
+        self._has_failed = marks.is_server_error(event) or self._count < self._earlier_count
+        return event if self._has_failed else marks.format_mark(marks.END) + event
+
+    def _mark_step(self, event: bytes, fixed_text: bytes) -> bytes:
+        if fixed_text.find(b'_tokens"') >= 0:
+            fixed_text = _CACHE_COUNTS.sub(b"", fixed_text)
         self._count += 1
-        self._checksum = zlib.crc32(_VARYING.sub(b"", event), self._checksum)
-        if self._count == self._earlier_count and self._checksum != self._earlier_checksum:
-            self.refusal = _DIFFERS
+        self._checksum = zlib.crc32(fixed_text, self._checksum)
         if self._count <= self._earlier_count:
+            if self._count == self._earlier_count and self._checksum != self._earlier_checksum:
+                self.refusal = _DIFFERS
             return b""
-        mark: list[object] = [self._checksum, self._steps]
+        details = self._take_details(event) if self._values.unmarked or self._count == 1 else b""
+        mark = _STEP_MARK % (self._checksum, b",".join(self._steps), details)
+        self._steps.clear()
+        return event + mark
+
+    def _take_details(self, event: bytes) -> bytes:
+        """Return the items of a mark that follow its steps, each after a comma."""
+        items: list[object] = []
         if self._count == 1:
-            mark += [self._origin, head[0].decode() if (head := _HEAD.match(event)) else ""]
-        self._steps = []
-        return event + marks.format_mark(json.dumps(mark, separators=(",", ":")).encode())
+            head = _HEAD.match(event)
+            items = [self._origin, head[0].decode() if head else ""]
+        items += self._values.unmarked
+        self._values.unmarked.clear()
+        return "".join(f",{json.dumps(item)}" for item in items).encode()
 
 
-def take_ticket(body: Any) -> StreamJournal | None:
+def take_ticket(body: Any, api: str = marks.COMPLETIONS) -> StreamJournal | None:
     """Remove the ticket from a request, so that vLLM never logs it. None if it has none that this rank can use."""
     try:
         version, *earlier = json.loads(body[marks.ARGUMENTS].pop(marks.TICKET))
-        if version != marks.VERSION or switch.is_off():
+        if version != marks.VERSION or switch.is_off() or switch.is_off(api):
             return None
-        journal = StreamJournal(earlier, is_marked=_can_replay(body))
+        can_replay = _can_replay_response(body) if api == marks.RESPONSES else _can_replay(body)
+        journal = StreamJournal(earlier, is_marked=can_replay and bool(body.get("stream")))
     except (ValueError, TypeError, LookupError, AttributeError):
         return None
     body[marks.ARGUMENTS].pop(marks.GUARD, None)
@@ -101,4 +174,12 @@ def _can_replay(body: dict[str, Any]) -> bool:
     prompt = body.get("prompt")
     is_batch = isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
     is_simple = all(body.get(key) is None or body[key] is False for key in _NOT_REPLAYED)
-    return bool(body.get("stream")) and body.get("n") in (None, 1) and is_simple and not is_batch
+    return body.get("n") in (None, 1) and is_simple and not is_batch
+
+
+def _can_replay_response(body: dict[str, Any]) -> bool:
+    """The tokens give back neither a stored conversation nor the results of tools that the server has called."""
+    is_stored = int(os.environ.get(_STORE_VARIABLE, "0")) and body.get("store", True)
+    has_server_tools = any(tool.get("type") in _SERVER_TOOLS for tool in body.get("tools") or ())
+    has_logprobs = "message.output_text.logprobs" in (body.get("include") or ())
+    return not (is_stored or body.get("previous_response_id") or has_server_tools or has_logprobs)

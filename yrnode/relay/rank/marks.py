@@ -5,8 +5,10 @@ A request has a ticket in `vllm_xargs`: a JSON list of VERSION and the step mark
     : yr1 begin GROUP     a rank has the request, and can replay it
     : yr1 plain GROUP     a rank has the request, and sends no further marks
     : yr1 [...]           a step mark: the events before it can be replayed. Only ranks read its content
-    : yr1 end             the answer is complete. It precedes DONE, after which a proxy may pass nothing on
+    : yr1 end             the answer is complete. It precedes the last event, after which a proxy may stop
     : yr1 refuse REASON   the stream cannot continue
+
+A rank rejects the tickets of another VERSION, so marks are only extended in ways that earlier releases ignore.
 """
 
 from __future__ import annotations
@@ -22,12 +24,35 @@ PLAIN = b"plain"
 END = b"end"
 REFUSE = b"refuse"
 DONE = b"data: [DONE]"
-PATH_SUFFIX = "/completions"
+EVENTS = (b"data:", b"event:")
+ERROR_EVENTS = (b'data: {"error"', b'data:{"error"', b"event: error\n")
+CLOSING_EVENTS = (
+    DONE,
+    b"event: message_stop\n",
+    b"event: response.completed\n",
+    b"event: response.incomplete\n",
+    b"event: response.failed\n",
+    *ERROR_EVENTS,
+)
+"""How the events begin that end an answer."""
+COMPLETIONS = "/completions"
+MESSAGES = "/messages"
+RESPONSES = "/responses"
+APIS = (COMPLETIONS, MESSAGES, RESPONSES)
+"""The APIs whose streams can continue, by the end of their paths."""
 ARGUMENTS = "vllm_xargs"
 TICKET = "yrnode_ticket"
 GUARD = "yrnode_needs_replay"
 """Its value is invalid for vLLM, so a rank that would ignore the earlier steps rejects the request."""
-_SERVER_ERROR = re.compile(rb'data: ?\{"error".*"code": ?5\d\d')
+_SERVER_ERROR = re.compile(
+    rb'(?:event: error\n)?data: ?\{(?:"type": ?)?"error".*'
+    rb'(?:"code": ?5\d\d|"type": ?"(?:api|internal|overloaded|server)_error"|"type": ?"InternalServerError")'
+)
+
+
+def find_api(path: str) -> str:
+    """Return the member of APIS that has this path, or an empty string."""
+    return next((api for api in APIS if path.endswith(api)), "")
 
 
 def format_mark(*words: bytes) -> bytes:

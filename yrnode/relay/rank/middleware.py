@@ -23,7 +23,7 @@ class Resumption:
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         replay = None
         received = []
-        if scope.get("method") == "POST" and scope["path"].endswith(marks.PATH_SUFFIX):
+        if scope.get("method") == "POST" and scope["path"].endswith(marks.APIS):
             received.append(await _read_body(receive))
             replay = self._create_replay(scope, received[0])
 
@@ -32,7 +32,17 @@ class Resumption:
 
         # The next request of a connection may inherit the context of this one.
         CURRENT.set(replay)
-        await self._app(scope, receive_again, _add_marks(send, replay.journal) if replay else send)
+        if replay is None:
+            await self._app(scope, receive_again, send)
+            return
+        answer = _MarkedAnswer(send, replay.journal)
+        try:
+            await self._app(scope, receive_again, answer.send)
+        except Exception:
+            if not (answer.is_stream and replay.journal.refusal):
+                raise
+            # Without an output of the engine, /v1/responses raises an exception and sends no event for the refusal.
+            await answer.send({"type": "http.response.body"})
 
     def _create_replay(self, scope: Message, message: Message) -> Replay | None:
         """Also removes the ticket from the message."""
@@ -47,7 +57,7 @@ class Resumption:
                 switch.read_identity()
                 hook_engine(scope["app"].state.engine_client)
                 self._engine = scope["app"].state.engine_client
-        journal = take_ticket(body)
+        journal = take_ticket(body, marks.find_api(scope["path"]))
         message["body"] = json.dumps(body).encode()
         return Replay(self._engine, journal) if journal and self._engine is not None else None
 
@@ -60,20 +70,26 @@ async def _read_body(receive: Receive) -> Message:
     return {**messages[-1], "body": b"".join(message.get("body", b"") for message in messages)}
 
 
-def _add_marks(send: Send, journal: StreamJournal) -> Send:
-    is_stream = False
+class _MarkedAnswer:
+    """Passes the messages of one answer through its journal."""
 
-    async def send_marked(message: Message) -> None:
-        nonlocal is_stream
-        if message["type"] == "http.response.start":
-            is_stream = any(value.startswith(b"text/event-stream") for _, value in message["headers"])
-            # vLLM reports half an answer as a success when it stops.
-            await send({**message, "status": 503} if journal.is_aborted else message)
-            if is_stream:
-                await send({"type": "http.response.body", "body": journal.begin(), "more_body": True})
-        elif is_stream:
-            await send({**message, "body": journal.mark(message.get("body", b""))})
+    def __init__(self, send: Send, journal: StreamJournal) -> None:
+        self.is_stream = False
+        self._send = send
+        self._journal = journal
+
+    async def send(self, message: Message) -> None:
+        if self.is_stream:
+            message["body"] = self._journal.mark(message.get("body", b""))
+            await self._send(message)
+        elif message["type"] == "http.response.start":
+            await self._begin(message)
         else:
-            await send(message)
+            await self._send(message)
 
-    return send_marked
+    async def _begin(self, message: Message) -> None:
+        self.is_stream = any(value.startswith(b"text/event-stream") for _, value in message["headers"])
+        # vLLM reports half an answer as a success when it stops.
+        await self._send({**message, "status": 503} if self._journal.is_aborted else message)
+        if self.is_stream:
+            await self._send({"type": "http.response.body", "body": self._journal.begin(), "more_body": True})

@@ -68,28 +68,46 @@ class Replay:
         try:
             async with aclosing(outputs):
                 async for output in outputs:
-                    earlier, self._outputs = self._outputs, []
-                    if earlier and switch.is_off():
-                        self.journal.refusal = _TURNED_OFF
-                    for replayed in filter(None, earlier):
-                        yield replayed
-                        # A long replay must not stall the other streams.
-                        await asyncio.sleep(0)
-                    with switch.turning_off_at_errors():
+                    if self._outputs:
+                        for replayed in self._take_earlier_outputs():
+                            yield replayed
+                            # A long replay must not stall the other streams.
+                            await asyncio.sleep(0)
+                    # A context manager would cost more than the recording.
+                    try:
                         self._record(output)
+                    except Exception as e:
+                        switch.turn_off(e)
                     yield output
         except Exception:
+            # vLLM then closes its open block, with events that no replay would give.
+            self.journal.is_finished = True
             if not self.journal.refusal:
                 raise
 
+    def _take_earlier_outputs(self) -> list[Any]:
+        if switch.is_off():
+            self.journal.refusal = _TURNED_OFF
+        earlier, self._outputs = self._outputs, []
+        return [output for output in earlier if output]
+
     def _record(self, output: Any) -> None:
         journal = self.journal
-        if journal.earlier_tokens and output.num_cached_tokens:
-            output.num_cached_tokens = min(output.num_cached_tokens, len(output.prompt_token_ids))
+        if journal.earlier_tokens:
+            _limit_cache_counts(output)
         for step in output.outputs:
             # The sample proxy would continue a preempted request with another prompt.
             is_preempted = journal.is_marked and step.stop_reason == "recomputed"
             journal.add_step(step.token_ids, "abort" if is_preempted else step.finish_reason)
+
+
+def _limit_cache_counts(output: Any) -> None:
+    """The engine counts the earlier tokens as a part of the prompt, but the client does not."""
+    left = len(output.prompt_token_ids)
+    for name in ("num_cached_tokens", "num_cache_creation_tokens"):
+        if count := getattr(output, name, None):
+            setattr(output, name, min(count, left))
+            left -= min(count, left)
 
 
 CURRENT: ContextVar[Replay | None] = ContextVar("replay", default=None)

@@ -19,8 +19,13 @@ _WEIGHTS = (".safetensors", ".bin", ".pt", ".gguf")
 _SAMPLE_BYTES = 4096
 
 
-def is_off() -> bool:
-    return os.path.exists(_WORKING_DIR / OFF_FILE)
+def name_off_file(api: str) -> str:
+    """Return the name of the file that turns off one of `marks.APIS`, or all of them if `api` is empty."""
+    return OFF_FILE + api.replace("/", ".")
+
+
+def is_off(api: str = "") -> bool:
+    return os.access(f"{_WORKING_DIR}/{name_off_file(api)}", os.F_OK)
 
 
 def turn_off(error: Exception) -> None:
