@@ -51,7 +51,24 @@ class RemovedBackend(TypedDict):
     incident: str
 
 
-class RelayClusterState(TypedDict):
+class RelayBackend(TypedDict):
+    url: str
+    group: str
+
+
+class RelayRoutes(TypedDict, total=False):
+    """The part of the state from which the relay chooses a rank. A daemon of 0.3.0 does not send it."""
+
+    backends: list[RelayBackend]
+    """The ranks of replicas that may get new requests. Absent while a new daemon cannot know them."""
+    models: dict[str, list[str]]
+    """The names that requests may have, for each group that gives answers, also while it does not serve."""
+    router_kind: str
+    has_stages: bool
+    """A request passes prefill or an encoder before the group that answers it."""
+
+
+class RelayClusterState(RelayRoutes):
     departures: dict[str, RemovedBackend]
     """One is new if the previous state did not have its key."""
     groups: list[str]

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from yrnode.config.cluster import Cluster
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
-from yrnode.model.layout import RELAY
 from yrnode.model.snapshot import Failure
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.node.findings import record_findings
+from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
+from yrnode.policy.components.routers import get_entrance
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.messages import RelayClusterState, RelayReport
 from yrnode.store import codec
@@ -25,9 +27,11 @@ MAX_PUBLISHED = 16
 class RelayLink:
     state: NodeState
     events: EventLog
+    get_cluster: Callable[[], Cluster]
 
     def build_relay_state(self) -> RelayClusterState:
-        return build_relay_state(self.state.create_snapshot(time.monotonic()))
+        snapshot = self.state.create_snapshot(time.monotonic())
+        return {**build_relay_state(snapshot), **build_routes(self.get_cluster(), snapshot.relay_backends)}
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
         """Those of all processes. There are none after the end of the relay."""
@@ -36,11 +40,13 @@ class RelayLink:
         found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
         if (requests := tuple(found[-MAX_PUBLISHED:])) != state.deadly_requests:
             state.deadly_requests = requests
-            problems = {request.fingerprint: Failure(time.monotonic(), _explain(request)) for request in requests}
+            now = time.monotonic()
+            relay = get_entrance(state.create_snapshot(now))
+            problems = {request.fingerprint: Failure(now, _explain(request, relay)) for request in requests}
             record_findings(state, self.events, "relay", problems)
             state.wake.set()
 
 
-def _explain(request: DeadlyRequest) -> Cause:
+def _explain(request: DeadlyRequest, component: str) -> Cause:
     detail = f"it has crashed the engine repeatedly, last in {request.incident or 'an incident'}"
-    return Cause(Reason.DEADLY_REQUEST, f"refuses request {request}", detail, RELAY)
+    return Cause(Reason.DEADLY_REQUEST, f"refuses request {request}", detail, component)
