@@ -13,6 +13,10 @@ NO_ROUTER = "router_unavailable"
 """The code of the error for a request that does not wait."""
 ANY_MODEL = "*"
 """Stands among the models of a group that may serve names which the cluster file does not have."""
+NODE_HEADER = "x-yrnode-secret"
+"""The header in which a daemon sends its credential to the relay of another node."""
+NO_KEY = ""
+"""In a list of API keys, it stands for every client."""
 MAX_MESSAGE_BYTES = 1 << 20
 RemovalCause = Literal["unknown", "raised", "hung", "lost", "other"]
 
@@ -34,6 +38,8 @@ class RelaySettings:
     max_resuming: int
     hold_headers: float
     refuse_for: float
+    awaits_rules: bool = False
+    """No request passes before the daemon has sent the `AccessRules`."""
 
     def list_sockets(self) -> list[str]:
         return [f"{self.run_dir}/{number}.sock" for number in range(self.processes)]
@@ -41,6 +47,34 @@ class RelaySettings:
     def divide(self, limit: int) -> int:
         """Return the share of one process."""
         return max(1, limit // self.processes)
+
+
+class GroupKeys(TypedDict):
+    """The API keys of a group that answers requests."""
+
+    models: list[str]
+    """The names that it serves. Groups with the same names are replicas."""
+    keys: list[str]
+    """The keys that its ranks accept."""
+    next_keys: list[str]
+    """The keys that they will accept after a rollout."""
+    generation: str
+    """A text that changes when its ranks restart."""
+
+
+class AccessRules(TypedDict):
+    """Which requests may pass the relay."""
+
+    is_guarded: bool
+    groups: dict[str, GroupKeys]
+    has_outdated_router: bool
+    """The router sends a key of its own, which a group no longer accepts."""
+    health_path: str
+    further_paths: list[str]
+    node_secrets: list[str]
+    """The credentials of the daemons. Empty while this one has not read etcd."""
+    node_addresses: list[str]
+    """The addresses from which an API key counts as a node's credential. Empty once all nodes have a credential."""
 
 
 class RemovedBackend(TypedDict):

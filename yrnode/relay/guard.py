@@ -1,0 +1,82 @@
+"""Admit or refuse a request by its path and its credentials, before its body is read."""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiohttp import web
+
+from yrnode.relay.access import Access
+from yrnode.relay.client import RelayError
+from yrnode.relay.key_ring import KeyRing, find_secret
+from yrnode.relay.messages import NODE_HEADER, AccessRules
+from yrnode.relay.paths import PathKind, classify_path
+
+RULES_TIMEOUT_S = 10.0
+"""How long a request waits for the first rules of a new relay."""
+
+
+class EntryGuard:
+    """The guard of one process. It keeps the last rules while the daemon is away."""
+
+    def __init__(self, *, awaits_rules: bool) -> None:
+        self._awaits_rules = awaits_rules
+        self._rules: AccessRules | None = None
+        self._has_rules = asyncio.Event()
+        self._ring = KeyRing()
+        self._node_secrets: list[str] = []
+
+    def update(self, rules: AccessRules | None) -> None:
+        """`rules`: None if the daemon does not know them."""
+        if rules is not None:
+            self._rules = rules
+            self._ring.update(rules)
+            self._node_secrets = rules["node_secrets"] or self._node_secrets
+            self._has_rules.set()
+
+    async def admit(self, request: web.BaseRequest) -> Access:
+        """Return the rights of the request, or raise RelayError."""
+        rules = await self._wait_for_rules()
+        keys = _read_keys(request)
+        models = self._ring.find_models(keys)
+        if rules is None or not rules["is_guarded"]:
+            return Access(self._ring, keys, models)
+        kind = classify_path(request.rel_url.raw_path, rules["health_path"], rules["further_paths"])
+        if _needs_no_key(request, kind) or (kind is PathKind.ADMINISTRATION and self._is_from_node(request, rules)):
+            return Access()
+        if not models:
+            problem = "the API key is wrong" if keys else "the request has no API key"
+            raise RelayError(401, "invalid_api_key", f"{problem}; send it as Authorization: Bearer KEY, or x-api-key")
+        if kind is PathKind.ADMINISTRATION:
+            raise RelayError(403, "path_closed", "only the nodes of the cluster may administer the router")
+        if kind is PathKind.CLOSED:
+            raise RelayError(403, "path_closed", "this path is closed; correct it, or add it to router.paths")
+        return Access(self._ring, keys, models, is_restricted=True)
+
+    async def _wait_for_rules(self) -> AccessRules | None:
+        if self._rules is None and self._awaits_rules:
+            try:
+                await asyncio.wait_for(self._has_rules.wait(), RULES_TIMEOUT_S)
+            except asyncio.TimeoutError:
+                raise RelayError(503, "relay_starting", "the relay has not got the API keys from yrnode") from None
+        return self._rules
+
+    def _is_from_node(self, request: web.BaseRequest, rules: AccessRules) -> bool:
+        if find_secret([request.headers.get(NODE_HEADER, "")], self._node_secrets):
+            return True
+        return request.remote in rules["node_addresses"] and bool(self._ring.find_models(_read_keys(request)))
+
+
+def _read_keys(request: web.BaseRequest) -> tuple[str, ...]:
+    """A client may send both headers, and a placeholder in one of them."""
+    scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+    keys = (token if scheme.lower() == "bearer" else "", request.headers.get("x-api-key", ""))
+    return tuple(filter(None, map(str.strip, keys)))
+
+
+def _needs_no_key(request: web.BaseRequest, kind: PathKind) -> bool:
+    """Neither a load balancer's health check nor a browser's CORS preflight has credentials."""
+    if request.body_exists:
+        return False
+    is_preflight = request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers
+    return kind is PathKind.HEALTH or (kind is PathKind.CLIENT and is_preflight)
