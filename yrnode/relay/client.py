@@ -11,9 +11,10 @@ from typing import Any
 
 from aiohttp import web
 
+from yrnode.relay.access import Access
 from yrnode.relay.demand import read_demand
-from yrnode.relay.headers import copy_headers
 from yrnode.relay.errors import RelayError, format_error_event
+from yrnode.relay.headers import copy_headers
 from yrnode.relay.rank import marks
 
 COMMENT_PERIOD_S = 1.0
@@ -25,7 +26,7 @@ _INFERENCE = (
 
 
 class RelayClient:
-    def __init__(self, request: web.Request, body: bytes, *, sends_tickets: bool) -> None:
+    def __init__(self, request: web.Request, body: bytes, access: Access, *, sends_tickets: bool) -> None:
         fields = _parse_fields(request, body)
         if marks.has_ticket(fields):
             raise RelayError(400, "reserved_argument", f"{marks.ARGUMENTS}.{marks.TICKET} is reserved; remove it")
@@ -33,6 +34,7 @@ class RelayClient:
         is_background = self.api == marks.RESPONSES and fields.get("background")
         is_test = request.query.get("probe") == "yrnode"
         self.request = request
+        self.access = access
         self.demand = read_demand(request.method, request.path, fields, body)
         self.may_repeat = (
             request.method == "POST" and request.path.endswith(_INFERENCE) and not (is_background or is_test)

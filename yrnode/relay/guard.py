@@ -7,7 +7,7 @@ import asyncio
 from aiohttp import web
 
 from yrnode.relay.access import Access
-from yrnode.relay.client import RelayError
+from yrnode.relay.errors import RelayError
 from yrnode.relay.key_ring import KeyRing, find_secret
 from yrnode.relay.messages import NODE_HEADER, AccessRules
 from yrnode.relay.paths import PathKind, classify_path

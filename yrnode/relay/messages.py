@@ -91,7 +91,7 @@ class RelayBackend(TypedDict):
 
 
 class RelayRoutes(TypedDict, total=False):
-    """The part of the state from which the relay chooses a rank. A daemon of 0.3.0 does not send it."""
+    """The part of the state by which the relay admits and routes requests. A daemon of 0.3.0 does not send it."""
 
     backends: list[RelayBackend]
     """The ranks of replicas that may get new requests. Absent while a new daemon cannot know them."""
@@ -100,6 +100,8 @@ class RelayRoutes(TypedDict, total=False):
     router_kind: str
     has_stages: bool
     """A request passes prefill or an encoder before the group that answers it."""
+    access: AccessRules | None
+    """None while the daemon cannot know the API keys."""
 
 
 class RelayClusterState(RelayRoutes):

@@ -15,9 +15,11 @@ import aiohttp
 from aiohttp import web
 
 from yrnode.relay.attempt import pass_through
-from yrnode.relay.client import RelayClient, RelayError
+from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.delivery import RelayDelivery
+from yrnode.relay.errors import RelayError
+from yrnode.relay.guard import EntryGuard
 from yrnode.relay.messages import MAX_MESSAGE_BYTES, RelaySettings
 from yrnode.relay.quarantine import Quarantine
 
@@ -36,6 +38,7 @@ READ_BUFFER_BYTES = 1 << 16
 class RelayServer:
     def __init__(self, context: RelayContext) -> None:
         self._context = context
+        self._guard = EntryGuard(awaits_rules=context.settings.awaits_rules)
         self._held_bytes = 0
         self._active = 0
         self._peak = 0
@@ -66,11 +69,12 @@ class RelayServer:
         self._active += 1
         sizes: list[int] = []
         try:
-            sends_tickets = context.settings.sends_tickets
-            client = RelayClient(request, await self._read_body(request, sizes), sends_tickets=sends_tickets)
+            access = await self._guard.admit(request)
+            body = await self._read_body(request, sizes)
+            client = RelayClient(request, body, access, sends_tickets=context.settings.sends_tickets)
         except RelayError as e:
-            context.counts["refused"] += 1
-            return e.create_response()
+            context.record_refusal(request, e)
+            return e.create_response(request.path)
         else:
             return await (
                 RelayDelivery(context, client).run() if client.may_repeat else pass_through(context.http, client)
@@ -107,7 +111,10 @@ class RelayServer:
 
     async def _answer_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError):
-            self._context.updates.update(json.loads(await reader.readline()))
+            state = json.loads(await reader.readline())
+            self._guard.update(state.get("access"))
+            self._context.balancer.update(state)
+            self._context.updates.update(state)
             writer.write(json.dumps(self._context.build_report()).encode() + b"\n")
 
     def _return_memory(self) -> None:
