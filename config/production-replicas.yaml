@@ -34,9 +34,8 @@ groups:                               # change: model, the directory of the weig
     kv_connector: {ascend_store: {backend: yuanrong}}
 
 router:
-  nodes: [n0, n1, n2]                 # each needs vllm-router, keepalived and nft
+  nodes: [n0, n1, n2]                 # each needs keepalived and nft
   address: 10.0.0.100                 # change: an unused address in the subnet of these machines, for all clients
   port: 8000
-  kind: vllm-router
-  relay: true                         # requests wait through a fault, and streams continue on another replica
+  kind: relay                         # requests wait through a fault, and streams continue on another replica
   groups: [red, green, blue]          # any one of them can answer every request

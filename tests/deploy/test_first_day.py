@@ -33,7 +33,7 @@ def test_two_commands(site):
     assert site.output.endswith(f"model demo at http://{ADDRESS}:8000/v1\n")
     assert site.complete(site.output) == 4
     first = site.hosts["npu1"]
-    assert first.pids().keys() == {"etcd", "worker", "rank/replica1/0", "router", "relay", "service/keepalived"}
+    assert first.pids().keys() == {"etcd", "worker", "rank/replica1/0", "router", "service/keepalived"}
     assert first.systemctl("is-enabled", "yrnode") == "enabled"
     secret = first.sh("cd /etc/yrnode; runuser -u guest -- find . -type f ! -readable | sort")
     assert secret.split() == ["./certs/node.key", "./cluster.yaml"]

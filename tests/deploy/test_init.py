@@ -60,6 +60,7 @@ def test_the_replicas_of_five_hosts(gb, has_experts, flags, tensor, ranks, repli
     assert groups == [(MODEL, tensor, ranks)] * replicas
     assert len(cluster.spares.nodes) == spares
     assert len(cluster.etcd.nodes) == len(cluster.router.nodes) == 3
+    assert cluster.router.kind == "relay"
 
 
 @pytest.mark.parametrize("count", [1, 2, 64])

@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from tests.support.relay import open_client, read_stream
-from tests.support.relayed_node import FAKE, relayed, send_deadly_among_streams
+from tests.support.relayed_node import COMMAND, FAKE, relayed, send_deadly_among_streams
 from tests.support.revisions import change_file
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import until
@@ -60,7 +60,7 @@ async def losing_nothing(node):
 
 
 async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
-    with relayed({"serve": FAKE}, relay={"processes": 2}) as node:
+    with relayed({"serve": FAKE}, COMMAND, relay={"processes": 2}) as node:
         node.wait_for_state()
         assert node.get_proof("serve") == "a cut test stream has continued"
         url, relay = node.url, node.pids()["relay"]
@@ -143,7 +143,7 @@ async def test_a_rank_without_resumption_serves_and_the_status_says_so():
 
 
 def test_a_dead_relay_is_an_incident_and_restarts_alone():
-    with relayed({"serve": FAKE}) as node:
+    with relayed({"serve": FAKE}, COMMAND) as node:
         node.wait_for_state()
         before = node.pids()
         os.kill(before["relay"], signal.SIGKILL)

@@ -6,13 +6,15 @@ import os
 import sys
 from functools import partial
 
+from tests.support import plain_router
 from tests.support.cluster_file import address, cluster_file, free_everywhere
 from tests.support.node import RunningNode, manage
 from tests.support.relay import open_client, read_stream
 from tests.support.waiting import until
-from yrnode.extras.demo import router as demo_router
 
 FAKE = {"model": "tiny", "args": {"fake-token-time": 0.05}}
+COMMAND = {"kind": "command"}
+"""As `router` of `relayed`: a program of the tests behind the relay."""
 
 
 class RelayedNode(RunningNode):
@@ -34,17 +36,18 @@ class RelayedNode(RunningNode):
 
 
 def relayed(groups, router=None, programs=None, relay=None):
-    """Without `router`, it has that of the demo."""
+    """Without `router`, the relay chooses the ranks itself."""
     first = free_everywhere(1, 7 + len(groups))
     ports = range(first + 7, first + 7 + len(groups))
     placed = {
         name: {**group, "ranks": {"n0": 1}, "devices": {"n0": [at]}, "port": ports[at]}
         for at, (name, group) in enumerate(groups.items())
     }
-    if router is None:
+    router = router or {"kind": "relay"}
+    if router == COMMAND:
         argv = [
             sys.executable,
-            demo_router.__file__,
+            plain_router.__file__,
             str(first + 5),
             *(f"http://{address(0)}:{port}" for port in ports),
         ]

@@ -113,10 +113,10 @@ def _check_program(router: Router) -> Iterator[KeyProblem]:
     if not router.is_sample_proxy and router.script is not None:
         yield ("router", "script"), "only the kinds ascend-proxy and layerwise-proxy have it; remove it"
     if router.kind == "ascend-proxy" and not router.prefill and len(router.groups) < 2:
-        text = "ascend-proxy needs prefill and decode, or several groups; write them, or kind: vllm-router"
+        text = "ascend-proxy needs prefill and decode, or several groups; write them, or kind: relay"
         yield ("router",), text
     if router.kind == "layerwise-proxy" and not router.prefill:
-        yield ("router",), "layerwise-proxy needs prefill and decode; write them, or kind: vllm-router"
+        yield ("router",), "layerwise-proxy needs prefill and decode; write them, or kind: relay"
     if router.kind == "command" and router.argv is None:
         yield ("router",), "kind: command needs argv; write the command's words"
     if router.kind != "command" and router.argv is not None:

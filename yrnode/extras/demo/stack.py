@@ -26,7 +26,7 @@ from yrnode.model.secrets import is_secret_name
 from yrnode.process import termination
 from yrnode.process.cleanup import orphans
 from yrnode.process.cleanup.ports import find_free_port, find_port_conflict
-from yrnode.process.python_command import build_script_command, build_yrnode_command
+from yrnode.process.python_command import build_yrnode_command
 from yrnode.shipped import find_shipped
 
 DEMO_FILE = "local-demo.yaml"
@@ -34,8 +34,8 @@ MAX_NODES = 16
 """Each node has its own datasystem worker, which needs 220 MB and its shared memory."""
 STOP_S = 60.0
 ORPHAN_GRACE_S = 10.0
-_SERVICE_PORTS = 6
-"""Two of etcd, and one each of the worker, the API, the relay and the router."""
+_SERVICE_PORTS = 5
+"""Two of etcd, and one each of the worker, the API and the relay."""
 _ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  only to test ports
 _MODEL_PREFIXES = (
     "VLLM_", "HF_", "TRANSFORMERS_", "TORCH", "OMP_", "GLOO_", "TP_", "HCCL_", "ASCEND_", "DO_NOT_TRACK",
@@ -191,12 +191,10 @@ def _use_nodes(data: Any, nodes: int) -> None:
 
 
 def _use_relay(data: Any) -> None:
-    """Add a router and its relay, on the ports after those of the ranks."""
+    """Add the relay as the router, on the port after those of the ranks."""
     group = data["groups"]["serve"]
     port = group["port"] + group["ranks"]["n0"]
-    urls = (f"http://127.0.0.1:{rank_port}" for rank_port in range(group["port"], port))
-    argv = build_script_command(Path(__file__).with_name("router.py"), str(port + 1), *urls)
-    data["router"] = {"node": "n0", "port": port, "kind": "command", "argv": argv, "relay": {"router_port": port + 1}}
+    data["router"] = {"node": "n0", "port": port, "kind": "relay"}
     group["args"]["fake-token-time"] = 0.1
 
 

@@ -129,8 +129,7 @@ def write_recommendation(
             {
                 "nodes": active[:3],
                 "address": choices.address,
-                "kind": "vllm-router",
-                "relay": True,
+                "kind": "relay",
                 "groups": list(replicas),
             }
         ),
@@ -144,7 +143,7 @@ def write_recommendation(
         ("datasystem", "shared_memory"): "KV cache on each machine; above 20GB, add huge_pages: true",
         ("datasystem", "node_timeout"): "a lost machine then stalls the cache only briefly",
         ("router", "address"): "for all clients; it moves to a router that works",
-        ("router", "relay"): "requests wait through a fault, and streams continue",
+        ("router", "kind"): "requests wait through a fault, and streams continue",
         ("groups", "replica1", "tensor_parallel"): shape.note,
     }
     text = write_yaml(_drop_empty(data), comments).replace(

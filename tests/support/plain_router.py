@@ -1,4 +1,4 @@
-"""`python router.py PORT URL…`: the router of the demo, which needs no further package. The ranks take turns."""
+"""`python plain_router.py PORT URL…`: a router for `kind: command`. The ranks take turns."""
 
 import contextlib
 import itertools
