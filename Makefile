@@ -242,11 +242,11 @@ endif
 
 # Faults under yrnode and two simple probers, judged by clients: bench/outages/README.md. `ARGS=--help` lists the options.
 outages: $(VENV)/.dev etcd
-	@$(PY) -m bench.outages --only "$(ONLY)" $(ARGS)
+	@$(PY) -m bench.outages --only "$(ONLY)" $(KIND:%=--kind %) $(ARGS)
 
 # Planned work and dead machines on four nodes and a spare, judged by a client: bench/week/README.md. Needs root.
 week: $(VENV)/.dev $(ROUTER)/bin/vllm-router parts
-	@YRNODE_TEST_PARTS=$(PARTS) $(WITH_ROUTER) $(PY) -m bench.week --only "$(ONLY)" $(ARGS)
+	@YRNODE_TEST_PARTS=$(PARTS) $(WITH_ROUTER) $(PY) -m bench.week --only "$(ONLY)" $(KIND:%=--kind %) $(ARGS)
 
 # Random faults on a real stack for MINUTES, with a report: bench/README.md.
 MINUTES ?= 20

@@ -18,6 +18,7 @@ from bench.about import ROOT, describe_environment
 from bench.outages import report
 from bench.outages.deployment import LAYOUTS, Timeouts
 from bench.outages.evaluation import evaluate
+from bench.outages.faults import FAKE_PROXY_FAULTS
 from bench.outages.judge import LOADS
 from bench.outages.plan import plan_runs
 from bench.outages.trial import SUPERVISORS, Run, run_trial
@@ -33,6 +34,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--load", choices=LOADS, help="instead of the planned one")
     add("--supervisors", nargs="+", choices=SUPERVISORS, default=list(SUPERVISORS))
     add("--relay", action="store_true", help="only yrnode, with a relay and clients that wait")
+    add("--kind", choices=["relay"], default="", help="like --relay, with no router behind the relay")
     add("--jobs", type=int, default=4, help="runs at once; probers that still wait do not count")
     add("--seed", type=int, default=1)
     add("--scale", type=float, default=Timeouts.scale, help="of the long timeouts")
@@ -45,6 +47,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--report", action="store_true", help="only print the results in the file")
     add("--docs", action="store_true", help=f"only write the results in the file into {PAGE.name}")
     args = parser.parse_args(argv)
+    args.relay = args.relay or args.kind == "relay"
     args.supervisors = ["yrnode"] if args.relay else args.supervisors
     return args
 
@@ -52,10 +55,19 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 def select_runs(args: argparse.Namespace) -> list[Run]:
     planned = (run for run in plan_runs(args.seed) if re.search(args.only, run.name))
     runs = (
-        replace(run, layout=args.layout or run.layout, load=args.load or run.load, has_relay=args.relay)
+        replace(
+            run, layout=args.layout or run.layout, load=args.load or run.load, has_relay=args.relay, kind=args.kind
+        )
         for run in planned
     )
+    if args.kind == "relay":
+        runs = (_leave_out_stages(run) for run in runs if run.fault.name not in FAKE_PROXY_FAULTS)
     return [run for run in runs if run.layout in run.fault.layouts and run.load in run.fault.loads]
+
+
+def _leave_out_stages(run: Run) -> Run:
+    """The relay alone cannot connect prefill and decode."""
+    return replace(run, layout="replicas") if run.layout == "split" else run
 
 
 async def measure(runs: Sequence[Run], args: argparse.Namespace, data: dict[str, Any]) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from bench.about import ROOT
 from bench.outages.judge import MODEL
 from bench.outages.record import Restart
-from tests.support.cluster_file import ClusterFile, address, cluster_file, free_everywhere
+from tests.support.cluster_file import ClusterFile, cluster_file, free_everywhere
 from yrnode.config.load import read_file_to_run
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs import specs
@@ -113,19 +113,25 @@ class Deployment:
     """The directory and the cluster file of one trial, with ports of its own."""
 
     def __init__(
-        self, layout: Layout, settings: Settings, timeouts: Timeouts, load: str, has_relay: bool = False
+        self,
+        layout: Layout,
+        settings: Settings,
+        timeouts: Timeouts,
+        load: str,
+        has_relay: bool = False,
+        kind: str = "",
     ) -> None:
         self.layout, self.settings, self.timeouts = layout, settings, timeouts
         # The path is short, because sockets are created in it.
         self.dir = Path(tempfile.mkdtemp(prefix="yro-", dir="/tmp"))
         self.nodes = [f"n{i}" for i in range(layout.nodes)]
-        self.file = self._build_cluster_file(load, has_relay)
+        self.file = self._build_cluster_file(load, has_relay, kind)
         (self.dir / "cluster.yaml").write_text(str(self.file))
         cluster = read_file_to_run(self.dir / "cluster.yaml").cluster
         hosts = [specs.create_host(cluster, node, os.environ) for node in self.nodes]
         self.specs: dict[str, ComponentSpec] = {s.name: s for host in hosts for s in specs.build_specs(host)}
         self.ranks = [name for name, spec in self.specs.items() if spec.kind == "rank"]
-        entrances = ["relay"] if has_relay else ["router"] if layout.routing else self.ranks
+        entrances = next(([name] for name in ("relay", "router") if name in self.specs), self.ranks)
         self.urls = [self.specs[name].url for name in entrances]
         """Where clients send their requests."""
 
@@ -137,7 +143,7 @@ class Deployment:
     def remove(self) -> None:
         shutil.rmtree(self.dir, ignore_errors=True)
 
-    def _build_cluster_file(self, load: str, has_relay: bool) -> ClusterFile:
+    def _build_cluster_file(self, load: str, has_relay: bool, kind: str) -> ClusterFile:
         first = free_everywhere(self.layout.nodes, 11)
         groups = {
             name: self._build_group(name, number, first + 5 + 3 * number, load)
@@ -148,15 +154,12 @@ class Deployment:
         checks |= {"rank.answers": {"mode": "off"}} if load == "idle" else {}
         checks |= self.settings.checks
         keys: dict[str, Any] = {"bin.python": sys.executable, "checks": checks, "network.check_addresses": False}
-        if self.layout.routing:
+        if kind == "relay" or (has_relay and not self.layout.routing):
+            keys["router"] = {"node": "n0", "port": first + 4, "kind": "relay", **self.layout.routing}
+        elif self.layout.routing:
             router = {"node": "n0", "port": first + 4, "script": str(Path(__file__).with_name("router.py"))}
             router |= {"args": {"fake-faults": str(self.get_faults_dir("router"))}, "env": {"PYTHONPATH": str(ROOT)}}
             keys["router"] = {**router, **self.layout.routing, "relay": has_relay}
-        elif has_relay:
-            urls = [f"http://{address(node)}:{first + 5}" for node in range(self.layout.nodes)]
-            argv = [sys.executable, str(ROOT / "yrnode/extras/demo/router.py"), str(first + 10), *urls]
-            router = {"node": "n0", "port": first + 4, "kind": "command", "argv": argv}
-            keys["router"] = {**router, "relay": {"router_port": first + 10}}
         file = cluster_file(self.layout.nodes, cache=self.settings.has_cache, first=first, groups=groups)
         return file.changed(keys)
 

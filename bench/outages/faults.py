@@ -209,6 +209,9 @@ async def cache_connection_breaks(trial: Trial) -> None:
 
 # the router
 
+FAKE_PROXY_FAULTS = ("router-answers-errors", "router-answers-nothing", "router-answers-empty")
+"""No other router can be made to have them."""
+
 
 @fault(layouts=ROUTED)
 async def router_dies(trial: Trial) -> None:
@@ -334,6 +337,6 @@ async def busy_api_server(trial: Trial) -> None:
 )
 async def sleep_mode(trial: Trial) -> None:
     for path, duration_s in (("sleep", LONG * trial.timeouts.stall_s), ("wake_up", 0)):
-        for url in trial.deployment.urls:
-            (await trial.http.post(f"{url}/{path}")).release()
+        for rank in trial.deployment.ranks:
+            (await trial.http.post(f"{trial.deployment.specs[rank].url}/{path}")).release()
         await asyncio.sleep(duration_s)

@@ -57,6 +57,8 @@ class Run:
     load: str
     seed: int
     has_relay: bool = False
+    kind: str = ""
+    """`relay`, or empty for the router of the layout."""
 
     @property
     def name(self) -> str:
@@ -68,7 +70,9 @@ class Trial:
 
     def __init__(self, run: Run, supervisor: str, timeouts: Timeouts, http: aiohttp.ClientSession) -> None:
         self._run, self.timeouts, self.http = run, timeouts, http
-        self.deployment = Deployment(LAYOUTS[run.layout], run.fault.settings, timeouts, run.load, run.has_relay)
+        self.deployment = Deployment(
+            LAYOUTS[run.layout], run.fault.settings, timeouts, run.load, run.has_relay, run.kind
+        )
         self.judge = Judge(http, self.deployment.urls, f"{run.seed} {run.name}")
         self._supervisor = SUPERVISORS[supervisor](self.deployment, http)
         self._record = Record(run.fault.course, len(self.deployment.urls))

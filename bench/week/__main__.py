@@ -98,10 +98,11 @@ def main() -> int:
     parser.add_argument("--only", default="", metavar="REGEX", help="the steps whose name matches")
     parser.add_argument("--keep", action="store_true", help="keep the logs, also if all targets are met")
     parser.add_argument("--relay", action="store_true", help="with a relay, and a client that keeps its connections")
+    parser.add_argument("--kind", choices=["vllm-router", "relay"], default="vllm-router", help="of the routers")
     args = parser.parse_args()
-    site = Site(args.relay)
+    site = Site(args.relay, args.kind)
     print(f"week: the logs are in {site.dir}", file=sys.stderr)
-    week = Week(has_relay=args.relay)
+    week = Week(has_relay=site.has_relay)
     with ExitStack() as at_end:
         at_end.callback(site.stop)
         at_end.callback(save_record, week)

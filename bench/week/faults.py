@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import time
@@ -69,7 +70,11 @@ class Faults:
         pid = self.site[node].pids()["router"]
         step.fault_at = time.time()
         step.excused_s = REMOVAL_S
-        self.site[node].send_signal("router")
+        if self.site.relay_component == "router":
+            step.dead_ports = tuple(list_client_ports(self.site.switch.nodes[node]))
+            step.refuses_connections = True
+        # The other processes of a relay would finish their requests.
+        os.killpg(pid, signal.SIGKILL)
         self.site.wait("a new router", lambda: self.site[node].pids()["router"] not in (pid, None))
 
     def cut_node_from_peers(self, step: Step) -> None:
@@ -97,7 +102,9 @@ class Faults:
         if not site.has_relay:
             self._power_off(step, holder)
             return
-        node = max(site.list_nodes("relay"), key=lambda name: len(list_client_ports(site.switch.nodes[name])))
+        node = max(
+            site.list_nodes(site.relay_component), key=lambda name: len(list_client_ports(site.switch.nodes[name]))
+        )
         ports = list_client_ports(site.outside)
         self._power_off(step, node)
         step.notes.append(f"the address was on {holder}")
@@ -116,7 +123,7 @@ class Faults:
         step.notes.append(f"{node} with {', '.join(roles)}")
         step.fault_at = time.time()
         step.excused_s = REMOVAL_S
-        if "relay" in roles:
+        if self.site.relay_component in roles:
             # After the cut, no connection can be added to the list.
             self.site.switch.cut(node)
             step.dead_ports = tuple(list_client_ports(self.site.switch.nodes[node]))

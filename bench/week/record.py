@@ -55,7 +55,9 @@ class Step:
     away: tuple[str, ...] = ()
     has_partition: bool = False
     dead_ports: tuple[int, ...] = ()
-    """The client's connections to the relay that this step has powered off."""
+    """The client's connections to the relay that this step has killed or powered off."""
+    refuses_connections: bool = False
+    """The machine of that relay runs, so it refuses new connections until the address has moved."""
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 

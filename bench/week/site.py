@@ -42,18 +42,16 @@ def list_client_ports(host: netns.Namespace) -> set[int]:
     return {int(port) for port in re.findall(rf"{re.escape(OUTSIDE_ADDRESS)}:(\d+)", sockets)}
 
 
-def _build_settings(notify: dict[str, Any]) -> ClusterFile:
+def _build_settings(notify: dict[str, Any], kind: str) -> ClusterFile:
     """All timeouts have their defaults, except those of the spare and the one that `yrnode check` advises."""
 
     def build_group(*nodes: str) -> dict[str, Any]:
         args = {"served-model-name": MODEL, "max-num-seqs": 32, "fake-load-time": LOAD_S, "fake-token-time": 0.03}
         return fake_group(dict.fromkeys(nodes, 1), 6600, cache=True, args=args, model="first-weights")
 
-    programs = {
-        "vllm": [sys.executable, "-m", "yrnode.fake_vllm"],
-        "vllm_router": os.environ["YRNODE_VLLM_ROUTER"],
-        **find_programs(),
-    }
+    programs = {"vllm": [sys.executable, "-m", "yrnode.fake_vllm"], **find_programs()}
+    if kind == "vllm-router":
+        programs["vllm_router"] = os.environ["YRNODE_VLLM_ROUTER"]
     directories = {node: {f"{key}_dir": f"./{node}/{key}" for key in ("state", "run", "log")} for node in NODES}
     keys = {
         "cluster": "week",
@@ -65,7 +63,7 @@ def _build_settings(notify: dict[str, Any]) -> ClusterFile:
         "router": {
             "nodes": ["n1", "n3"],
             "address": SERVICE_ADDRESS,
-            "kind": "vllm-router",
+            "kind": kind,
             "groups": ["blue", "green"],
         },
         "spares": {"nodes": ["n5"], "after": f"{SPARE_AFTER_S}s", "at_most_every": "1m"},
@@ -77,14 +75,15 @@ def _build_settings(notify: dict[str, Any]) -> ClusterFile:
 class Site(RunningCluster):
     """`settings`: the operator's copy of the cluster file. The nodes keep the file of the first day."""
 
-    def __init__(self, has_relay: bool = False) -> None:
-        self.has_relay = has_relay
+    def __init__(self, has_relay: bool = False, kind: str = "vllm-router") -> None:
+        self.has_relay = has_relay or kind == "relay"
+        self.relay_component = "router" if kind == "relay" else "relay"
         self.switch = netns.Switch(NODES)
         self.outside = self.switch.add_host("outside", OUTSIDE_ADDRESS)
         with self.outside.entered():
             self.receiver = WebhookReceiver(OUTSIDE_ADDRESS)
-        self.settings = _build_settings(self.receiver.build_settings())
-        self.settings["router"]["relay"] = has_relay
+        self.settings = _build_settings(self.receiver.build_settings(), kind)
+        self.settings["router"]["relay"] = self.has_relay
         super().__init__(self.settings, NODES, Machine)
         self["n1"].config.chmod(0o600)
 

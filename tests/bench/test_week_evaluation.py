@@ -60,6 +60,15 @@ def test_behind_a_relay_only_the_connections_of_a_dead_one_may_lose_requests(sen
     assert "requests: 1 of 802 lost" in format_report(week)
 
 
+@pytest.mark.parametrize(("sent_at", "port", "is_missed"), [(111, 0, False), (118, 0, True), (111, 40002, True)])
+def test_a_killed_relay_may_refuse_connections_until_the_address_has_moved(sent_at, port, is_missed):
+    week = create_week()
+    week.has_relay = True
+    week.steps[1].refuses_connections = True
+    week.requests.append(Request(sent_at, sent_at, Outcome.FAILED, port=port))
+    assert bool(list_missed(week)) == is_missed
+
+
 @pytest.mark.parametrize(
     ("dead", "total", "is_missed"), [(6, 6, False), (3, 6, False), (3, 7, True), (0, 6, True), (0, 0, True)]
 )
