@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from aiohttp import web
 from prometheus_client import Counter
 
-from yrnode.extras.fake_vllm.completions import BadRequest, Completions, build_error_body
+from yrnode.extras.fake_vllm.completions import BadRequest, Completions
 from yrnode.extras.fake_vllm.faults import Faults
 from yrnode.extras.fake_vllm.frontend import EngineDeadError, Frontend
 from yrnode.extras.fake_vllm.link import Link, Message
@@ -24,6 +24,7 @@ from yrnode.extras.fake_vllm.metrics_page import MetricsPage
 from yrnode.extras.fake_vllm.options import HAS_SCALE_DOWN, RELEASE, VERSION, VllmOptions
 from yrnode.extras.fake_vllm.other_tasks import OtherTasks
 from yrnode.extras.fake_vllm.process_titles import write_access_line, write_log_record
+from yrnode.extras.fake_vllm.replies import build_error_body
 from yrnode.extras.fake_vllm.transfers import Transfers
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -56,6 +57,9 @@ class VllmApiServer:
             routes["/v1/completions"] = completions.complete_text
         if self._options.task in ("generate", "chat"):
             routes["/v1/chat/completions"] = completions.complete_chat
+            routes["/v1/messages"] = completions.create_message
+            routes["/v1/messages/count_tokens"] = completions.count_tokens
+            routes["/v1/responses"] = completions.create_response
         for prefix in {"", self._options.root_path}:
             add_get(f"{prefix}/health", self._get_health)
             if RELEASE >= (0, 35):

@@ -1,14 +1,11 @@
-"""The endpoints for text and chat completions, with and without streaming, in OpenAI's format."""
+"""The endpoints for completions, chat, messages and responses, with and without streaming."""
 
 from __future__ import annotations
 
 import json
 import os
 import sys
-import time
-import uuid
 import zlib
-from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any
 
@@ -16,6 +13,14 @@ from aiohttp import web
 
 from yrnode.extras.fake_vllm.frontend import Frontend, PendingRequest
 from yrnode.extras.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
+from yrnode.extras.fake_vllm.replies import (
+    ChatReply,
+    MessagesReply,
+    ReplyFormat,
+    ResponsesReply,
+    TextReply,
+    build_error_body,
+)
 from yrnode.extras.fake_vllm.text_model import continue_text, split_tokens
 from yrnode.extras.fake_vllm.transfers import Transfers, has_mooncake, is_fatal
 
@@ -27,10 +32,6 @@ STUCK_MARK = "[fake:stuck]"
 ERROR_MARK = "[fake:error]"
 """A request with this text gets status 500 and harms no other, as one with a dead image link does in vLLM."""
 FAULTED = "The engine has faulted and cannot accept new requests. Please try again later or on a different instance."
-
-
-def build_error_body(message: str, kind: str, code: int, param: str | None = None) -> dict[str, Any]:
-    return {"error": {"message": message, "type": kind, "param": param, "code": code}}
 
 
 class BadRequest(Exception):
@@ -55,7 +56,7 @@ class Completions:
         # The real middleware needs vLLM's classes, but its journal does not.
         package = options.middleware.partition(".")[0]
         sys.path += os.environ.get("PYTHONPATH", "").split(os.pathsep)[-1:] if package == RESUMPTION else []
-        self._take_ticket = import_module(f"{package}.journal").take_ticket if package == RESUMPTION else None
+        self._journal = import_module(f"{package}.journal") if package == RESUMPTION else None
 
     async def complete_text(self, request: web.Request) -> web.StreamResponse:
         body = await read_body(self._options, request)
@@ -67,21 +68,43 @@ class Completions:
             prompt = tokenize(prompt)
         if not isinstance(prompt, list) or not prompt or not all(isinstance(token, int) for token in prompt):
             raise BadRequest("prompt must be a string or a list of token ids")
-        return await self._respond(request, body, prompt, max_tokens, is_chat=False)
+        return await self._respond(request, body, prompt, max_tokens, TextReply)
 
     async def complete_chat(self, request: web.Request) -> web.StreamResponse:
+        return await self._continue_chat(request, await read_body(self._options, request), ChatReply)
+
+    async def create_message(self, request: web.Request) -> web.StreamResponse:
+        return await self._continue_chat(request, await read_body(self._options, request), MessagesReply)
+
+    async def count_tokens(self, request: web.Request) -> web.StreamResponse:
+        return web.json_response({"input_tokens": len(_tokenize_chat(await read_body(self._options, request)))})
+
+    async def create_response(self, request: web.Request) -> web.StreamResponse:
         body = await read_body(self._options, request)
-        messages = body.get("messages")
-        if not isinstance(messages, list) or not all(isinstance(message, dict) for message in messages):
-            raise BadRequest("messages must be a list of messages")
-        tokens = tokenize("\n".join(f"<|{m.get('role')}|>{_get_text(m.get('content'))}" for m in messages))
+        given = body.get("input")
+        body["messages"] = [{"role": "user", "content": given}] if isinstance(given, str) else given
+        body["max_tokens"] = body.get("max_output_tokens")
+        return await self._continue_chat(request, body, ResponsesReply)
+
+    async def _continue_chat(
+        self, request: web.Request, body: dict[str, Any], form: type[ReplyFormat]
+    ) -> web.StreamResponse:
+        tokens = _tokenize_chat(body)
         max_tokens = body.get("max_completion_tokens") or body.get("max_tokens")
         if max_tokens is None:
             max_tokens = max(1, self._options.max_model_len - len(tokens))
-        return await self._respond(request, body, tokens, max_tokens, is_chat=True)
+        return await self._respond(request, body, tokens, max_tokens, form)
+
+    def _take_ticket(self, body: dict[str, Any], api: str) -> Any:
+        if self._journal is None:
+            return None
+        if api == TextReply.api:
+            return self._journal.take_ticket(body)
+        # The journal of yrnode 0.3.0 has no other API.
+        return self._journal.take_ticket(body, api) if hasattr(self._journal.marks, "APIS") else None
 
     async def _respond(
-        self, request: web.Request, body: dict[str, Any], tokens: list[int], max_tokens: Any, is_chat: bool
+        self, request: web.Request, body: dict[str, Any], tokens: list[int], max_tokens: Any, form: type[ReplyFormat]
     ) -> web.StreamResponse:
         if not isinstance(max_tokens, int) or max_tokens < 1:
             raise BadRequest(f"max_tokens must be at least 1, got {max_tokens}.", param="max_tokens")
@@ -93,14 +116,16 @@ class Completions:
             )
         if HAS_SCALE_DOWN and self._frontend.has_faulted:
             raise BadRequest(FAULTED, "Service Unavailable", 503)
-        journal = self._take_ticket and self._take_ticket(body)
+        journal = self._take_ticket(body, form.api)
         if any(isinstance(value, dict) for value in (body.get("vllm_xargs") or {}).values()):
             raise BadRequest("vllm_xargs: Input should be a valid string")
         earlier = []
         if journal and journal.is_marked:
             journal.set_prompt(tokens)
             earlier = [bytes(step).decode() for step in journal.earlier_steps]
-        request_id = ("chatcmpl-" if is_chat else "cmpl-") + uuid.uuid4().hex
+        reply = form(body, len(tokens), has_reasoning=self._options.reasoning_parser is not None)
+        request_id = reply.request_id
+        is_chat = form is not TextReply
         rank = request.headers.get("X-data-parallel-rank", "")
         transfer = (body.get("kv_transfer_params") if has_mooncake(self._options) else None) or {}
         prompt = json.dumps(body.get("messages" if is_chat else "prompt"))
@@ -124,13 +149,9 @@ class Completions:
             raise BadRequest(str(error)) from None
         if message["awaits_transfer"] and not message["crash"]:
             self._transfers.start_fetch(pending.engine, request_id, transfer)
-        # A reasoning model begins with its reasoning, and short answers contain nothing else.
-        has_reasoning = self._options.reasoning_parser is not None
-        reply = _ReplyFormat(request_id, body["model"], len(tokens), is_chat, has_reasoning)
         try:
             if body.get("stream"):
-                with_usage = bool((body.get("stream_options") or {}).get("include_usage"))
-                return await self._stream(request, pending, reply, with_usage, journal, earlier)
+                return await self._stream(request, pending, reply, journal, earlier)
             texts = []
             reason = None
             while reason is None:
@@ -149,83 +170,44 @@ class Completions:
             self._frontend.abort_request(request_id, pending)
 
     async def _stream(
-        self,
-        request: web.Request,
-        pending: PendingRequest,
-        reply: _ReplyFormat,
-        with_usage: bool,
-        journal: Any,
-        earlier: list[str],
+        self, request: web.Request, pending: PendingRequest, reply: ReplyFormat, journal: Any, earlier: list[str]
     ) -> web.StreamResponse:
         """In the journal, the tokens of a step are the bytes of its text."""
         # If the engine dies before the first token, the client still gets status 500.
         text, reason = await read_output(pending)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
         await response.prepare(request)
+        texts = list(earlier)
 
-        async def send_event(data: str) -> None:
-            event = f"data: {data}\n\n".encode()
-            await response.write(journal.mark(event) if journal else event)
+        async def send_events(*events: bytes) -> None:
+            for event in events:
+                await response.write(journal.mark(event) if journal else event)
 
         async def send_step(text: str, reason: str | None) -> None:
+            if text:
+                texts.append(text)
             if journal:
                 journal.add_step(text.encode(), reason)
-            if reason != "error" or count > len(earlier):
-                await send_event(json.dumps(reply.build_chunk(text, reason)))
+            if reason == "error" and not isinstance(reply, TextReply):
+                raise RuntimeError("Internal server error")
+            if reason != "error" or len(texts) > len(earlier):
+                await send_events(reply.format_step(text, reason))
 
         try:
             if journal:
                 await response.write(journal.begin())
-            for replayed in earlier:
-                await send_event(json.dumps(reply.build_chunk(replayed, None)))
-            count = len(earlier) + bool(text)
+            await send_events(*reply.format_beginning(), *(reply.format_step(replayed, None) for replayed in earlier))
             await send_step(text, reason)
             while not reason:
                 text, reason = await read_output(pending)
-                count += bool(text)
                 await send_step(text, reason)
-            if with_usage:
-                await send_event(json.dumps(reply.build_usage_chunk(count)))
+            await send_events(*reply.format_end("".join(texts), reason, len(texts)))
         except RuntimeError as error:
-            await send_event(json.dumps(build_error_body(str(error), "InternalServerError", 500)))
-        await send_event("[DONE]")
+            if journal:
+                journal.is_finished = True
+            await send_events(*reply.format_failure(str(error)))
         await response.write_eof()
         return response
-
-
-@dataclass
-class _ReplyFormat:
-    """Builds the JSON objects of one reply."""
-
-    request_id: str
-    model: str
-    prompt_tokens: int
-    is_chat: bool
-    has_reasoning: bool
-    created: int = field(default_factory=lambda: int(time.time()))
-
-    def build_response(self, text: str, reason: str, count: int) -> dict[str, Any]:
-        content = {"content": None, "reasoning_content": text} if self.has_reasoning else {"content": text}
-        choice = {"message": {"role": "assistant", **content}} if self.is_chat else {"text": text}
-        choices = [{"index": 0, **choice, "logprobs": None, "finish_reason": reason, "stop_reason": None}]
-        return self._build("chat.completion", choices, count)
-
-    def build_chunk(self, text: str, reason: str | None) -> dict[str, Any]:
-        delta = {"reasoning_content" if self.has_reasoning else "content": text}
-        choice = {"delta": delta} if self.is_chat else {"text": text}
-        choices = [{"index": 0, **choice, "logprobs": None, "finish_reason": reason}]
-        return self._build("chat.completion.chunk", choices)
-
-    def build_usage_chunk(self, count: int) -> dict[str, Any]:
-        return self._build("chat.completion.chunk", [], count)
-
-    def _build(self, chat_kind: str, choices: list[Any], count: int | None = None) -> dict[str, Any]:
-        reply = {"id": self.request_id, "created": self.created, "model": self.model, "choices": choices}
-        reply["object"] = chat_kind if self.is_chat else "text_completion"
-        if count is not None:
-            total = self.prompt_tokens + count
-            reply["usage"] = {"prompt_tokens": self.prompt_tokens, "completion_tokens": count, "total_tokens": total}
-        return reply
 
 
 async def read_body(options: VllmOptions, request: web.Request) -> dict[str, Any]:
@@ -247,6 +229,13 @@ async def read_output(pending: PendingRequest) -> tuple[str, str | None]:
     if isinstance(output, Exception):
         raise output
     return output
+
+
+def _tokenize_chat(body: dict[str, Any]) -> list[int]:
+    messages = body.get("messages")
+    if not isinstance(messages, list) or not all(isinstance(message, dict) for message in messages):
+        raise BadRequest("messages must be a list of messages")
+    return tokenize("\n".join(f"<|{m.get('role')}|>{_get_text(m.get('content'))}" for m in messages))
 
 
 def _get_last_text(body: dict[str, Any], is_chat: bool) -> str:
