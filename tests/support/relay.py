@@ -25,7 +25,7 @@ from yrnode.relay import messages
 
 def create_settings(router_url: str, run_dir: str, **changes: object) -> messages.RelaySettings:
     own = {"host": "127.0.0.1", "port": allocate_ports(1), "processes": 1, "sends_tickets": True}
-    values = {key: value for key, value in Relay() if key != "router_port"} | own | changes
+    values = {key: value for key, value in Relay() if key not in ("router_port", "tls")} | own | changes
     return messages.RelaySettings(router_url=router_url, run_dir=run_dir, **values)
 
 

@@ -374,14 +374,14 @@ def list_router_urls(cluster: Cluster) -> dict[str, str]:
     router = cluster.router
     if router is None:
         return {}
-    return {node: f"http://{cluster.nodes[node].address}:{router.port}" for node in router.all_nodes}
+    return {node: f"{router.scheme}://{cluster.nodes[node].address}:{router.port}" for node in router.all_nodes}
 
 
 def get_router_url(cluster: Cluster, node: str = "") -> str:
     """Return the URL of this node's router, or else the one for clients. An empty string if there is no router."""
     router = cluster.router
     urls = list_router_urls(cluster)
-    shared = f"http://{router.address}:{router.port}" if router and router.address else ""
+    shared = f"{router.scheme}://{router.address}:{router.port}" if router and router.address else ""
     return urls.get(node) or shared or next(iter(urls.values()), "")
 
 

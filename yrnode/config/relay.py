@@ -6,10 +6,21 @@ from typing import Annotated
 
 from pydantic import Field
 
-from yrnode.config.fields import Model, Port, PositiveDuration, Size, require
+from yrnode.config.declarations import AddedIn
+from yrnode.config.fields import FilePath, Model, Port, PositiveDuration, Size, require
+from yrnode.model.versions import FOURTH_VERSION
 
 _Count = Annotated[int, Field(ge=1, le=1_000_000)]
 _Bytes = Annotated[Size, require(bool, "it is 0; write a larger size")]
+
+
+class RelayTls(Model):
+    """PEM files on each node of a router. Only yrnode's user has to read them, and renewed ones need no restart."""
+
+    cert: FilePath
+    """The certificate for the name or address that clients use, followed by those of intermediate CAs."""
+    key: FilePath
+    """Its private key, without a passphrase."""
 
 
 class Relay(Model):
@@ -34,6 +45,8 @@ class Relay(Model):
     router_port: Port | None = None
     """The port of the router behind it, which `kind: command` needs. When left out: `router.port` on loopback, or
     the next port for layerwise-proxy and with `args.host`."""
+    tls: Annotated[RelayTls | None, AddedIn(FOURTH_VERSION)] = None
+    """With it, `router.port` serves HTTPS instead of HTTP."""
 
 
 def parse_switch(value: object) -> object:

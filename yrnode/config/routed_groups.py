@@ -50,4 +50,5 @@ def build_router_layout(cluster: Cluster) -> RouterLayout:
         encoders=list_encoders(cluster),
         models=tuple(divide_by_model(cluster, groups).values()) if has_models else (),
         is_relay=router.is_relay,
+        has_tls=router.tls is not None,
     )

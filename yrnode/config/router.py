@@ -6,7 +6,7 @@ from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, Wi
 
 from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User
-from yrnode.config.relay import Relay, parse_switch
+from yrnode.config.relay import Relay, RelayTls, parse_switch
 from yrnode.model.revision import Effect
 from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
 
@@ -99,6 +99,20 @@ class Router(Model):
     def has_managed_backends(self) -> bool:
         """Whether yrnode determines which ranks get its requests."""
         return self.kind not in ("command", "layerwise-proxy")
+
+    @property
+    def tls(self) -> RelayTls | None:
+        return self.relay.tls if self.relay else None
+
+    @property
+    def scheme(self) -> str:
+        """The scheme of the URL for clients."""
+        return "https" if self.tls else "http"
+
+    @property
+    def validates_keys(self) -> bool:
+        """Whether vllm-router checks the clients' API keys with a service of the operator."""
+        return bool(self.args.get("api-key-validation-urls") or self.env.get("API_KEY_VALIDATION_URLS"))
 
     @property
     def all_nodes(self) -> tuple[str, ...]:

@@ -115,3 +115,5 @@ class ResumeParams(PromptParams):
 
 class RelayParams(TypedDict):
     sockets: list[str]
+    tls_files: list[str]
+    """The certificate and its key, or nothing."""

@@ -107,6 +107,7 @@ class RouterLayout:
     """The groups of each model, if there are several models."""
     is_relay: bool = False
     """`router.kind` is `relay`."""
+    has_tls: bool = False
 
     @cached_property
     def replicas(self) -> tuple[str, ...]:

@@ -146,6 +146,8 @@ class ComponentSpec:
     """It cannot start unless etcd accepts writes, and it is not to blame for a failure during an outage of etcd."""
     may_leave_working_dir: bool = False
     """Its process may change its directory, so that is no sign by which it can be adopted."""
+    needs_many_files: bool = False
+    """It starts with the hard limit of open files as its soft limit."""
     standby: bool = False
     start_timeout_s: float = 60.0
     start_timeout_key: str = ""

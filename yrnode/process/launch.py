@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import resource
 import secrets
 import subprocess
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -151,6 +153,10 @@ def _execute(
     options: dict[str, Any] = {"cwd": spec.working_dir, "env": build_environment(spec, record)}
     if spec.account is not None:
         options |= {"user": spec.account.uid, "group": spec.account.gid, "extra_groups": spec.account.groups}
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if spec.needs_many_files and soft != hard:
+        # After the start, another user's limit needs a capability that containers lack. This call takes no lock.
+        options["preexec_fn"] = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (hard, hard))
     child = spawn_process(argv, stdin=stdin, stdout=log, stderr=log, start_new_session=True, **options)
     # The instance's ExitWatcher reaps the process. Popen must not do it.
     child.returncode = 0

@@ -6,19 +6,15 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Protocol
 
-from yrnode.relay.client import RelayError
+from yrnode.relay.access import Access
 from yrnode.relay.demand import Demand
+from yrnode.relay.errors import RelayError
 from yrnode.relay.messages import RelayClusterState, RelaySettings
 from yrnode.relay.rank_choice import Target, choose_rank
-from yrnode.relay.routes import RouteTable, bypasses_router, list_model_names, select_groups
+from yrnode.relay.routes import RouteTable, can_router_deliver, list_model_names, may_bypass_router, select_groups
 
 MAX_QUOTED_LENGTH = 200
-
-
-class Access(Protocol):
-    def may_use(self, group: str) -> bool: ...
 
 
 class Balancer:
@@ -26,20 +22,20 @@ class Balancer:
 
     def __init__(self, settings: RelaySettings) -> None:
         self.table = RouteTable()
-        self._router_url = settings.router_url
+        self.router = Target(settings.router_url) if settings.router_url else None
+        """None with `router.kind: relay`."""
         self._loads: Counter[Target] = Counter()
 
-    @property
-    def router(self) -> Target | None:
-        """None with `router.kind: relay`."""
-        return Target(self._router_url) if self._router_url and self.table.router_kind != "relay" else None
-
     def update(self, state: RelayClusterState) -> None:
+        ranks = self.table.ranks
+        if "backends" in state:
+            ranks = [Target(backend["url"], backend["group"]) for backend in state["backends"]]
         self.table = RouteTable(
-            ranks=[Target(backend["url"], backend["group"]) for backend in state.get("backends", ())],
-            models=state.get("models", {}),
-            router_kind=state.get("router_kind", ""),
-            has_stages=state.get("has_stages", False),
+            ranks=ranks,
+            models=state.get("models", self.table.models),
+            router_kind=state.get("router_kind", self.table.router_kind),
+            has_stages=state.get("has_stages", self.table.has_stages),
+            has_custom_router=state.get("has_custom_router", self.table.has_custom_router),
         )
 
     def choose(self, demand: Demand, access: Access, failed: Sequence[Target] = ()) -> Target | None:
@@ -50,8 +46,11 @@ class Balancer:
         table = self.table
         groups = select_groups(table, demand, access.may_use)
         if demand.model and table.models and not groups and not table.has_custom_router:
-            raise self._explain_refusal(demand, access)
-        if self.router and not bypasses_router(table, demand, groups):
+            raise _explain_refusal(table, demand, access)
+        if self.router and not may_bypass_router(table, demand):
+            _require_own_model(table, demand, access)
+            return self.router
+        if self.router and can_router_deliver(table, demand, groups) and access.suits_router(demand.model):
             return self.router
         ranks = [rank for rank in table.ranks if rank.group in groups]
         return choose_rank(demand.conversation or os.urandom(8), ranks, self._loads, failed) if ranks else None
@@ -64,12 +63,23 @@ class Balancer:
         finally:
             self._loads[target] -= 1
 
-    def _explain_refusal(self, demand: Demand, access: Access) -> RelayError:
-        if any(demand.model in names for names in self.table.models.values()):
-            return RelayError(401, "invalid_api_key", f"the API key is not valid for model {demand.model}")
-        return create_unknown_model_error(demand.model, list_model_names(self.table, access.may_use))
+
+def _explain_refusal(table: RouteTable, demand: Demand, access: Access) -> RelayError:
+    own = ", ".join(_list_own_models(table, access))
+    model = demand.model[:MAX_QUOTED_LENGTH]
+    if demand.model in list_model_names(table, table.models):
+        return RelayError(401, "invalid_api_key", f"the API key is not valid for model {model!r}; it opens: {own}")
+    return RelayError(404, "model_not_found", f"the model {model!r} does not exist; use one of: {own}")
 
 
-def create_unknown_model_error(model: str, names: Sequence[str]) -> RelayError:
-    message = f"the model {model[:MAX_QUOTED_LENGTH]!r} does not exist; use one of: {', '.join(names)}"
-    return RelayError(404, "model_not_found", message)
+def _require_own_model(table: RouteTable, demand: Demand, access: Access) -> None:
+    """The router may give a request without a known model to any group, with a key of its own."""
+    if demand.method != "POST" or all(map(access.may_use, table.models)):
+        return
+    own = _list_own_models(table, access)
+    if demand.model not in own:
+        raise RelayError(401, "invalid_api_key", f"with this API key, the model must be one of: {', '.join(own)}")
+
+
+def _list_own_models(table: RouteTable, access: Access) -> list[str]:
+    return list_model_names(table, filter(access.may_use, table.models))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
 from collections import Counter, deque
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from yrnode.relay.messages import BlockedRequest, RelayReport, RelaySettings
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.request_log import RequestLog, get_request_id
 from yrnode.relay.state_updates import StateUpdates
+from yrnode.relay.tls import RenewableContext
 
 MAX_BLOCKED_REQUESTS = 16
 
@@ -33,6 +35,7 @@ class RelayContext:
     diagnoses: set[asyncio.Task[str]] = field(default_factory=set)
     """They go on after their clients have left."""
     log: RequestLog = field(default_factory=RequestLog)
+    tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     balancer: Balancer = field(init=False)
 
     def __post_init__(self) -> None:
@@ -46,4 +49,8 @@ class RelayContext:
 
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
-        return {"counts": self.counts, "convictions": [found for at, found in self.blocked_requests if at > oldest]}
+        return {
+            "counts": self.counts,
+            "has_certificate": self.tls.has_certificate,
+            "convictions": [found for at, found in self.blocked_requests if at > oldest],
+        }

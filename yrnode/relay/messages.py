@@ -40,6 +40,8 @@ class RelaySettings:
     refuse_for: float
     awaits_rules: bool = False
     """No request passes before the daemon has sent the `AccessRules`."""
+    has_tls: bool = False
+    """No connection is accepted before the daemon has sent the certificate."""
 
     def list_sockets(self) -> list[str]:
         return [f"{self.run_dir}/{number}.sock" for number in range(self.processes)]
@@ -100,6 +102,10 @@ class RelayRoutes(TypedDict, total=False):
     router_kind: str
     has_stages: bool
     """A request passes prefill or an encoder before the group that answers it."""
+    has_custom_router: bool
+    """The router is the operator's program, or validates API keys itself."""
+    certificate: str
+    """The private key and the certificate chain as PEM. Empty while the daemon has not read usable files."""
     access: AccessRules | None
     """None while the daemon cannot know the API keys."""
 
@@ -128,3 +134,4 @@ class RelayReport(TypedDict):
     counts: dict[str, int]
     """See `RelayCounts`."""
     convictions: list[BlockedRequest]
+    has_certificate: bool

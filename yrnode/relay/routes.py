@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.relay.demand import Demand
 from yrnode.relay.messages import ANY_MODEL
+from yrnode.relay.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
 
-_VLLM_PATHS = (
-    *("/v1/", "/v2/", "/inference/", "/cohere/", "/invocations", "/tokenize", "/detokenize"),
-    *("/pooling", "/classify", "/score", "/rerank"),
-)
-"""How the paths of vLLM's APIs begin. All other paths are left to the router."""
 _COMPLETIONS = ("/v1/chat/completions", "/v1/completions")
-_VLLM_ROUTER_PATHS = (*_COMPLETIONS, "/v1/embeddings", "/inference/v1/generate", "/v1/responses/")
+_VLLM_ROUTER_PATHS = (*_COMPLETIONS, "/v1/embeddings", "/generate", "/inference/v1/generate", "/v1/responses/")
 """On other paths vllm-router drops the key and ignores the model. With the last one, it finds a stored response."""
 
 
@@ -30,11 +26,8 @@ class RouteTable:
     router_kind: str = ""
     has_stages: bool = False
     """A request needs several groups, such as prefill and decode."""
-
-    @property
-    def has_custom_router(self) -> bool:
-        """Whether the router is the operator's program, which may have its own paths and names of models."""
-        return self.router_kind == "command"
+    has_custom_router: bool = False
+    """The router may have its own paths, models or keys, so it gets every request."""
 
 
 def select_groups(table: RouteTable, demand: Demand, may_use: Callable[[str], bool]) -> list[str]:
@@ -49,15 +42,19 @@ def select_groups(table: RouteTable, demand: Demand, may_use: Callable[[str], bo
     return [group for group, names in permitted.items() if wanted in names]
 
 
-def bypasses_router(table: RouteTable, demand: Demand, groups: Sequence[str]) -> bool:
-    """Whether the relay chooses among `groups` itself, because the router would fail or choose another group."""
-    if table.has_stages or table.has_custom_router or not table.models or not demand.path.startswith(_VLLM_PATHS):
-        return False
+def may_bypass_router(table: RouteTable, demand: Demand) -> bool:
+    """Whether one rank alone can answer the request in place of the router."""
+    is_for_rank = demand.path.startswith("/v1/") or classify_path(demand.path) is PathKind.CLIENT
+    return is_for_rank and bool(table.models) and not table.has_stages and not table.has_custom_router
+
+
+def can_router_deliver(table: RouteTable, demand: Demand, groups: Sequence[str]) -> bool:
+    """Whether the router would pass the request on with its key, and choose among exactly these groups."""
     if table.router_kind == "vllm-router":
         is_supported = demand.path.startswith(_VLLM_ROUTER_PATHS) and demand.fits_vllm_router
     else:
         is_supported = demand.path in _COMPLETIONS
-    return not is_supported or set(groups) != _predict_router_groups(table, demand.model)
+    return is_supported and set(groups) == _predict_router_groups(table, demand.model)
 
 
 def _predict_router_groups(table: RouteTable, model: str) -> set[str]:
@@ -68,7 +65,7 @@ def _predict_router_groups(table: RouteTable, model: str) -> set[str]:
     return set(table.models)
 
 
-def list_model_names(table: RouteTable, may_use: Callable[[str], bool]) -> list[str]:
-    """List the names of the cluster file that the client may use."""
-    names = (name for group, served in table.models.items() if may_use(group) for name in served)
+def list_model_names(table: RouteTable, groups: Iterable[str]) -> list[str]:
+    """List the names that the cluster file has for these groups."""
+    names = (name for group in groups for name in table.models[group])
     return [name for name in dict.fromkeys(names) if name != ANY_MODEL]

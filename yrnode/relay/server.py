@@ -20,7 +20,9 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.delivery import RelayDelivery
 from yrnode.relay.errors import RelayError
 from yrnode.relay.guard import EntryGuard
+from yrnode.relay.headers import MAX_HEADER_BYTES
 from yrnode.relay.messages import MAX_MESSAGE_BYTES, RelaySettings
+from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.quarantine import Quarantine
 
 CLIENT_TIMEOUT_S = 60
@@ -50,12 +52,20 @@ class RelayServer:
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", self._handle_request)
         app.on_response_prepare.append(self._close_if_leaving)
-        runner = web.AppRunner(app, access_log=None, handler_cancellation=True, auto_decompress=False)
+        runner = web.AppRunner(
+            app, access_log=None, handler_cancellation=True, auto_decompress=False, max_field_size=MAX_HEADER_BYTES
+        )
         await runner.setup()
-        site = web.SockSite(runner, _listen(self._context.settings), backlog=BACKLOG)
-        await site.start()
+        tls = self._context.tls if self._context.settings.has_tls else None
+        site = web.SockSite(runner, _listen(self._context.settings), backlog=BACKLOG, ssl_context=tls)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, setattr, self, "_is_stopping", True)
         async with await asyncio.start_unix_server(self._answer_daemon, control_socket, limit=MAX_MESSAGE_BYTES):
+            # Meanwhile, new connections wait in the kernel's backlog.
+            while tls and not tls.has_certificate:
+                if self._is_stopping:
+                    return
+                await asyncio.sleep(PERIOD_S)
+            await site.start()
             while not self._is_stopping:
                 await asyncio.sleep(PERIOD_S)
                 self._return_memory()
@@ -70,6 +80,8 @@ class RelayServer:
         sizes: list[int] = []
         try:
             access = await self._guard.admit(request)
+            if (answer := await answer_itself(context, request, access)) is not None:
+                return answer
             body = await self._read_body(request, sizes)
             client = RelayClient(request, body, access, sends_tickets=context.settings.sends_tickets)
         except RelayError as e:
@@ -115,6 +127,7 @@ class RelayServer:
             self._guard.update(state.get("access"))
             self._context.balancer.update(state)
             self._context.updates.update(state)
+            self._context.tls.renew(state.get("certificate", ""))
             writer.write(json.dumps(self._context.build_report()).encode() + b"\n")
 
     def _return_memory(self) -> None:
@@ -147,6 +160,7 @@ async def serve(settings: RelaySettings, quarantine: Quarantine, control_socket:
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,
         skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
+        max_field_size=MAX_HEADER_BYTES,
         read_bufsize=READ_BUFFER_BYTES,
     ) as http:
         await RelayServer(RelayContext(settings, quarantine, http)).run(control_socket)

@@ -133,6 +133,7 @@ def create_node(edits: Edits, both: Edits = SEVERAL, routed: tuple[str, ...] = B
         (FLAG, (), ["a", "b"], True),
         ({"router.groups": ["green"]}, (), ["a", "b"], False),
         ({"router.port": 8001}, BOTH, ["a", "b"], True),
+        ({"router.relay": {"tls": {"cert": "/a.crt", "key": "/a.key"}}}, BOTH, ["a", "b"], True),
         ({"router.nodes": ["b"]}, BOTH, ["a"], False),
         ({"router.nodes": ["b"]}, (), ["a"], True),
         ({"router.nodes": ["a", "b", "c"]}, (), [], False),

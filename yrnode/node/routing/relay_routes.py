@@ -28,4 +28,5 @@ def _describe_groups(cluster: Cluster) -> RelayRoutes:
         "models": {name: list_request_names(cluster, cluster.groups[name]) for name in answering},
         "router_kind": cluster.router.kind,
         "has_stages": bool(earlier_stages),
+        "has_custom_router": cluster.router.kind == "command" or cluster.router.validates_keys,
     }

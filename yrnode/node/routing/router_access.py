@@ -78,12 +78,12 @@ def list_lagging_routers(access: RouterAccess, state: NodeView, groups: Collecti
 
 
 def _select_clients(access: RouterAccess, state: NodeView) -> dict[str, RouterClient]:
-    """During a rollout, some nodes may run `kind: relay`, which has no API."""
-    return {node: client for node, client in access.clients.items() if not _runs_relay_kind(node, state)}
+    """During a rollout, some nodes may run `kind: relay`, which has no API, or differ from this one in TLS."""
+    return {node: client for node, client in access.clients.items() if not _runs_other_api(node, state)}
 
 
-def _runs_relay_kind(node: str, state: NodeView) -> bool:
+def _runs_other_api(node: str, state: NodeView) -> bool:
     found = state.cluster.nodes.get(node)
     reported = found.health.revisions.components.get(ROUTER) if found else None
     layout = state.revisions.get_router_layout(reported.rollout.revision) if reported else None
-    return layout is not None and layout.is_relay
+    return layout is not None and (layout.is_relay or layout.has_tls != state.router_layout.has_tls)

@@ -16,7 +16,7 @@ from yrnode.policy.components import etcd_nodes
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.joined_groups import describe_block_change, list_active_groups, list_groups_on
 from yrnode.policy.revisions.report import list_target_statuses
-from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout
+from yrnode.policy.revisions.rollout_plan import RolloutPlan, changes_router_scheme, plan_rollout
 
 _DECLARED_EFFECTS: dict[Effect | None, str] = {
     Effect.NOW: "takes effect now",
@@ -109,6 +109,8 @@ def describe_outage(plan: RolloutPlan, snapshot: Snapshot) -> str:
     changes = running.changes.get(ROUTER, ()) if running and revisions.has_router_on_each_node else ()
     if any(change.key == "router.port" for change in changes):
         return "its port no longer answers"
+    if running and changes_router_scheme(revisions.router_revision, snapshot):
+        return "its clients must change between http and https"
     if plan.typical_s is None:
         return "no service until it has restarted"
     return f"about {format_time_span(max(1, plan.typical_s))} without service"

@@ -91,9 +91,17 @@ def _stops_last_router(member: str, snapshot: Snapshot) -> bool:
             continue
         stops = status.is_removed or closes_router_port(status.rollout.revision, snapshot)
         has_new_port = not status.is_removed and any(change.key == "router.port" for change in status.changes)
-        if has_new_port or (stops and not list_other_serving_routers(status.node, snapshot)):
+        has_new_scheme = not status.is_removed and changes_router_scheme(status.rollout.revision, snapshot)
+        if has_new_port or has_new_scheme or (stops and not list_other_serving_routers(status.node, snapshot)):
             return True
     return False
+
+
+def changes_router_scheme(running: str, snapshot: Snapshot) -> bool:
+    """Whether the current revision turns TLS on or off, so that clients need another URL."""
+    revisions = snapshot.revisions
+    old, new = map(revisions.get_router_layout, (running, revisions.current))
+    return old is not None and new is not None and bool(old.nodes) and old.has_tls != new.has_tls
 
 
 def closes_router_port(running: str, snapshot: Snapshot) -> bool:

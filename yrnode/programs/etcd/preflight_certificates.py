@@ -7,7 +7,13 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from yrnode.config.certificates import list_certificate_files, read_expiry, read_verified_addresses
+from yrnode.config.certificates import (
+    find_relay_tls,
+    list_certificate_files,
+    read_expiry,
+    read_relay_certificate,
+    read_verified_addresses,
+)
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import LOOPBACK, list_etcd_nodes
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
@@ -28,7 +34,14 @@ def check_certificates(context: PreflightContext) -> list[Finding]:
     tls = cluster.etcd.tls
     own = {tls.ca, tls.cert} if tls is not None and tls.directory else set()
     found = []
-    for file in list_certificate_files(cluster, node):
+    files = list(list_certificate_files(cluster, node))
+    if relay := find_relay_tls(cluster, node):
+        try:
+            read_relay_certificate(relay.cert, relay.key)
+        except ValueError as e:
+            found.append(Finding.start_blocker(NAME, str(e)))
+            files.remove(relay.cert)
+    for file in files:
         advice = RENEW_OWN if file in own else "replace the file with a renewed certificate"
         try:
             found.append(evaluate_certificates(file, read_expiry(file), time.time(), advice))

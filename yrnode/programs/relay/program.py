@@ -54,9 +54,11 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         router_url="" if router.is_relay else get_inner_router_url(host.cluster, host.node),
         run_dir=str(run_dir),
         processes=router.relay.processes or processes or 1,
+        has_tls=router.tls is not None,
         sends_tickets=router.resumes_streams,
-        **{key: value for key, value in router.relay if key not in ("processes", "router_port")},
+        **{key: value for key, value in router.relay if key not in ("processes", "router_port", "tls")},
     )
+    tls_files = [str(router.tls.cert), str(router.tls.key)] if router.tls else []
     spec = ComponentSpec(
         name,
         name,
@@ -65,7 +67,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         environment.filter_environment(host.caller_env) | ALLOCATOR,
         host.get_working_dir(name),
         host.get_log_file(name),
-        checks=_build_checks(host, router, RelayParams(sockets=settings.list_sockets())),
+        checks=_build_checks(host, router, RelayParams(sockets=settings.list_sockets(), tls_files=tls_files)),
         required_ports=(RequiredPort(settings.host, router.port, "router.port"),),
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),

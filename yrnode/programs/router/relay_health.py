@@ -6,12 +6,14 @@ import asyncio
 import json
 from collections.abc import Sequence
 from contextlib import closing
+from pathlib import Path
 from typing import Protocol
 
 from yrnode.model.check_params import RelayParams
-from yrnode.model.check_result import CheckResult, ok
+from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
+from yrnode.programs.router.relay_certificate import RelayCertificate
 from yrnode.relay.messages import RelayClusterState, RelayReport
 
 
@@ -26,12 +28,21 @@ class RelayHealthCheck(Check):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         owner: RelayOwner = self.context.shared[RelayOwner]
+        files = self.params["tls_files"]
+        certificate = self.context.get_shared(RelayCertificate, *files)
+        if files:
+            await certificate.refresh(*map(Path, files))
         state = owner.build_relay_state()
+        state["certificate"] = certificate.pem
         try:
             reports = await asyncio.gather(*(exchange_state(path, state) for path in self.params["sockets"]))
         except (OSError, ValueError) as e:
             return classify_request_error(e, f"a process does not report: {describe_request_error(e)}")
         owner.record_reports(reports)
+        if files and not all(report.get("has_certificate") for report in reports):
+            return fail(certificate.problem or "the files of router.relay.tls have not been read yet")
+        if certificate.problem:
+            return ok(f"it keeps its last certificate: {certificate.problem}")
         return ok("all its processes report")
 
     async def close(self) -> None:

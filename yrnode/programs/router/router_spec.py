@@ -132,6 +132,7 @@ def build_spec(host: Host, router: Router) -> ComponentSpec:
         url=url,
         starts_without=(Tier.CACHE,),
         account=account,
+        needs_many_files=True,
     )
     if not _turns_breaker_off(router):
         return spec

@@ -1,0 +1,38 @@
+"""Serve TLS with the certificate that the daemon sends. The relay's user may be unable to read its files."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from typing import Any
+
+
+def load_context(pem: str) -> ssl.SSLContext:
+    """Create a server's context from a private key and its certificate chain. Raises OSError, also ssl.SSLError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    # Python loads a key only from a file, and this one is on no disk.
+    with open(os.memfd_create("certificate"), "wb", buffering=0) as file:
+        file.write(pem.encode())
+        # Without a passphrase, OpenSSL would ask for one on the terminal.
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
+    return context
+
+
+class RenewableContext(ssl.SSLContext):
+    """Gives each new connection the latest certificate. Open connections keep theirs."""
+
+    _pem = ""
+    _latest: ssl.SSLContext
+
+    @property
+    def has_certificate(self) -> bool:
+        return bool(self._pem)
+
+    def renew(self, pem: str) -> None:
+        """An empty text keeps the present certificate."""
+        if pem and pem != self._pem:
+            self._latest = load_context(pem)
+            self._pem = pem
+
+    def wrap_bio(self, *args: Any, **options: Any) -> ssl.SSLObject:
+        return self._latest.wrap_bio(*args, **options)
