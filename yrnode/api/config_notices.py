@@ -1,7 +1,7 @@
 """Turn `config` of the status into notices for the command line and the web page: what is open, and the next command.
 
-There is none while everything runs the current revision, etcd is protected, and restarts are not limited.
-`explain/incidents/chinese.py` has the Chinese texts.
+There is none while everything runs the current revision, etcd and the entry are protected, and restarts are not
+limited. `explain/incidents/chinese.py` has the Chinese texts.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from yrnode.config.entry_access import CLOSING, OPEN_ENTRY
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER
 from yrnode.model.change_text import describe_change
 from yrnode.model.grouping import group_pairs
@@ -76,6 +77,7 @@ NOTICES = {
     ),
     "open-etcd": (f"{_OPEN_ETCD}; enable certificates, or {ACCEPTANCE}", "yrnode certs --shared"),
     "open-external-etcd": (f"{_OPEN_ETCD}; let it require one and name it in etcd.tls, or {ACCEPTANCE}",),
+    "open-entry": (f"{OPEN_ENTRY}; {CLOSING}",),
 }
 """By kind, the most urgent one first: the text, then the commands."""
 _ONLY_ON_NODES = ("unapplied", "unused", "router-breaker")
@@ -116,6 +118,10 @@ def describe_lossy_etcd(versions: Mapping[str, str], apply_command: str) -> Noti
 
 def describe_only_exits() -> NoticeJson:
     return _create_notice("only-exits", {}, [])
+
+
+def describe_open_entry() -> NoticeJson:
+    return _create_notice("open-entry", {}, [])
 
 
 def describe_open_etcd(*, is_external: bool) -> NoticeJson:

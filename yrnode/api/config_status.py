@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from yrnode.api.config_notices import (
     describe_lossy_etcd,
     describe_only_exits,
+    describe_open_entry,
     describe_open_etcd,
     list_config_notices,
 )
@@ -70,6 +71,8 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
     rendered = revisions.rendered.get(revisions.current)
     if rendered and rendered.is_etcd_open:
         config["notices"].append(describe_open_etcd(is_external=not rendered.list_nodes(ETCD_COMPONENT)))
+    if revisions.of_router and revisions.of_router.is_entry_open:
+        config["notices"].append(describe_open_entry())
     return config
 
 

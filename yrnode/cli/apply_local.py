@@ -57,6 +57,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     revision = renderer.mark_reading(revision, known, file, _choose_latest_reading(local))
     print_warnings(renderer.parse_file(revision, file).warnings)
     old = renderer.parse_placed(current, file)
+    revision = replace(revision, guards_entry=current.guards_entry or old.router is None)
     revision = renderer.mark_replacements(revision, old, file)
     new = renderer.parse_placed(revision, file)
     reject_fixed_changes(old, new, file, is_stopped=True)

@@ -1,14 +1,16 @@
 """The `router` part of the cluster file."""
 
+import re
 from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema, model_validator
 
 from yrnode.config.declarations import AddedIn
-from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User
+from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User, require
 from yrnode.config.relay import Relay, RelayTls, parse_switch
 from yrnode.model.revision import Effect
 from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
+from yrnode.relay.paths import PathKind, classify_path
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
 
@@ -31,6 +33,19 @@ _GroupNames = Annotated[
     PlainValidator(_parse_group_names),
     PlainSerializer(lambda names: names),
     WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}, "minItems": 1}]}),
+]
+
+
+_FurtherPath = Annotated[
+    str,
+    require(
+        lambda path: re.fullmatch(URL_PATH_PATTERN, path) and classify_path(path, path) is not PathKind.CLOSED,
+        "it is no plain path; write one such as /metrics or /docs/*",
+    ),
+    require(
+        lambda path: classify_path(path) is not PathKind.ADMINISTRATION,
+        "{} administers the router, which only nodes may do; remove it",
+    ),
 ]
 
 
@@ -75,6 +90,11 @@ class Router(Model):
     ] = None
     """`true`, or a mapping with settings: requests wait through faults, and streams continue on another rank.
     Always on with `kind: relay`."""
+    guard: Annotated[bool | None, AddedIn(FOURTH_VERSION)] = None
+    """Whether the relay demands the ranks' API key, and passes only the paths for clients. When left out: true, unless
+    the cluster has had a router before yrnode 0.4.0."""
+    paths: Annotated[Seq[_FurtherPath], AddedIn(FOURTH_VERSION), Effect.NOW] = ()
+    """Further paths that the guard passes with the API key, such as `/metrics`. `*` stands for any text."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root
     and can switch to it, otherwise the user that runs yrnode."""

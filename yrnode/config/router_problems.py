@@ -23,6 +23,8 @@ def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProble
         return
     if router.relay is not None:
         yield from _check_relay(cluster, router, router.relay)
+    elif router.guard or router.paths:
+        yield ("router", "guard" if router.guard else "paths"), "only a relay guards the entry; add relay: true"
     places = _locate_groups(router)
     problems = [*_check_names(cluster, places), *_check_roles(cluster, router), *_check_program(router)]
     yield from problems

@@ -6,19 +6,24 @@ import os
 import sys
 from functools import partial
 
+from yrnode import threads
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.config.cluster import Cluster
 from yrnode.config.paths import CONTROL_SOCKET
 from yrnode.model.errors import UsageError
+from yrnode.node.revisions.startup import guards_by_default
 from yrnode.process.lock import is_node_locked
 from yrnode.programs import specs as components
 from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.base.preflight.finding import Finding, HostCheck, PreflightContext, apply_warn_only
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.host_checks import run_all_checks
+from yrnode.programs.router.preflight_entry import check_entry
 from yrnode.programs.vllm.preflight import vllm_config
 from yrnode.store.connect import check_client_settings
+
+STATE_TIMEOUT_S = 5.0
 
 
 def create_context(cluster: Cluster, node: str, *, is_here: bool = True, is_trial: bool = False) -> PreflightContext:
@@ -34,12 +39,22 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
     findings = run_all_checks(context, compare_nodes if _is_daemon_running(context.host) else None)
     if problem := describe_old_processes(context.host.owner):
         findings.append(Finding.blocker("earlier yrnode", problem))
+    findings += check_entry(context, guards_by_default=not _has_run_open(context.host))
     if not is_quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.
         findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))
     elif context.is_trial:
         findings += vllm_config.report_unchecked_groups(context, "a quick check does not ask vLLM")
     return apply_warn_only(findings, context.host.cluster)
+
+
+def _has_run_open(host: Host) -> bool:
+    """False if this user cannot read the node's state."""
+    read = partial(guards_by_default, host.directories.state_dir)
+    try:
+        return threads.call_with_timeout(read, STATE_TIMEOUT_S) is False
+    except OSError:
+        return False
 
 
 def _omit_missing_certificates(cluster: Cluster) -> Cluster:

@@ -85,6 +85,7 @@ class Reason(OpenEnum):
     SLOW_REPLICA = "slow-replica"  # much slower than its equals under a like load
     IDLE_REPLICA = "idle-replica"  # without requests, while a replica has a queue
     DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
+    FOREIGN_BACKEND = "foreign-backend"  # the router has a backend that yrnode has not added
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
 
@@ -106,6 +107,7 @@ REASON_SUBSTITUTES = {
     Reason.SLOW_REPLICA: Reason.CHECK_WARNING,
     Reason.IDLE_REPLICA: Reason.CHECK_WARNING,
     Reason.DEADLY_REQUEST: Reason.CHECK_WARNING,
+    Reason.FOREIGN_BACKEND: Reason.CHECK_WARNING,
     Reason.NOTIFY_FAILED: Reason.CHECK_WARNING,
     Reason.RESTART_WITHHELD: Reason.CHECK_WARNING,
 }

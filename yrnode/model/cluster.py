@@ -96,6 +96,8 @@ class NodeRegistration:
     health: NodeHealth = field(default_factory=NodeHealth)
     clock_changes: Count = 0
     ladder: LadderReport = field(default_factory=LadderReport)
+    secret: Name = field(default="", repr=False)
+    """With this credential the daemon administers the routers of other nodes."""
 
     def __post_init__(self) -> None:
         facts = {truncate_text(name): truncate_text(value) for name, value in self.facts.items()}

@@ -55,6 +55,10 @@ class RenderedRevision:
     """As this revision has them. Those of the current one apply to all."""
     is_etcd_open: bool = False
     """Every host in the network can write to etcd, and the file does not state that this is intended."""
+    is_entry_open: bool = False
+    """The router's entry is open because it has been so before, and the file does not state that this is intended."""
+    api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
+    """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""
     has_certificates: bool = False
     """Commands such as `yrnode logs` reach the other nodes with them."""
     error: str = ""
@@ -119,6 +123,11 @@ class RevisionView:
     def component_targets(self) -> Mapping[str, RolloutTarget]:
         """The targets that are no groups."""
         return {name: t for name, t in self.targets.items() if t.state_place is not StatePlace.GROUP_RECORD}
+
+    @property
+    def of_router(self) -> RenderedRevision | None:
+        """The revision that the router runs, or the current one until that is loaded."""
+        return self.rendered.get(self.router_revision) or self.rendered.get(self.current)
 
     def has_tier(self, target: str, tier: Tier) -> bool:
         return target in self.targets and self.targets[target].tier is tier

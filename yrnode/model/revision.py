@@ -25,7 +25,8 @@ _ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
 class Revision(Extensible):
     """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`.
     `version`: of the yrnode that has applied it. `replacements`: how many replacements of nodes the text includes.
-    `reading`: the first version that reads the text as it was read when it was applied (`config/readings.py`)."""
+    `reading`: the first version that reads the text as it was read when it was applied (`config/readings.py`).
+    `guards_entry`: the default of `router.guard`. The next revision inherits it, so an open entry stays open."""
 
     number: Count
     text: str
@@ -35,6 +36,7 @@ class Revision(Extensible):
     version: Name = FIRST_VERSION
     replacements: Count = 0
     reading: Name = FIRST_VERSION
+    guards_entry: bool = False
 
     @property
     def id(self) -> str:
@@ -79,6 +81,8 @@ class CurrentRevision(Extensible):
     applied_by: Text = ""
     applied_at: WallTime = 0.0
     mod_revision: int = 0
+    guards_entry: bool = False
+    """A copy for the nodes that take the revision's text from their own file."""
 
 
 class Effect(Enum):

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.layout import ROUTER
 from yrnode.model.snapshot import Failure
 from yrnode.node.state import NodeState
 from yrnode.policy.withheld_restarts import find_withheld_restarts
@@ -39,3 +40,13 @@ async def record_withheld_restarts(state: NodeState, events: EventLog) -> None:
     withheld = find_withheld_restarts(state.create_snapshot(now)) if state.settings.only_exits else {}
     found = {name: Failure(now, cause) for name, cause in withheld.items()}
     record_findings(state, events, "withheld restarts", found)
+
+
+async def record_foreign_backends(state: NodeState, events: EventLog) -> None:
+    """One problem stands for all of them, because their number has no limit."""
+    found = {}
+    if state.router is not None and (urls := state.router.unknown_backends):
+        message = f"has a backend that yrnode has not added: {', '.join(urls)}"
+        cause = Cause(Reason.FOREIGN_BACKEND, message, "it gets the prompts and keys of clients", ROUTER)
+        found[ROUTER] = Failure(time.monotonic(), cause)
+    record_findings(state, events, "foreign backends", found)

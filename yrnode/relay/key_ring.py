@@ -69,6 +69,8 @@ def _encode(text: str) -> bytes:
 
 def _keep_running_keys(known: GroupKeys, reported: GroupKeys) -> GroupKeys:
     """A new daemon reads an edited script of `env_from`, while running ranks keep the key of their start."""
+    if not reported["generation"]:
+        return known if known["generation"] else reported
     if known["generation"] != reported["generation"]:
         return reported
     return {**reported, "keys": list(dict.fromkeys((*known["keys"], *reported["keys"])))}

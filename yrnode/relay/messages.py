@@ -61,7 +61,7 @@ class GroupKeys(TypedDict):
     next_keys: list[str]
     """The keys that they will accept after a rollout."""
     generation: str
-    """A text that changes when its ranks restart."""
+    """A text that changes when its ranks restart. It is empty if `keys` are only a guess."""
 
 
 class AccessRules(TypedDict):

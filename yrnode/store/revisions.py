@@ -49,7 +49,13 @@ class RevisionStore:
         key = self.keys.current_revision
         known = seen.current_revision or seen.invalid_values.get(key)
         unknown = seen.current_revision.unknown_fields if seen.current_revision else ()
-        current = CurrentRevision(revision.id, revision.applied_by, revision.applied_at, unknown_fields=unknown)
+        current = CurrentRevision(
+            revision.id,
+            revision.applied_by,
+            revision.applied_at,
+            guards_entry=revision.guards_entry,
+            unknown_fields=unknown,
+        )
         operations = [Put(key, codec.encode(current))]
         operations += [Put(self.keys.revisions + revision.id, codec.encode(revision))] if with_text else []
         return (await self.store.txn([mod_is(key, known.mod_revision if known else 0)], operations)).succeeded

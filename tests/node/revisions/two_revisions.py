@@ -58,7 +58,7 @@ def load(number: int, *all_edits: Edits) -> LoadedRevision:
         table[last] = value
         if value is None:
             del table[last]
-    revision = Revision(number, json.dumps(data))
+    revision = Revision(number, json.dumps(data), guards_entry=True)
     return LoadedRevision(revision, RENDERER.parse_text(revision, "file"))
 
 

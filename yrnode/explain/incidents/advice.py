@@ -179,6 +179,13 @@ ADVICE = {
         "A request crashes the engine",
         "yrnode incidents",
     ),
+    Reason.FOREIGN_BACKEND: _act(
+        "未知的后端",
+        "unless you have added it, restart the router on {node}, guard the entry, and change the API key",
+        "需要处理：如果不是您添加的，请重启 {node} 上的路由、启用入口防护并更换 API 密钥。",
+        "The router has a foreign backend",
+        "yrnode restart router",
+    ),
     Reason.DEGRADED: _watch(
         "功能受损",
         "remove the cause on {node}; nothing restarts",

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
+from secrets import token_hex
 from typing import Protocol, TypeVar
 
 import aiohttp
@@ -38,7 +39,7 @@ from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.findings import record_setbacks, record_withheld_restarts
+from yrnode.node.findings import record_foreign_backends, record_setbacks, record_withheld_restarts
 from yrnode.node.incidents import host_faults, host_watch
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
@@ -173,7 +174,7 @@ def build_node(
 
     certificates = list_certificate_files(cluster, state.node_name)
     metrics = Metrics(state.node_name, version, lambda: state.create_snapshot(time.monotonic()), certificates)
-    routing = node.add_part(Routing(RouterAccess(library, http), groups))
+    routing = node.add_part(Routing(RouterAccess(library, http, groups.registrar.registration.secret), groups))
     checks = _create_check_context(node, http, etcd_monitor, metrics)
     runners = _build_runners(node, checks, metrics, routing, finder)
     _start_component_monitors(node, runners, etcd_monitor)
@@ -266,7 +267,9 @@ def _create_registration(node: _Node, version: str) -> NodeRegistration:
     api_address = f"{node.cluster.nodes[name].address}:{port}" if host in ("0.0.0.0", "[::]") else listen  # noqa: S104
     daemon_id = uuid.uuid4().hex[:12]
     owner_id = compute_owner_id(node.directories.state_dir)
-    return NodeRegistration(daemon_id, owner_id, version, api_address=api_address, hostname=socket.gethostname())
+    return NodeRegistration(
+        daemon_id, owner_id, version, api_address=api_address, hostname=socket.gethostname(), secret=token_hex(16)
+    )
 
 
 def _build_coordinator(node: _Node, version: str) -> GroupCoordinator:
@@ -393,6 +396,7 @@ def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: Etc
         start_file_task("instance records", runners.save_records),
         start_file_task("start errors", partial(read_start_errors, node.state, node.events, runners)),
         start_file_task("setbacks", partial(record_setbacks, node.state, node.events)),
+        start_file_task("foreign backends", partial(record_foreign_backends, node.state, node.events)),
         background.start_periodic_task("withheld restarts", record_withheld, WITHHELD_PERIOD_S),
         start_file_task("instances", runners.maintain_instances),
         background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),

@@ -113,7 +113,7 @@ class EtcdRecovery:
         applied_by = f"{requester.user} on {node}, with {COMMAND}"
         number = current.number + policy.REVISION_STEP
         origin = applied_by, time.time(), current.scripts_changed_in, __version__
-        return Revision(number, text, *origin, current.replacements, current.reading)
+        return Revision(number, text, *origin, current.replacements, current.reading, current.guards_entry)
 
     def _find_host_problem(self, revision: Revision) -> str:
         """Blocks."""

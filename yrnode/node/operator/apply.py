@@ -216,7 +216,9 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
         raise UsageError(f"{file}: it has {REDACTED} in place of a secret; write the secret there")
     reject_fixed_changes(renderer.parse_placed(current.revision, file), cluster, file)
     edited_in = revision.number if library.has_edited_scripts(cluster) else current.revision.scripts_changed_in
-    revision = replace(revision, scripts_changed_in=edited_in)
+    had_router = any(loaded.cluster.router for loaded in library.loaded.values())
+    guards_entry = current.revision.guards_entry or not had_router
+    revision = replace(revision, scripts_changed_in=edited_in, guards_entry=guards_entry)
     new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
     try:
         renderer.render_revision(new, new)

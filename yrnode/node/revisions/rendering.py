@@ -27,6 +27,7 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings
+from yrnode.programs.router.client_keys import list_client_keys
 from yrnode.programs.specs import build_specs
 
 
@@ -129,15 +130,23 @@ class Renderer:
         self, loaded: LoadedRevision, current: LoadedRevision, others: Iterable[LoadedRevision] = ()
     ) -> RenderedRevision:
         """`others`: further revisions that may have this node. UsageError if the components cannot be built."""
-        own = next((each for each in (loaded, current, *others) if self.node in each.cluster.active_nodes), None)
+        known = (loaded, current, *others)
+        own = next((each for each in known if self.node in each.cluster.active_nodes), None)
         rendered = replace(render_layouts(loaded, current), replacements=self.list_replacements(loaded.revision))
         if own is None:
             return rendered
+        if not loaded.error and any(self._runs_relay(each.cluster) for each in known):
+            keys = {name: list_client_keys(loaded.cluster, name, loaded.engine_env) for name in loaded.cluster.groups}
+            rendered = replace(rendered, api_keys=keys)
         if own is loaded:
             specs = build_specs(self.create_host(loaded, current.cluster))
         else:
             specs = self._build_joining_specs(loaded.cluster, own, current.cluster)
         return replace(rendered, specs=tuple(specs))
+
+    def _runs_relay(self, cluster: Cluster) -> bool:
+        router = cluster.router
+        return router is not None and router.relay is not None and self.node in router.all_nodes
 
     def _build_joining_specs(self, running: Cluster, own: LoadedRevision, current: Cluster) -> list[ComponentSpec]:
         """The components that join a target although its `running` revision lacks this node. `own` has the node."""
@@ -175,6 +184,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         ),
         etcd_nodes=layout.list_etcd_nodes(loaded.cluster),
         is_etcd_open=needs_warning(cluster),
+        is_entry_open=bool(cluster.router and cluster.router.guard is None and not current.revision.guards_entry),
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         error=loaded.error,
         spares=build_spare_settings(cluster),

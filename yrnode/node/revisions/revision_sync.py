@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
@@ -135,6 +135,8 @@ class RevisionSync:
         before = self.node_state.revisions
         needed = policy.list_needed_revisions(self.node_state.create_snapshot(0.0))
         loaded, unavailable = await self._load_needed(needed | {chosen})
+        if before.is_provisional and chosen == before.current and chosen in loaded:
+            loaded[chosen] = replace(loaded[chosen], revision=self._copy_guard(loaded[chosen].revision))
         prepared = await library.prepare_revisions(chosen, loaded, unavailable)
         if prepared.current != chosen or not policy.should_make_current(chosen, before, is_stored=is_stored):
             library.use_revisions(prepared)
@@ -176,13 +178,18 @@ class RevisionSync:
         if revision is None:
             text = await self.validator.read_own_file()
             reading = find_reading(text, [revision_id]) or FIRST_VERSION
-            revision = Revision(get_number(revision_id), text, reading=reading)
+            revision = self._copy_guard(Revision(get_number(revision_id), text, reading=reading))
         if revision.id != revision_id:
             if is_trusted:
                 raise RequestRejected("its text is neither in etcd nor in this node's file; run yrnode apply")
             raise RequestRejected("it was not applied on this node; run yrnode apply")
         await asyncio.to_thread(library.files.save_text, revision)
         return revision
+
+    def _copy_guard(self, revision: Revision) -> Revision:
+        """This node's own file does not show whether the cluster has run with an open entry."""
+        stored = self.node_state.cluster.current_revision
+        return replace(revision, guards_entry=(stored or self.library.current.revision).guards_entry)
 
     async def _save_revisions_of_file(self) -> None:
         """The file of a node with an empty disk may be an earlier revision, and then does not count as an edit."""

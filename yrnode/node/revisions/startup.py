@@ -73,6 +73,7 @@ def find_local_config(
         found = keep_reading(found, renderer.state_dir)
         origin = f"the first start on {name}"
         first = Revision(1, found.text, origin, time.time(), version=__version__, reading=found.reading)
+        first = replace(first, guards_entry=guards_by_default(renderer.state_dir))
         return LocalConfig(renderer, SavedRevisions(), first, found.cluster)
     if local.cluster.cluster != found.cluster.cluster:
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
@@ -86,11 +87,22 @@ def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
         return found
     known = RevisionFiles(state_dir).list_ids()
     # Format 1 has no revisions, so the file stands for what has run.
-    is_first = not known and (needs_migration(state_dir) or os.path.lexists(state_dir / BACKUP_DIR))
+    is_first = not known and _had_first_format(state_dir)
     reading = FIRST_VERSION if is_first else find_reading(found.text, known)
     if reading is None or reading == found.reading:
         return found
     return parse_cluster_file(found.text.encode(), str(found.path), found.path.absolute().parent, reading)
+
+
+def guards_by_default(state_dir: Path) -> bool:
+    """Return the default of `router.guard` for the cluster that has run here. It is true for a new one."""
+    files = RevisionFiles(state_dir)
+    newest = next(filter(None, map(files.load_text, files.list_ids())), None)
+    return newest.guards_entry if newest else not _had_first_format(state_dir)
+
+
+def _had_first_format(state_dir: Path) -> bool:
+    return needs_migration(state_dir) or os.path.lexists(state_dir / BACKUP_DIR)
 
 
 def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount) -> LocalConfig | None:

@@ -12,6 +12,7 @@ from yrnode.model.incident import DeadlyRequest
 from yrnode.model.snapshot import Failure
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.node.findings import record_findings
+from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
@@ -31,7 +32,11 @@ class RelayLink:
 
     def build_relay_state(self) -> RelayClusterState:
         snapshot = self.state.create_snapshot(time.monotonic())
-        return {**build_relay_state(snapshot), **build_routes(self.get_cluster(), snapshot.relay_backends)}
+        return {
+            **build_relay_state(snapshot),
+            **build_routes(self.get_cluster(), snapshot.relay_backends),
+            "access": build_access_rules(self.get_cluster(), snapshot),
+        }
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
         """Those of all processes. There are none after the end of the relay."""

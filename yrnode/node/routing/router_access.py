@@ -20,10 +20,12 @@ from yrnode.programs.router.router_spec import create_client
 class RouterAccess:
     """`clients`: by node. None are there if the routers have no API for backends.
 
-    `former_backends`: by URL, those of other revisions, which the router must not keep.
+    `former_backends`: by URL, those of other revisions, which the router must not keep. `secret`: the
+    credential of this node.
     """
 
-    def __init__(self, library: RevisionLibrary, http: aiohttp.ClientSession) -> None:
+    def __init__(self, library: RevisionLibrary, http: aiohttp.ClientSession, secret: str = "") -> None:
+        self._secret = secret
         self._library = library
         self.http = http
         self.former_backends: dict[str, Backend] = {}
@@ -49,7 +51,12 @@ class RouterAccess:
         own = self._library.node_state.node_name
         clients = {
             node: create_client(
-                cluster, layout, self.http, get_inner_router_url(cluster, own) if node == own else url, env
+                cluster,
+                layout,
+                self.http,
+                get_inner_router_url(cluster, own) if node == own else url,
+                env,
+                self._secret,
             )
             for node, url in list_router_urls(cluster).items()
         }

@@ -55,6 +55,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         run_dir=str(run_dir),
         processes=router.relay.processes or processes or 1,
         has_tls=router.tls is not None,
+        awaits_rules=True,
         sends_tickets=router.resumes_streams,
         **{key: value for key, value in router.relay if key not in ("processes", "router_port", "tls")},
     )

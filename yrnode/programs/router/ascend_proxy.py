@@ -16,7 +16,7 @@ import aiohttp
 
 from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import Backend, Role
-from yrnode.programs.router.router_api import RouterBusy, RouterError, request_router
+from yrnode.programs.router.router_api import RouterBusy, RouterError, build_headers, request_router
 
 ROLES = (Role.PREFILL, Role.DECODE)
 ADD_POLL_PERIOD_S = 0.2
@@ -24,12 +24,21 @@ _MUST_BE_IDLE = "this version of the proxy must be idle first; wait, or run: yrn
 
 
 class AscendProxy:
-    """`replicas`: the groups that another one can stand in for."""
+    """`replicas`: the groups that another one can stand in for. `own_urls`: the backends of the cluster file."""
 
-    def __init__(self, http: aiohttp.ClientSession, url: str, replicas: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        http: aiohttp.ClientSession,
+        url: str,
+        replicas: Collection[str] = (),
+        own_urls: Collection[str] = (),
+        secret: str = "",
+    ) -> None:
         self._http = http
         self._url = url
         self._replicas = replicas
+        self._own_urls = own_urls
+        self._headers = build_headers(secret=secret)
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
         listed = await self._list_by_role(timeout_s)
@@ -68,7 +77,7 @@ class AscendProxy:
         addresses = [urlsplit(backend.url).netloc for backend in backends]
         url = f"{self._url}/instances/{operation}"
         body = {"type": role.value, "instances": addresses}
-        answer = await request_router(self._http, "POST", url, timeout_s, json=body)
+        answer = await request_router(self._http, "POST", url, timeout_s, json=body, headers=self._headers)
         try:
             return {r: frozenset(f"http://{a}" for a in answer[f"current_{r.value}_instances"]) for r in ROLES}
         except (KeyError, TypeError):
@@ -81,7 +90,9 @@ class ReplicaAscendProxy(AscendProxy):
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
         listed = await self._list_by_role(timeout_s)
-        return listed[Role.PREFILL] & listed[Role.DECODE]
+        # A foreign server gets prompts also with a single role.
+        foreign = (listed[Role.PREFILL] | listed[Role.DECODE]).difference(self._own_urls)
+        return listed[Role.PREFILL] & listed[Role.DECODE] | foreign
 
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
         if await self._stays_marked(backend, timeout_s):

@@ -11,7 +11,7 @@ from yrnode.model.json_text import decode_body
 from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import Backend
 from yrnode.programs.base.checks.http import describe_request_error, send_request
-from yrnode.relay.messages import NO_ROUTER
+from yrnode.relay.messages import NO_ROUTER, NODE_HEADER
 
 
 class RouterError(Exception):
@@ -39,8 +39,10 @@ class RouterClient(Protocol):
         """Send no new requests to the backend. It may be listed until the router has no requests at all."""
 
 
-def build_headers(key: str) -> dict[str, str]:
-    return {"Authorization": f"Bearer {key}"} if key else {}
+def build_headers(key: str = "", secret: str = "") -> dict[str, str]:
+    """`key`: the API key, for the router. `secret`: the credential of this node, for a relay."""
+    headers = {"Authorization": key and f"Bearer {key}", NODE_HEADER: secret}
+    return {name: value for name, value in headers.items() if value}
 
 
 async def request_router(http: aiohttp.ClientSession, method: str, url: str, timeout_s: float, **options: Any) -> Any:

@@ -41,6 +41,7 @@ from yrnode.programs.base.spec.account import build_login_variables, find_accoun
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.python_programs import find_interpreter
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
+from yrnode.programs.router.client_keys import list_client_keys
 from yrnode.programs.router.router_api import RouterClient, build_headers
 from yrnode.programs.router.vllm_router import VllmRouter, count_engines
 from yrnode.programs.vllm.spec import rank_spec
@@ -244,7 +245,7 @@ def _build_variables(host: Host, router: Router) -> dict[str, str]:
     env = {"SPT_NOENV": "1"}
     if router.kind == "command":
         return env
-    # The sample proxy sends its key to all servers. vllm-router sends it to prefill servers, others get the client's.
+    # The sample proxy sends its key to all servers. vllm-router does so only with prefill and decode.
     groups = list_router_groups(host.cluster) if router.is_sample_proxy else router.prefill_groups
     keys = {rank_spec.get_request_settings(host, host.cluster.groups[name])[1] for name in groups} - {""}
     # A key in the cluster file takes precedence, so that no script can make a stored revision invalid.
@@ -267,18 +268,24 @@ def _find_key(cluster: Cluster, env: Mapping[str, str]) -> str:
 
 
 def create_client(
-    cluster: Cluster, layout: RouterLayout, http: aiohttp.ClientSession, url: str, env: Mapping[str, str]
+    cluster: Cluster,
+    layout: RouterLayout,
+    http: aiohttp.ClientSession,
+    url: str,
+    env: Mapping[str, str],
+    secret: str = "",
 ) -> RouterClient | None:
     """For the API of one router. None without a router, and for one without a known API.
 
     `layout`: that of the router's own revision. In `cluster`, its groups may run other ones. `env`: after the
-    scripts of `env_from`.
+    scripts of `env_from`. `secret`: the credential of this node.
     """
     router = cluster.router
     if router is None or router.is_relay or not router.has_managed_backends:
         return None
     if router.kind == "ascend-proxy":
-        return (AscendProxy if router.prefill else ReplicaAscendProxy)(http, url, layout.replicas)
+        own_urls = {backend.url for backend in list_backends(cluster)}
+        return (AscendProxy if router.prefill else ReplicaAscendProxy)(http, url, layout.replicas, own_urls, secret)
     models = {}
     for name in list_router_groups(cluster):
         group = cluster.groups[name]
@@ -286,7 +293,7 @@ def create_client(
             rank_spec.get_served_name(group, merge_rank_args(group, get_head_node(group), 0)) or group.model
         )
     key = _find_key(cluster, env)
-    return VllmRouter(http, url, models if _needs_gateway(layout) else {}, count_engines(router), key)
+    return VllmRouter(http, url, models if _needs_gateway(layout) else {}, count_engines(router), key, secret)
 
 
 def list_completion_params(host: Host, url: str) -> dict[str, ServerParams]:
@@ -296,5 +303,6 @@ def list_completion_params(host: Host, url: str) -> dict[str, ServerParams]:
         group = host.cluster.groups[name]
         model, key = rank_spec.get_request_settings(host, group)
         key = key or _find_key(host.cluster, host.engine_env)
+        key = key or min(list_client_keys(host.cluster, name, host.engine_env), default="")
         params[name] = ServerParams(url=url, model=model, key=key, is_encoder=is_encoder_group(group))
     return params

@@ -33,13 +33,19 @@ class VllmRouter:
     """`models`: the served model's name, by group. Empty without --enable-igw. `engines`: see `count_engines`."""
 
     def __init__(
-        self, http: aiohttp.ClientSession, url: str, models: Mapping[str, str], engines: int = 1, key: str = ""
+        self,
+        http: aiohttp.ClientSession,
+        url: str,
+        models: Mapping[str, str],
+        engines: int = 1,
+        key: str = "",
+        secret: str = "",
     ) -> None:
         self._http = http
         self._url = url
         self._models = models
         self._engines = engines
-        self._headers = build_headers(key)
+        self._headers = build_headers(key, secret)
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
         answer = await self._request("GET", "list_workers", timeout_s)

@@ -49,6 +49,7 @@ from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
+from yrnode.programs.vllm.spec.api_key import move_api_key
 from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_external_cache
 from yrnode.programs.vllm.spec.connector_kinds import describe_unknown
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
@@ -92,10 +93,12 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     program = environment.find_program(cluster.bin.vllm, host.engine_env)
     file_args = config_file.find_file_args(merge_rank_args(group, host.node, server.first_rank))
     args = _merge_arguments(host, server, group, file_args)
+    has_relay = cluster.router is not None and cluster.router.relay is not None
+    args, key_variable = move_api_key(group, args) if has_relay else (args, {})
     argv = (*program, "serve", group.model, *format_arguments(args))
     stack_dir = None if "watchdog-config" in args | (file_args or {}) else host.get_working_dir(name) / "stacks"
     args = _select_effective_args(group, args, file_args)
-    env = _build_server_environment(host, server, group, program, args)
+    env = _build_server_environment(host, server, group, program, args) | key_variable
     run_dir = host.get_run_dir(name)
     head = layout.find_api_server(group, server)
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")

@@ -1,0 +1,56 @@
+"""Describe which requests may pass this node's relay."""
+
+from __future__ import annotations
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import get_router_health, list_router_groups
+from yrnode.config.routed_groups import list_roles
+from yrnode.config.served_models import collect_served_names
+from yrnode.model.rendered import RenderedRevision
+from yrnode.model.snapshot import Snapshot
+from yrnode.model.versions import FOURTH_VERSION
+from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.cluster.versions import list_awaited_nodes
+from yrnode.relay.messages import NO_KEY, AccessRules, GroupKeys
+
+
+def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | None:
+    """`cluster`: with the revisions that run. Return None if the keys are unknown because a script has failed."""
+    router = cluster.router
+    own = snapshot.revisions.of_router
+    if router is None or own is None or not own.api_keys:
+        return None
+    groups = {name: _describe_group(name, cluster, own, snapshot) for name in list_router_groups(cluster)}
+    sends_own_key = router.is_sample_proxy or (router.kind == "vllm-router" and bool(router.prefill))
+    is_accepted = all({NO_KEY, *own.api_keys.get(name, ())[:1]} & set(groups[name]["keys"]) for name in groups)
+    has_earlier_nodes = bool(list_awaited_nodes(FOURTH_VERSION, snapshot)) and not cluster.has_one_node
+    return {
+        "is_guarded": router.guard is not False and not own.is_entry_open,
+        "groups": {name: groups[name] for name in list_roles(cluster)[-1]},
+        "has_outdated_router": sends_own_key and not is_accepted,
+        "health_path": get_router_health(router).partition("?")[0],
+        "further_paths": list(router.paths),
+        "node_secrets": [node.secret for node in snapshot.cluster.nodes.values() if node.secret],
+        "node_addresses": [node.address for node in cluster.nodes.values()] if has_earlier_nodes else [],
+    }
+
+
+def _describe_group(name: str, cluster: Cluster, of_router: RenderedRevision, snapshot: Snapshot) -> GroupKeys:
+    revisions = snapshot.revisions
+    record = get_group_record(name, snapshot)
+    revision = revisions.assigned.get(name, "")
+    running = revisions.rendered.get(revision)
+    next_keys = revisions.rendered[revisions.current].api_keys.get(name, ())
+    if record is not None and running is not None and name in running.api_keys:
+        keys = running.api_keys[name]
+        generation = f"{record.generation} {revision}"
+    else:
+        # Without etcd, it is unknown whether a group on other nodes has had its rollout.
+        keys = (*of_router.api_keys.get(name, ()), *next_keys)
+        generation = ""
+    return {
+        "models": sorted(collect_served_names(cluster.groups[name])),
+        "keys": list(dict.fromkeys(keys)) or [NO_KEY],
+        "next_keys": list(next_keys),
+        "generation": generation,
+    }
