@@ -1,4 +1,7 @@
-"""Prove once for each instance that it continues a cut stream. Otherwise it serves without resumption."""
+"""Prove once for each instance that it continues a cut stream. Otherwise it serves without resumption.
+
+The test of completions decides for the whole rank. A failure of messages or responses turns off only that API.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import asyncio
 import contextlib
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 
@@ -22,6 +26,7 @@ from yrnode.timing import run_with_timeout
 TOKENS = 16
 """More than one step of speculative decoding has."""
 ATTEMPTS = 3
+_AGENT_APIS = (marks.MESSAGES, marks.RESPONSES)
 
 
 class _NoProof(Exception):
@@ -55,7 +60,7 @@ class ResumeCheck(PromptCheck):
     async def _attempt_proof(self, subject: CheckSubject, directory: Path) -> CheckResult:
         self._attempts += 1
         try:
-            result = ok(await run_with_timeout(self._cut_and_resume(subject), self.spec.timeout_s / 2))
+            result = ok(await run_with_timeout(self._test_all_apis(subject, directory), self.spec.timeout_s / 2))
             self._attempts = ATTEMPTS
         except (handshake.NotTested, asyncio.TimeoutError) as e:
             result = unknown(f"not tested: {describe_request_error(e)}", passes_gate=True)
@@ -74,18 +79,52 @@ class ResumeCheck(PromptCheck):
             return (await send_request(self.context.http, "GET", f"{self.server.url}/health"))[0] == 200
         return False
 
+    async def _test_all_apis(self, subject: CheckSubject, directory: Path) -> str:
+        """The tests run together, because the start waits for them. Only completions can reach a decode rank."""
+        apis = () if self.server.is_decode else _AGENT_APIS
+        tests = {api: asyncio.create_task(self._fails_on_api(subject, api)) for api in apis}
+        try:
+            detail = await self._cut_and_resume(subject)
+            failed = [api for api, test in tests.items() if await test]
+        finally:
+            for test in tests.values():
+                test.cancel()
+        for api in failed:
+            await self.lane.run(write_marker, directory / switch.name_off_file(api))
+            detail += f"; streams of /v1{api} do not continue"
+        return detail
+
+    async def _fails_on_api(self, subject: CheckSubject, api: str) -> bool:
+        """Return whether the rank gives a stream on this API, and does not mark or continue it."""
+        server = self.attach_owner(self.get_activity(subject))
+        fields = {"model": server.model, "stream": True, "temperature": 0, **_build_prompt_fields(api)}
+
+        async def request_stream(steps: bytes) -> list[bytes] | None:
+            request = {**fields, marks.ARGUMENTS: marks.create_ticket(steps)}
+            status, body = await completion.send_test_request(self.context.http, server, f"/v1{api}", request)
+            return _find_marks(body) if status == 200 and isinstance(body, str) else None
+
+        try:
+            found = await request_stream(b"")
+            if found and marks.END in found:
+                found = await request_stream(_take_first_half(found))
+        except aiohttp.ClientError as e:
+            # After an exception, vLLM breaks off a stream of /v1/responses.
+            return isinstance(e, aiohttp.ClientPayloadError)
+        return found is not None and marks.END not in found
+
     async def _cut_and_resume(self, subject: CheckSubject) -> str:
         """The rank itself compares the replayed events. The later ones may differ, as an NPU rounds differently."""
         text = completion.create_short_prompt().text
         status, found = await self._request_marks(subject, text, b"")
         if 400 <= status < 500 or status == 501:
             return f"not tested: it rejects the test stream (HTTP {status})"
-        steps = [mark for mark in found if mark.startswith(b"[")]
+        steps = _take_first_half(found)
         if marks.END not in found:
             raise _NoProof(f"the test stream lacks its marks (HTTP {status})")
         if not steps:
             return "not tested: the test stream has a single event"
-        status, found = await self._request_marks(subject, text, b"," + b",".join(steps[: len(steps) // 2 + 1]))
+        status, found = await self._request_marks(subject, text, steps)
         if marks.END not in found:
             raise _NoProof(f"the test stream did not continue (HTTP {status})")
         return "a cut test stream has continued"
@@ -101,5 +140,22 @@ class ResumeCheck(PromptCheck):
         prompt = completion.Prompt(text, {**prompt.fields, "stream": True, "ignore_eos": True})
         server = self.attach_owner(self.get_activity(subject))
         status, body = await completion.request_completion(http, server, prompt, TOKENS)
-        lines = str(body).encode().split(b"\n")
-        return status, [line.removeprefix(marks.PREFIX) for line in lines if line.startswith(marks.PREFIX)]
+        return status, _find_marks(str(body))
+
+
+def _build_prompt_fields(api: str) -> dict[str, Any]:
+    text = completion.create_short_prompt().text
+    if api == marks.MESSAGES:
+        return {"messages": [{"role": "user", "content": text}], "max_tokens": TOKENS}
+    return {"input": text, "max_output_tokens": TOKENS, "store": False}
+
+
+def _find_marks(stream: str) -> list[bytes]:
+    lines = stream.encode().split(b"\n")
+    return [line.removeprefix(marks.PREFIX) for line in lines if line.startswith(marks.PREFIX)]
+
+
+def _take_first_half(found: list[bytes]) -> bytes:
+    """Return the step marks of a stream that was cut in its middle, as a ticket has them."""
+    steps = [mark for mark in found if mark.startswith(b"[")]
+    return b"".join(b"," + mark for mark in steps[: len(steps) // 2 + 1])

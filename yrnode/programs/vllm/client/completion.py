@@ -159,17 +159,28 @@ async def request_embedding(http: aiohttp.ClientSession, server: ModelServer, te
 async def _request_kind(
     http: aiohttp.ClientSession, server: ModelServer, kind: ServerKind, prompt: Prompt, fields: Mapping[str, Any]
 ) -> tuple[int, Any]:
-    if server.is_decode and not prompt.fields.get(TRANSFER, {}).get("do_remote_prefill"):
-        raise ValueError(f"{server.url} is a decode rank, and must not get an ordinary prompt")
     request = {"model": server.model, **kind.build_fields(prompt.text), **fields}
     request |= prompt.fields if kind.generates else {}
-    content: dict[str, Any] = {"data": _build_form(request)} if "file" in request else {"json": request}
-    # The query marks the request in access logs, so that `yrnode logs` can leave it out.
-    url = f"{server.url}{kind.path}?probe=yrnode"
     # Some models return a vector for each token.
     limit = MAX_ANSWER_BYTES if kind.generates else MAX_PAGE_BYTES
+    return await send_test_request(http, server, kind.path, request, limit)
+
+
+async def send_test_request(
+    http: aiohttp.ClientSession,
+    server: ModelServer,
+    path: str,
+    request: Mapping[str, Any],
+    limit: int = MAX_ANSWER_BYTES,
+) -> tuple[int, Any]:
+    """Send a request that does not count as a client's. Return the same as `request_completion`."""
+    if server.is_decode and not request.get(TRANSFER, {}).get("do_remote_prefill"):
+        raise ValueError(f"{server.url} is a decode rank, and must not get an ordinary prompt")
+    content: dict[str, Any] = {"data": _build_form(request)} if "file" in request else {"json": request}
+    # The query marks the request in access logs, so that `yrnode logs` can leave it out.
+    url = f"{server.url}{path}?probe=yrnode"
     ledger = server.owner.ledger if server.owner else RequestLedger()
-    with ledger.count(request.get("max_tokens", 1)) as entry:
+    with ledger.count(request.get("max_tokens", request.get("max_output_tokens", 1))) as entry:
         status, data = await send_request(http, "POST", url, limit, headers=server.headers, **content)
         body = decode_body(data)
         entry.record_response(status, _read_usage(body, "completion_tokens"))

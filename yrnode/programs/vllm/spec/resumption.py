@@ -17,7 +17,7 @@ from yrnode.model.limits import DAY_S
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import create_file, find_status, open_regular
 from yrnode.process.user_rights import use_rights_of
-from yrnode.relay.rank import switch
+from yrnode.relay.rank import marks, switch
 
 PACKAGE = "yrnode_resumption"
 PROVING_FILE = "resumption.proving"
@@ -40,6 +40,8 @@ def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, .
         return ()
     directory = spec.working_dir
     is_off = _stays_off(directory, fault)
+    for api in marks.APIS:
+        (directory / switch.name_off_file(api)).unlink(missing_ok=True)
     sources = Path(switch.__file__).parent.glob("*.py")
     files = {f"{PACKAGE}/{s.name}": s.read_text("utf-8").replace("yrnode.relay.rank", PACKAGE) for s in sources}
     plugin = "" if is_off else f"[vllm.general_plugins]\n{PACKAGE} = {PACKAGE}.grammar:register\n"
