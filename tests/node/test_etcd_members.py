@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import shutil
 import signal
@@ -56,7 +57,17 @@ def trio(shared: RunningCluster) -> RunningCluster:
     """The cluster of all tests, after three members are ready again."""
     shared.wait("three members", lambda: has_all_members(shared), 60)
     shared.wait("the record", lambda: all(has_saved_membership(n) for n in shared.nodes.values()), 30)
+    # etcd saves a promotion only with the next write. A member that is killed before that lists a learner again.
+    shared.wait("a write on each member", lambda: all(map(write_key, shared.nodes.values())), 30)
     return shared
+
+
+def write_key(node: RunningNode) -> bool:
+    try:
+        post(url(node), "kv/put", {"key": base64.b64encode(b"test").decode()})
+    except OSError:
+        return False
+    return True
 
 
 def waits(c: RunningCluster, node: RunningNode, *words: str, seconds: float = 30.0) -> str:
