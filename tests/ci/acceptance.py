@@ -46,7 +46,10 @@ SCENARIOS = {
         "node/revisions/test_layout_changes.py::test_nodes_are_added_and_removed",
         "node/test_router_replicas.py::test_vllm_router_loses_no_request_while_the_groups_restart_in_turn",
     ),
-    "guides/routers.md": ("incidents/test_router_rows.py",),
+    "guides/routers.md": (
+        "incidents/test_router_rows.py",
+        "relay/test_relay_as_router.py::test_no_request_is_lost_without_the_daemon_or_in_a_rollout",
+    ),
     "guides/services.md": (
         "node/revisions/test_service_changes.py::test_a_service_is_added_changed_moved_and_removed",
     ),

@@ -16,7 +16,7 @@ import shutil
 import signal
 import sys
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from pathlib import Path
@@ -145,8 +145,8 @@ class Machine(netns.NetNode):
 
 
 class MachineCluster(netns.NetCluster):
-    def __init__(self, file: ClusterFile, names: Sequence[str]) -> None:
-        super().__init__(file, names, Machine)
+    def __init__(self, file: ClusterFile, names: Sequence[str], kind: Callable[..., Machine] = Machine) -> None:
+        super().__init__(file, names, kind)
 
     def __getitem__(self, name: str) -> Machine:
         machine = self.nodes[name]

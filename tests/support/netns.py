@@ -11,7 +11,7 @@ import hashlib
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
@@ -138,7 +138,7 @@ def require_namespaces() -> None:
 class NetCluster(RunningCluster):
     """`file` has this module's `address` for each node. Skips the test where namespaces cannot be made."""
 
-    def __init__(self, file: ClusterFile | str, names: Sequence[str], kind: type[NetNode] = NetNode) -> None:
+    def __init__(self, file: ClusterFile | str, names: Sequence[str], kind: Callable[..., NetNode] = NetNode) -> None:
         require_namespaces()
         super().__init__(file, names, kind)
         self.switch = Switch(names)

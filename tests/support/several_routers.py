@@ -10,13 +10,13 @@ from __future__ import annotations
 import contextlib
 import shutil
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from tests.incidents.machines import Machine, MachineCluster
 from tests.support import netns
-from tests.support.cluster_file import NO_PROBES, ClusterFile, cluster_file, fake_group
+from tests.support.cluster_file import NO_PROBES, Changes, ClusterFile, cluster_file, fake_group
 from tests.support.etcd import PARTS
 from tests.support.revisions import read_file, run_command
 from tests.support.routed_node import FAKE_PROXY
@@ -57,9 +57,12 @@ def add_two_routers(file: ClusterFile, vllm_router: str = "") -> ClusterFile:
 class SeveralRouters(MachineCluster):
     """`vllm_router`: the program, instead of the sample proxy."""
 
-    def __init__(self, vllm_router: str = "") -> None:
+    def __init__(
+        self, vllm_router: str = "", changes: Changes | None = None, kind: Callable[..., Machine] = Machine
+    ) -> None:
         file = cluster_file(3, groups=_GROUPS, checks=NO_PROBES, at=netns.address, first=21000)
-        super().__init__(add_two_routers(file.changed({"etcd.nodes": ["n2"]}), vllm_router), NODES)
+        file = add_two_routers(file.changed({"etcd.nodes": ["n2"]}), vllm_router)
+        super().__init__(file.changed(changes or {}), NODES, kind)
         self._client_host = self.switch.add_host("client", "10.77.0.200")
         self.start()
 

@@ -79,7 +79,8 @@ class SteadyClient:
 
 def is_complete(text: str, stream: bool) -> bool:
     """An aborted request may also end with [DONE], but has another finish reason."""
-    chunks = [line.removeprefix("data: ") for line in text.splitlines() if line] if stream else [text]
+    events = (line for line in text.splitlines() if line and not line.startswith(":"))
+    chunks = [line.removeprefix("data: ") for line in events] if stream else [text]
     if stream and (not chunks or chunks.pop() != "[DONE]"):
         return False
     choices = itertools.chain.from_iterable(json.loads(chunk).get("choices", ()) for chunk in chunks)

@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from tests.incidents.machines import Machine
 from tests.support import routed_node
 from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import name_nodes
@@ -46,6 +47,10 @@ class UpgradedNode(routed_node.Node):
         self.start()
         self.wait_for_etcd()
         assert self.pids() == pids
+
+
+class UpgradedMachine(UpgradedNode, Machine):
+    """One with its own network."""
 
 
 @contextlib.contextmanager

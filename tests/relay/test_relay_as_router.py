@@ -1,0 +1,169 @@
+"""`router.kind: relay`: its cluster file, its component, its rollouts and its list of ranks."""
+
+import json
+import os
+import signal
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from tests.node.revisions.two_revisions import TwoRevisions, load
+from tests.support.revisions import apply_changes, run_command
+from tests.support.routed_node import running, two_replicas
+from tests.support.steady_client import SteadyClient
+from tests.support.waiting import wait_until
+from yrnode.config.layout import list_backends
+from yrnode.config.newer_settings import find_newer_settings
+from yrnode.model.cluster import NodeRegistration
+from yrnode.model.errors import UsageError
+from yrnode.model.incident import NodeHealth
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
+from yrnode.model.routing import Desired, DesiredBackend
+from yrnode.model.snapshot import NodeView
+from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
+from yrnode.node.routing.relay_routes import build_routes
+from yrnode.node.routing.router_access import list_lagging_routers, list_live_clients
+from yrnode.policy.revisions.rollout_plan import plan_rollout
+from yrnode.policy.routing.backends import select_relay_backends
+
+KIND = {"router.kind": "relay"}
+STAGES = {"router.groups": None, "router.prefill": "blue", "router.decode": "green"}
+PRESENT = DesiredBackend(Desired.PRESENT, "")
+ABSENT = DesiredBackend(Desired.ABSENT, "")
+UNDECIDED = DesiredBackend(Desired.UNCHANGED, "")
+STALLED = DesiredBackend(Desired.ABSENT, "", substitutes=("green",))
+
+
+def test_the_relay_is_the_only_component_of_the_router():
+    components = TwoRevisions({}, KIND).state.components
+    spec = components["router"].spec
+    assert "relay" not in components
+    assert json.loads(spec.argv[-1])["router_url"] == ""
+    assert [check.name for check in spec.checks] == ["process", "relay", "completion"]
+    assert spec.checks[-1].params["url"] == "http://10.0.0.1:8000"
+    assert components["rank/blue/0"].spec.resumption
+
+
+@pytest.mark.parametrize(
+    ("edits", "text"),
+    [
+        (STAGES, "router.kind: relay cannot connect prefill and decode"),
+        ({"router.args.port": 9}, "router.args: kind: relay runs no second program"),
+        ({"router.env.A": "1"}, "router.env: kind: relay runs no second program"),
+        ({"router.health": "/up"}, "router.health: kind: relay runs no second program"),
+        ({"router.relay.router_port": 6600}, "router.relay.router_port: kind: relay runs no second program"),
+        ({"router.relay": False}, "router.relay: with kind: relay it cannot be off"),
+        ({"router.script": "/proxy.py"}, "router.script: only the kinds"),
+        ({"router.argv": ["r"]}, "router.argv: only kind: command"),
+    ],
+)
+def test_what_does_not_fit_gets_one_line(edits, text):
+    with pytest.raises(UsageError, match=text) as error:
+        load(1, KIND, edits)
+    assert len(error.value.lines) == 1
+
+
+def test_it_needs_the_new_version_on_all_nodes():
+    loaded = load(1, KIND)
+    newer = find_newer_settings(loaded.cluster, loaded.revision.text, THIRD_VERSION, {})
+    assert newer == {"router.kind: relay": FOURTH_VERSION}
+
+
+@pytest.mark.parametrize(
+    ("edits", "restarts"),
+    [
+        ({"router.groups": ["blue"]}, False),
+        ({"groups.green.args.served-model-name": ["other", "alias"]}, False),
+        ({"env.VLLM_API_KEY": "new"}, False),
+        ({"env_from": ["/etc/site.sh"]}, False),
+        ({"router.port": 9000}, True),
+        ({"router.relay.max_wait": "5m"}, True),
+        ({"router.kind": "vllm-router", "router.relay": True}, True),
+    ],
+)
+def test_only_a_change_of_its_command_restarts_it(edits, restarts):
+    node = TwoRevisions(edits, KIND)
+    revisions = node.state.revisions
+    assert revisions.is_different("router", node.old, node.new)
+    assert revisions.needs_restart("router", node.old, node.new) == restarts
+    assert plan_rollout("router", node.create_snapshot()).has_outage == restarts
+    (old,), (new,) = (revisions.rendered[each].list_specs("router")[:1] for each in (node.old, node.new))
+    assert (old.argv != new.argv) == restarts
+
+
+@pytest.mark.parametrize(
+    ("blue", "green", "saved", "previous", "is_synced", "expected"),
+    [
+        pytest.param(PRESENT, ABSENT, [], None, True, ["blue"], id="only ready groups"),
+        pytest.param(UNDECIDED, UNDECIDED, [], None, True, [], id="a first start"),
+        pytest.param(UNDECIDED, UNDECIDED, ["green"], None, False, ["green"], id="a new daemon without etcd"),
+        pytest.param(UNDECIDED, UNDECIDED, [], None, False, None, id="and without saved backends"),
+        pytest.param(ABSENT, UNDECIDED, [], ["blue"], False, [], id="the last rank exits without etcd"),
+        pytest.param(STALLED, PRESENT, [], ["blue", "green"], True, ["green"], id="a stall"),
+        pytest.param(STALLED, ABSENT, [], ["blue"], True, ["blue"], id="a stall of the last replica"),
+        pytest.param(STALLED, ABSENT, [], ["green"], True, [], id="a stalled replica is not added"),
+    ],
+)
+def test_the_list_of_ranks(blue, green, saved, previous, is_synced, expected):
+    cluster = load(1, KIND, {"groups.blue.ranks": {"a": 1}}).cluster
+    ranks = {backend.group: backend for backend in list_backends(cluster)}
+    view = NodeView({}, cluster_synced=is_synced, known_backends=frozenset(ranks[name].url for name in saved))
+    view.relay_backends = previous and tuple(ranks[name] for name in previous)
+    desired = {ranks["blue"].url: blue, ranks["green"].url: green}
+    routes = build_routes(cluster, select_relay_backends(ranks.values(), desired, view.create_snapshot(0.0)))
+    assert routes.get("backends") == (expected and [{"url": ranks[name].url, "group": name} for name in expected])
+    assert routes["models"] == {"blue": ["m"], "green": ["m"]}
+
+
+def test_ranks_of_prefill_and_decode_are_never_in_the_list():
+    backends = list_backends(load(1, STAGES).cluster)
+    snapshot = NodeView({}, cluster_synced=True).create_snapshot(0.0)
+    assert select_relay_backends(backends, {backend.url: PRESENT for backend in backends}, snapshot) == ()
+
+
+def test_during_the_change_a_drain_calls_one_router_and_waits_for_the_other():
+    node = TwoRevisions(KIND, {"router.node": None, "router.nodes": ["a", "b"]})
+
+    def register(revision):
+        report = RevisionReport(components={"router": ComponentRollout(RolloutState(revision), ComponentState.READY)})
+        return NodeRegistration("", health=NodeHealth(routed_groups=("blue",), revisions=report))
+
+    state = node.state
+    state.cluster = replace(state.cluster, nodes={"a": register(node.old), "b": register(node.new)})
+    access = SimpleNamespace(clients={"a": "API of a", "b": "API of b"}, manages_backends=True)
+    assert list_live_clients(access, state) == ["API of a"]
+    assert list_lagging_routers(access, state, ["blue"]) == ["b"]
+    assert list_lagging_routers(access, state, ["green"]) == []
+    state.cluster_synced = False
+    assert list_lagging_routers(access, state, ["blue"]) == []
+
+
+@pytest.mark.long
+def test_no_request_is_lost_without_the_daemon_or_in_a_rollout():
+    with running(two_replicas(kind="relay")) as node:
+        node.wait_members(blue="in", green="in")
+        pids = node.pids()
+        with SteadyClient(node.router) as client:
+            node.wait("requests", lambda: client.completed > 10)
+            node.kill()
+            os.kill(pids["rank/blue/0"], signal.SIGKILL)
+            completed = client.completed
+            wait_until(lambda: client.completed > completed + 10, 60)
+            node.start()
+            node.wait("its restart", lambda: node.pids().get("rank/blue/0") not in (pids["rank/blue/0"], None))
+            node.wait_members(blue="in", green="in")
+            apply_changes(node, {"router.groups": ["blue"]})
+            assert "OUTAGE" not in run_command(node, "rollout", "router")
+            node.wait_members(blue="in")
+        client.assert_nothing_lost()
+        assert node.pids()["router"] == pids["router"]
+        counted = f'yrnode_relay_requests_total{{node="n0",outcome="answered"}} {client.sent}.0'
+        node.wait("the count, without test requests", lambda: counted in node.get("/metrics")[1])
+        assert json.loads(node.get("/availability")[1])["relays"]["n0"]["lost"] == 0
+
+        run_command(node, "restart", "router")
+        node.wait("a new router", lambda: node.pids()["router"] not in (pids["router"], None))
+        node.wait_ready()
+        assert "completion through the router: ok" in node.cli("verify").stdout
