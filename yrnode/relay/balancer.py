@@ -13,6 +13,7 @@ from yrnode.relay.errors import RelayError
 from yrnode.relay.messages import RelayClusterState, RelaySettings
 from yrnode.relay.rank_choice import Target, choose_rank
 from yrnode.relay.routes import RouteTable, can_router_deliver, list_model_names, may_bypass_router, select_groups
+from yrnode.relay.stages import require_both_stages
 
 MAX_QUOTED_LENGTH = 200
 
@@ -49,6 +50,7 @@ class Balancer:
             raise _explain_refusal(table, demand, access)
         if self.router and not may_bypass_router(table, demand):
             _require_own_model(table, demand, access)
+            require_both_stages(table, demand, groups)
             return self.router
         if self.router and can_router_deliver(table, demand, groups) and access.suits_router(demand.model):
             return self.router

@@ -35,7 +35,7 @@ class RelayClient:
         is_test = request.query.get("probe") == "yrnode"
         self.request = request
         self.access = access
-        self.demand = read_demand(request.method, request.path, fields, body)
+        self.demand = read_demand(request.method, request.rel_url.raw_path, fields, body)
         self.may_repeat = (
             request.method == "POST" and request.path.endswith(_INFERENCE) and not (is_background or is_test)
         )

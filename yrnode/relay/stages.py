@@ -1,0 +1,48 @@
+"""Refuse the requests that a router cannot carry through both prefill and decode.
+
+vllm-router gives such a request to any rank as an ordinary prompt, and the decode ranks of some models die of that.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Sequence
+from urllib.parse import unquote
+
+from yrnode.relay.demand import Demand
+from yrnode.relay.errors import RelayError
+from yrnode.relay.paths import PathKind, classify_path
+from yrnode.relay.routes import RouteTable
+
+_CODE = "needs_both_stages"
+_CARRIED_PATHS = ("/v1/chat/completions", "/v1/completions")
+_WITHOUT_ENGINE = ("/count_tokens", "/tokenize", "/detokenize", "/render")
+
+
+def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]) -> None:
+    """Raise RelayError if vllm-router could skip a stage. `groups`: those that may answer the request."""
+    if table.router_kind != "vllm-router" or not _needs_both_stages(table, demand):
+        return
+    require_carried_path(table, demand)
+    # The router has only the first name of each group, and neither an alias nor an adapter.
+    names = sorted({table.models[group][0] for group in groups})
+    if demand.model not in names:
+        reason = "vllm-router carries a request through prefill and decode only if it has the model's first name"
+        raise RelayError(400, _CODE, f"{reason}; set model to {' or '.join(names) or 'that name'}")
+
+
+def require_carried_path(table: RouteTable, demand: Demand) -> None:
+    """Raise RelayError for other inference than completions.
+
+    Operators add routes to the sample proxies, so other routers than vllm-router must first have answered with 404.
+    """
+    if _needs_both_stages(table, demand) and demand.path not in _CARRIED_PATHS:
+        reason = "the router cannot carry a request of this API through both prefill and decode"
+        raise RelayError(400, _CODE, f"{reason}; use {' or '.join(_CARRIED_PATHS)}, or serve the model with replicas")
+
+
+def _needs_both_stages(table: RouteTable, demand: Demand) -> bool:
+    if not table.has_stages or demand.method != "POST":
+        return False
+    path = posixpath.normpath(unquote(demand.path))
+    return classify_path(path) is PathKind.CLIENT and not path.endswith(_WITHOUT_ENGINE)
