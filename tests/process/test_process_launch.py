@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import resource
 import stat
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,17 @@ UP = ": >up; exec sleep 60"
 
 def fds() -> int:
     return len(os.listdir("/proc/self/fd"))
+
+
+@pytest.mark.parametrize("needs_many_files", [False, True])
+async def test_the_limit_of_open_files(process_lab: ProcessLab, needs_many_files: bool) -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard - 1, hard))
+    try:
+        instance = await process_lab.start_until_up(UP, needs_many_files=needs_many_files)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    assert resource.prlimit(instance.pid, resource.RLIMIT_NOFILE) == (hard if needs_many_files else hard - 1, hard)
 
 
 async def test_a_component_has_its_own_session_directory_and_environment(process_lab: ProcessLab) -> None:

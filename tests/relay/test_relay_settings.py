@@ -29,6 +29,7 @@ def test_clients_keep_their_address(edits, host, router):
     settings = json.loads(specs["relay"].argv[-1])
     assert (settings["host"], settings["port"]) == (host, 8000)
     assert settings["router_url"] == specs["router"].url == f"http://{router}"
+    assert specs["router"].needs_many_files
     assert ("--disable-retries" in specs["router"].argv) == ("router.kind" not in edits)
 
 
@@ -37,6 +38,7 @@ def test_clients_keep_their_address(edits, host, router):
     [
         ({"router.relay": "please"}, "write true, false, or a mapping"),
         ({"router.relay.max_waitng": 1}, "max_waiting"),
+        ({"router.relay.tls.cert": "/a.crt"}, "router.relay.tls.key"),
         ({"router.relay.max_body": "2GB"}, "larger than max_bytes"),
         ({"router.relay.router_port": 6600}, "port 6600"),
         ({**ON, **COMMAND}, "router_port"),

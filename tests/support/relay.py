@@ -133,8 +133,9 @@ async def relay_before(handler, **changes):
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0, backlog=4096).start()
+    url = f"http://127.0.0.1:{runner.addresses[0][1]}"
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
-        settings = create_settings(f"http://127.0.0.1:{runner.addresses[0][1]}", directory, **changes)
+        settings = create_settings(run_dir=directory, **{"router_url": url, **changes})
         process = subprocess.Popen(build_command(settings), start_new_session=True)
         try:
             await until(lambda: all(map(_accepts, settings.list_sockets())))
