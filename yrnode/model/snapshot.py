@@ -377,6 +377,8 @@ class NodeView:
     requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()
     """The last readings, oldest first: their time, and the count of each group that was known. Only shown."""
     # RelayLink
+    delivered_backends: frozenset[str] | None = None
+    """The URLs of the `relay_backends` that the relay has last received from this daemon."""
     relay_counts: RelayCounts | None = None
     deadly_requests: tuple[DeadlyRequest, ...] = ()
     """Those that this node's relay has found."""

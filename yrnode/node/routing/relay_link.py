@@ -38,6 +38,14 @@ class RelayLink:
             "access": build_access_rules(self.get_cluster(), snapshot),
         }
 
+    def record_delivery(self, delivered: RelayClusterState | None) -> None:
+        """Record the ranks that all processes have received. `delivered` is None after the end of the relay."""
+        backends = delivered.get("backends") if delivered else None
+        urls = None if backends is None else frozenset(backend["url"] for backend in backends)
+        if urls != self.state.delivered_backends:
+            self.state.delivered_backends = urls
+            self.state.wake.set()
+
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
         """Those of all processes. There are none after the end of the relay."""
         state = self.state

@@ -117,7 +117,7 @@ class RouterReconciler:
         desired = evaluate_backends(self._access.backends, snapshot) | former
         router = snapshot.components.get(ROUTER)
         self._node_state.relay_backends = select_relay_backends(self._access.backends, desired, snapshot)
-        inputs = (desired, self._node_state.relay_backends, router and (router.instance, router.state))
+        inputs = (desired, snapshot.delivered_backends, router and (router.instance, router.state))
         if inputs != self._last_inputs:
             self._last_inputs = inputs
             self._set_desired_backends(desired)
@@ -174,8 +174,8 @@ class RouterReconciler:
 
     def _report_relay_backends(self) -> None:
         """A relay gets its whole list with each check, so no change has to be requested."""
-        if (backends := self._node_state.relay_backends) is not None:
-            self._observed.listed = frozenset(backend.url for backend in backends)
+        if (urls := self._node_state.delivered_backends) is not None:
+            self._observed.listed = urls
             self._emit_changes()
             self._publish_status("")
 

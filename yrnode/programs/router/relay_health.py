@@ -22,6 +22,8 @@ class RelayOwner(Protocol):
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None: ...
 
+    def record_delivery(self, delivered: RelayClusterState | None) -> None: ...
+
 
 class RelayHealthCheck(Check):
     params: RelayParams
@@ -39,6 +41,7 @@ class RelayHealthCheck(Check):
         except (OSError, ValueError) as e:
             return classify_request_error(e, f"a process does not report: {describe_request_error(e)}")
         owner.record_reports(reports)
+        owner.record_delivery(state)
         if files and not all(report.get("has_certificate") for report in reports):
             return fail(certificate.problem or "the files of router.relay.tls have not been read yet")
         if certificate.problem:
@@ -48,6 +51,7 @@ class RelayHealthCheck(Check):
     async def close(self) -> None:
         if owner := self.context.shared.get(RelayOwner):
             owner.record_reports(())
+            owner.record_delivery(None)
 
 
 async def exchange_state(path: str, state: RelayClusterState) -> RelayReport:
