@@ -6,6 +6,7 @@ from typing import get_type_hints
 from pydantic import TypeAdapter
 from typing_extensions import is_typeddict
 
+from tests.node.revisions.two_revisions import load
 from tests.programs.checks.conftest import create_context
 from tests.support.pages import ROOT
 from yrnode.config.load import read_cluster_file
@@ -14,8 +15,9 @@ from yrnode.programs import health_checks, specs
 
 
 def list_example_checks():
-    for path in sorted((ROOT / "config").rglob("*.yaml")):
-        cluster = read_cluster_file(path).cluster
+    examples = [read_cluster_file(path).cluster for path in sorted((ROOT / "config").rglob("*.yaml"))]
+    # No example has a relay in front of another router.
+    for cluster in (*examples, load(1, {"router.relay": True}).cluster):
         for node in cluster.nodes:
             for spec in specs.build_specs(specs.create_host(cluster, node, {}, scripts=())):
                 yield from ((spec.kind, check) for check in spec.checks if check.off_reason is None)

@@ -78,6 +78,7 @@ def test_it_needs_the_new_version_on_all_nodes():
         ({"groups.green.args.served-model-name": ["other", "alias"]}, False),
         ({"env.VLLM_API_KEY": "new"}, False),
         ({"env_from": ["/etc/site.sh"]}, False),
+        ({"router.guard": True}, False),
         ({"router.port": 9000}, True),
         ({"router.relay.max_wait": "5m"}, True),
         ({"router.kind": "vllm-router", "router.relay": True}, True),

@@ -17,7 +17,9 @@ from tests.support.waiting import wait_until
 class RunningCluster:
     """`nodes` by name, all below one directory."""
 
-    def __init__(self, file: ClusterFile | str, names: Sequence[str], kind: type[RunningNode] = RunningNode) -> None:
+    def __init__(
+        self, file: ClusterFile | str, names: Sequence[str], kind: Callable[..., RunningNode] = RunningNode
+    ) -> None:
         self.dir = Path(tempfile.mkdtemp(prefix="yrc-", dir="/tmp"))
         self.nodes = {name: kind(file, name, self.dir) for name in names}
 

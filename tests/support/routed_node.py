@@ -37,6 +37,8 @@ def routed_file(
     file = cluster_file(
         1, cache=cache, first=first, groups=placed, router={"node": "n0", "port": first + 4, **router}
     )
+    if router.get("kind") == "relay":
+        return file
     if router.get("kind") == "vllm-router":
         return file.changed({"bin.vllm_router": VLLM_ROUTER, "router.args.prometheus-port": first + 5})
     return file.changed({"bin.python": PYTHON, "router.script": router.get("script", PROXY)})

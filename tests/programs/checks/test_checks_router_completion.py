@@ -191,10 +191,12 @@ async def test_nothing_is_sent_during_a_restart_and_a_new_test_follows_it(servic
     assert len(service.router.requests) == 3
 
 
-async def test_the_test_asks_for_the_model_that_serves(service: Service) -> None:
+@pytest.mark.parametrize(("follows_names", "model"), [(False, "other"), (True, "m")])
+async def test_the_test_asks_for_the_model_that_serves(service: Service, follows_names, model) -> None:
+    service.check.params["follows_names"] = follows_names
     service.check.params["groups"] = {"dec": {"url": service.router.url, "model": "other", "key": ""}}
     await service.run(1)
-    assert [request["model"] for request in service.router.requests] == ["other"]
+    assert [request["model"] for request in service.router.requests] == [model]
 
 
 async def test_each_further_model_is_tested_and_a_failure_names_its_groups(service: Service, serve) -> None:

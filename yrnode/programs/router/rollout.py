@@ -44,12 +44,12 @@ def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSetting
         return settings
     own = {key: settings.values[f"router.{key}"] for key in ("relay", "node", "port", "user")}
     own["router"] = router.relay_host, router.own_port, router.resumes_streams
-    if router.guard:
-        # A relay that an earlier version has started cannot guard the entry, so it has to restart.
-        own["guard"] = True
     if router.is_relay:
         # It gets all other settings from the daemon while it runs.
         return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own})
+    if router.guard:
+        # A relay that an earlier version has started cannot guard the entry, so it has to restart.
+        own["guard"] = True
     target = replace(settings.target, component_nodes=dict.fromkeys((ROUTER, RELAY), router.all_nodes))
     return replace(settings, target=target, parts={RELAY_DIGEST: own})
 

@@ -100,7 +100,13 @@ class RouterCompletionCheck(Check):
 
     def _select_model(self, route: RequestRoute | None) -> None:
         params = self.params.get("groups", {}).get(route.answering[0]) if route and route.answering else None
-        if params is not None and (server := completion.create_server(params)) != self._router:
+        if route is None or params is None:
+            return
+        server = completion.create_server(params)
+        if self.params.get("follows_names") and (ranks := self._ranks.list_servers(route.answering[0])):
+            # A test for the previous name would wait in vain while the last group with that name is drained.
+            server = replace(server, model=ranks[0].model or server.model)
+        if server != self._router:
             self._router = server
 
     @property

@@ -151,6 +151,7 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
 
 def build_request_checks(host: Host, url: str, gate: CheckSpec) -> tuple[CheckSpec, ...]:
     """Build the checks that send requests through the router, once `gate` has passed."""
+    layout = build_router_layout(host.cluster)
     by_group = list_completion_params(host, url)
     completion = CheckSpec(
         "completion",
@@ -160,9 +161,9 @@ def build_request_checks(host: Host, url: str, gate: CheckSpec) -> tuple[CheckSp
         is_signal=True,
         depends_on=(gate.name,),
         off_reason=find_prompt_hazard(host.cluster) or None,
-        params=RouterTestParams(**next(iter(by_group.values())), groups=by_group),
+        params=RouterTestParams(**next(iter(by_group.values())), groups=by_group, follows_names=layout.is_relay),
     )
-    if not build_router_layout(host.cluster).models:
+    if not layout.models:
         return (completion,)
     # The ranks distinguish these requests from those of clients by the period of `completion`.
     period_s = (host.cluster.checks.get("router.completion") or CheckSettings()).period or completion.period_s
