@@ -218,6 +218,9 @@ else ifeq ($(ONLY),relay)
 # The cost of a chunk, beside vllm-router and the sample proxy.
 bench: $(VENV)/.dev etcd $(ROUTER)/bin/vllm-router $(NEWEST_LAB)
 	@$(PY) -m bench.relay $(ROUTER)/bin/vllm-router $(dir $(NEWEST_LAB))
+else ifeq ($(ONLY),affinity)
+bench: $(VENV)/.dev etcd $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
+	@$(WITH_VLLM) $(PY) -m bench.affinity $(ROUTER)/bin/vllm-router
 else ifeq ($(ONLY),check-cost)
 # It needs a release whose store works in the lab.
 bench: $(VENV)/.dev etcd $(ASCEND)/0.23.0.post1/.installed

@@ -1,0 +1,134 @@
+"""The relay serves TLS from the operator's files, also while they are renewed."""
+
+import asyncio
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+import time
+
+import pytest
+from aiohttp import web
+
+from tests.support.certs import make_certs
+from tests.support.relay import open_client, read_stream, relay_before
+from tests.support.relayed_node import FAKE, relayed
+from tests.support.waiting import until
+from yrnode.config.certificates import read_relay_certificate
+from yrnode.programs.router.relay_certificate import RelayCertificate
+
+
+@pytest.fixture(scope="module")
+def certs(tmp_path_factory):
+    certs = make_certs(tmp_path_factory.mktemp("certs"))
+    leaf = certs.cert("server").read_text()
+    certs.cert("cut").write_text(leaf + certs.ca.read_text()[:200])
+    certs.cert("damaged").write_text(leaf[:100] + leaf[200:])
+    certs.cert("both").write_text(leaf + certs.key("server").read_text())
+    locking = ["-in", certs.key("server"), "-out", certs.key("locked"), "-aes128", "-passout", "pass:word"]
+    subprocess.run(["openssl", "pkey", *locking], check=True)
+    return certs
+
+
+def read_pair(certs, name):
+    return read_relay_certificate(certs.cert(name), certs.key(name))
+
+
+def fetch_certificate(url):
+    host, port = url.partition("://")[2].split(":")
+    return ssl.get_server_certificate((host, int(port)), timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("cert", "key", "text"),
+    [
+        ("none.pem", "server.key", "cannot read .*none.pem: No such file"),
+        ("server.pem", ".", "cannot read .*: Is a directory"),
+        ("server.key", "server.pem", "no complete certificate chain"),
+        ("cut.pem", "server.key", "no complete certificate chain"),
+        ("server.pem", "server.pem", "no usable key"),
+        ("server.pem", "locked.key", "without a passphrase"),
+        ("server.pem", "half.key", "its own key"),
+        ("damaged.pem", "server.key", "cannot be used"),
+    ],
+)
+def test_bad_files_get_one_line(certs, cert, key, text):
+    with pytest.raises(ValueError, match=rf"^router\.relay\.tls.*{text}.*\Z"):
+        read_relay_certificate(certs.dir / cert, certs.dir / key)
+
+
+def test_one_file_may_have_both(certs):
+    assert read_relay_certificate(certs.cert("both"), certs.cert("both")) == read_pair(certs, "server")
+
+
+def test_only_settled_and_usable_files_replace_a_certificate(certs, monkeypatch):
+    certificate = RelayCertificate()
+    for cert, key, served, has_problem in [
+        ("server", "server", "server", False),
+        ("cut", "server", "server", True),
+        ("half", "server", "server", True),
+        ("half", "half", "server", False),
+        ("half", "half", "half", False),
+        ("server", "server", "half", False),
+    ]:
+        certificate.read_files(certs.cert(cert), certs.key(key))
+        assert (certificate.pem, bool(certificate.problem)) == (read_pair(certs, served), has_problem)
+    next_week = time.time() + 7 * 86400
+    monkeypatch.setattr(time, "time", lambda: next_week)
+    certificate.read_files(certs.cert("server"), certs.key("server"))
+    assert certificate.pem == read_pair(certs, "half")
+    assert "has expired" in certificate.problem
+
+
+async def test_an_open_request_outlasts_a_renewal(certs):
+    arrived, renewed = asyncio.Event(), asyncio.Event()
+
+    async def answer(request):
+        arrived.set()
+        await renewed.wait()
+        return web.Response(text=request.headers["X-Forwarded-Proto"])
+
+    async with relay_before(answer, has_tls=True, processes=2) as relay:
+        url = relay.url.replace("http", "https")
+        request = asyncio.ensure_future(relay.http.post(f"{url}/v1/embeddings", json={}, ssl=certs.context))
+        assert [report["has_certificate"] for report in await relay.publish()] == [False, False]
+        await relay.publish(certificate=read_pair(certs, "server"))
+        await until(arrived.is_set)
+        await relay.publish(certificate=read_pair(certs, "half"))
+        await relay.publish(certificate="")
+        assert {fetch_certificate(url) for _ in range(8)} == {certs.cert("half").read_text()}
+        renewed.set()
+        assert await (await request).text() == "https"
+
+
+@pytest.mark.long
+async def test_a_node_serves_through_bad_and_renewed_files(certs, tmp_path):
+    cert = shutil.copy(certs.cert("server"), tmp_path)
+    key = shutil.copy(certs.key("server"), tmp_path)
+
+    async def stream_and_compare(name):
+        async with open_client() as http:
+            answer = await read_stream(http, url, {"prompt": "a", "max_tokens": 5}, ssl=False)
+        assert (answer.status, answer.error) == (200, None)
+        return fetch_certificate(url) == certs.cert(name).read_text()
+
+    with relayed({"blue": FAKE}, relay={"tls": {"cert": cert, "key": key}}) as node:
+        node.wait_for_state()
+        url = node.url
+        assert url.startswith("https://")
+        assert "completion through the router: ok" in node.cli("verify").stdout
+
+        shutil.copy(certs.cert("half"), cert)
+        node.wait("the problem", lambda: "its own key" in node.component("router")["checks"]["relay"]["detail"])
+        assert "its own key" in node.cli("check").stdout
+        killed = node.component("router")["pid"]
+        os.kill(killed, signal.SIGKILL)
+        node.wait("a new relay", lambda: node.component("router")["pid"] not in (None, killed))
+        node.wait_for_state()
+        assert await stream_and_compare("server")
+
+        pid = node.component("router")["pid"]
+        shutil.copy(certs.key("half"), key)
+        await until(lambda: stream_and_compare("half"))
+        assert node.component("router")["pid"] == pid
