@@ -11,7 +11,7 @@ from aiohttp import web
 from tests.support.relay import relay_before
 from tests.support.waiting import until
 from yrnode.model.traffic import RelayCounts
-from yrnode.relay import failure_cause
+from yrnode.relay import diagnosis
 from yrnode.relay.rank import marks
 
 DONE = b"data: [DONE]\n\n"
@@ -52,9 +52,11 @@ async def test_what_is_no_inference_passes_once_and_unchanged():
     paths = ["/v1/load_lora_adapter?a=%2F", "/v1/completions?probe=yrnode", "/v1/responses", "//other/x"]
     async with relay_before(router) as relay:
         for path in paths:
-            async with relay.http.post(relay.url + path, data=b'{"store":  true}', headers={"X-Own": "2"}) as answer:
+            async with relay.http.post(
+                relay.url + path, data=b'{"background":  true}', headers={"X-Own": "2"}
+            ) as answer:
                 assert (answer.status, answer.headers["X-Answer"], await answer.read()) == (500, "1", b"\xff")
-        assert seen == [(path.replace("%2F", "/"), "2", b'{"store":  true}') for path in paths]
+        assert seen == [(path, "2", b'{"background":  true}') for path in paths]
         assert await relay.read_counts() == RelayCounts()
 
 
@@ -89,7 +91,7 @@ async def test_a_ranks_error_is_repeated_once_unless_the_daemon_finds_a_fault(fi
             if answer.done():
                 break
             # The daemon needs longer for a rank that gives errors than for one that has died.
-            await relay.publish(is_complete=not (finds_fault and seconds_after_retry > failure_cause.UPDATE_S))
+            await relay.publish(is_complete=not (finds_fault and seconds_after_retry > diagnosis.SLOW_REMOVAL_S))
             await asyncio.wait([answer], timeout=1)
             seconds_after_retry += len(requests) > 1
         assert (len(requests), answer.result().status) == (sent, status)

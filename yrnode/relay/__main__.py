@@ -37,7 +37,7 @@ def main(settings: RelaySettings) -> int:
     # A core dump would have prompts.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    quarantine = Quarantine(settings)
+    quarantine = Quarantine()
     gc.freeze()
 
     def work(control_socket: str) -> None:

@@ -1,108 +1,192 @@
-"""Send a request to the router once, and pass on what is safe to pass on."""
+"""Send a request once, pass on what is safe to pass on, and name the outcome."""
 
 from __future__ import annotations
 
+import asyncio
+import math
 import time
+import weakref
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from functools import partial
+from http import HTTPStatus
 
 import aiohttp
 from aiohttp import web
-from yarl import URL
 
-from yrnode.relay.client import RelayClient, RelayError, copy_headers
+from yrnode.relay.backoff import parse_retry_after
+from yrnode.relay.client import RelayClient
+from yrnode.relay.context import RelayContext
 from yrnode.relay.event_stream import EventStreamReader
-from yrnode.relay.messages import NO_ROUTER
-from yrnode.relay.rank import marks
+from yrnode.relay.headers import copy_headers
+from yrnode.relay.messages import RemovedBackend
+from yrnode.relay.outcome import ERRORS, Outcome, classify_error, is_retriable
+from yrnode.relay.rank_answers import list_possible_ranks
+from yrnode.relay.rank_choice import Target
+from yrnode.relay.state_updates import SILENT_CAUSES
+from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, open_upstream
 
 MAX_HELD_BYTES = 16 << 20
 """A longer answer is passed on before its end, and is then not requested again."""
-_NOT_IMPLEMENTED = 501
-
-
-def _send(
-    http: aiohttp.ClientSession, client: RelayClient, *without: str
-) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-    request = client.request
-    url = URL.build(path=request.rel_url.raw_path, query_string=request.rel_url.raw_query_string, encoded=True)
-    headers = copy_headers(request.headers, *without)
-    return http.request(request.method, url, headers=headers, data=client.build_body() or None, allow_redirects=False)
-
-
-async def pass_through(http: aiohttp.ClientSession, client: RelayClient) -> web.StreamResponse:
-    """For a request that never waits, and is sent only once."""
-    try:
-        async with _send(http, client) as upstream:
-            client.take_headers(upstream.status, upstream.headers)
-            client.response.content_length = upstream.content_length
-            await client.response.prepare(client.request)
-            async for data in upstream.content.iter_any():
-                await client.write(data)
-    except aiohttp.ClientConnectorError:
-        return RelayError(503, NO_ROUTER, "the router does not run").create_response()
-    except (aiohttp.ClientError, ConnectionError):
-        if not client.response.prepared:
-            return RelayError(502, "no_answer", "the router gave no answer").create_response()
-        client.cut_off()
-    return client.response
+IDLE_CHECKS = 10
+"""A stream is checked so often within its idle timeout. A timer for each event would cost too much."""
 
 
 class RelayAttempt:
-    def __init__(self, client: RelayClient, on_proof: Callable[[], None]) -> None:
+    """One attempt at one target. `on_progress` is called when it shows that the request is harmless."""
+
+    def __init__(
+        self, context: RelayContext, client: RelayClient, target: Target | None, on_progress: Callable[[], None]
+    ) -> None:
+        self.target = target
         self.began_at = time.monotonic()
-        self.stream = EventStreamReader(client, on_proof)
-        self.was_taken = True
-        """A rank may have had it."""
+        self.state = context.updates.state
+        """The cluster state at the beginning."""
+        # A reference cycle would keep the request's body in memory until the next garbage collection.
+        this = weakref.proxy(self)
+        self.stream = EventStreamReader(client, partial(RelayAttempt._record_progress, this))
         self.error: web.Response | None = None
-        self._is_rejected = False
+        self._context = context
         self._client = client
-        self._is_resumed = client.writes > 0
+        self._on_progress = on_progress
+        self._is_replay = client.writes > 0
 
     @property
-    def saw_dead_engine(self) -> bool:
-        return b"EngineCore" in self._error_body
+    def is_direct(self) -> bool:
+        """Whether the relay has chosen the rank itself."""
+        return self.target is not None and bool(self.target.group)
 
     @property
-    def has_rank_error(self) -> bool:
-        """A router's own errors have other forms."""
-        return self._is_rejected or marks.is_server_error(b"data:" + self._error_body)
+    def group(self) -> str:
+        """The group that has the request. Behind a router it is empty until the marks of a stream name it."""
+        return self.target.group if self.target and self.is_direct else self.stream.group
 
     @property
-    def _error_body(self) -> bytes:
-        return self.error.body if self.error is not None and isinstance(self.error.body, bytes) else b""
+    def possible_ranks(self) -> list[str]:
+        return list_possible_ranks(self.target, self.stream.group, self.state) if self.target else []
 
-    async def run(self, http: aiohttp.ClientSession) -> web.StreamResponse | None:
-        """None if the request needs another attempt."""
+    @property
+    def retry_after_s(self) -> float:
+        return 0.0 if self.error is None else parse_retry_after(self.error.headers.get("Retry-After", ""))
+
+    async def run(self) -> web.StreamResponse | Outcome:
+        """Return the complete response for the client, or how the attempt has failed."""
+        if self.target is None:
+            return Outcome.UNAVAILABLE
+        exchange = asyncio.create_task(self._exchange(self.target))
+
+        def leave_group(removal: RemovedBackend) -> None:
+            if self._should_leave(removal):
+                exchange.cancel()
+
+        self._context.updates.on_silence.add(leave_group)
         try:
-            async with _send(http, self._client, "accept-encoding") as upstream:
-                if not self.stream.accepts(upstream):
-                    return await self._read_answer(upstream)
-                if await self.stream.copy(upstream):
-                    return self._client.response
-                self.error = self.stream.error
-                self._is_rejected = self.stream.is_replay_ignored
-                self.was_taken = not self._is_rejected
-                return None
-        except (aiohttp.ClientError, ConnectionError) as e:
-            self.was_taken = not isinstance(e, aiohttp.ClientConnectorError)
-            return None
+            with self._context.balancer.count_load(self.target):
+                result = await self._await_exchange(exchange)
+        finally:
+            exchange.cancel()
+            self._context.updates.on_silence.remove(leave_group)
+        return self._refine(result) if isinstance(result, Outcome) else result
 
-    async def _read_answer(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | None:
+    def _should_leave(self, removal: RemovedBackend) -> bool:
+        """Return whether to end the attempt because of a removed group whose connections stay open."""
+        if not self._client.can_continue:
+            # A group that hangs may still finish what no other one can.
+            return removal["group"] == self.group and removal["cause"] == "lost"
+        if self.group:
+            return removal["group"] == self.group
+        return removal["cause"] in SILENT_CAUSES
+
+    async def _await_exchange(
+        self, exchange: asyncio.Task[web.StreamResponse | Outcome]
+    ) -> web.StreamResponse | Outcome:
+        """Wait for its end. A stream has an idle timeout, because the relay's comments defeat that of the client."""
+        client = self._client
+        period_s = self._context.settings.max_wait / IDLE_CHECKS if client.is_stream else None
+        idle_checks = 0
+        while idle_checks < IDLE_CHECKS:
+            writes = client.writes
+            await asyncio.wait([exchange], timeout=period_s)
+            if exchange.done():
+                return Outcome.RESET if exchange.cancelled() else exchange.result()
+            transport = client.request.transport
+            waits_for_client = transport is not None and transport.get_write_buffer_size() > 0
+            idle_checks = 0 if client.writes > writes or waits_for_client else idle_checks + 1
+        return Outcome.IDLE_TIMEOUT
+
+    async def _exchange(self, target: Target) -> web.StreamResponse | Outcome:
+        try:
+            async with open_upstream(self._context.http, self._client, target, "accept-encoding") as upstream:
+                if self.stream.accepts(upstream):
+                    return await self._read_stream(upstream)
+                return await self._read_answer(upstream)
+        except CONNECT_ERRORS:
+            return Outcome.UNAVAILABLE
+        except TRANSFER_ERRORS:
+            return Outcome.RESET
+
+    async def _read_stream(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | Outcome:
+        if await self.stream.copy(upstream):
+            self._record_progress()
+            return self._client.response
+        if self.stream.is_replay_ignored:
+            return Outcome.REPLAY_REJECTED
+        if self.stream.error is not None:
+            return self._record_error(self.stream.error)
+        return Outcome.RESET
+
+    async def _read_answer(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | Outcome:
         client = self._client
         status = upstream.status
+        if status == HTTPStatus.UNAUTHORIZED and self._is_key_changing:
+            return Outcome.UNAVAILABLE
+        if self._is_replay and not is_retriable(status):
+            return Outcome.REPLAY_REJECTED
+        body = await self._hold_body(upstream)
+        answer = web.Response(status=status, headers=copy_headers(upstream.headers), body=body)
+        if is_retriable(status):
+            return self._record_error(answer)
+        if status == HTTPStatus.OK:
+            if not body and not client.writes:
+                # The sample proxies answer so when a rank fails.
+                return Outcome.ROUTER_ERROR
+            self._record_progress()
+        return client.response if client.writes else await client.end_with(answer)
+
+    async def _hold_body(self, upstream: aiohttp.ClientResponse) -> bytes:
+        """Return the body. A success that is streamed or very long goes to the client at once instead."""
+        client = self._client
         body = bytearray()
         async for data in upstream.content.iter_any():
             body += data
-            if status == 200 and (client.writes or client.is_stream or len(body) > MAX_HELD_BYTES):
-                client.take_headers(status, upstream.headers)
+            if upstream.status == HTTPStatus.OK and (client.writes or client.is_stream or len(body) > MAX_HELD_BYTES):
+                client.take_headers(upstream.status, upstream.headers)
                 await client.write(bytes(body))
                 body.clear()
-        if status == 200 and not body:
-            return client.response if client.writes else None
-        answer = web.Response(status=status, headers=copy_headers(upstream.headers), body=bytes(body))
-        if (status < 500 or status == _NOT_IMPLEMENTED) and not self._is_resumed:
-            return await client.end_with(answer)
-        self.error = answer
-        self._is_rejected = status < 500
-        self.was_taken = status >= 500 and (status != 503 or self.saw_dead_engine)
-        return None
+        return bytes(body)
+
+    def _record_progress(self) -> None:
+        # The API server counts tokens without the engine.
+        if not self._client.request.path.endswith("/count_tokens"):
+            self._context.answers.record_answer(self.possible_ranks, self.began_at)
+        self._on_progress()
+
+    def _record_error(self, error: web.Response) -> Outcome:
+        self.error = error
+        body = error.body if isinstance(error.body, bytes) else b""
+        return classify_error(error.status, body, is_direct=self.is_direct)
+
+    def _refine(self, outcome: Outcome) -> Outcome:
+        """Recognize the failures that a router reports like any other: its own timeout, and a rejected key."""
+        if self.is_direct or outcome not in (*ERRORS, Outcome.RESET):
+            return outcome
+        timeout_s = self._context.updates.router_timeout_s or math.inf
+        keeps_its_tokens = self.stream.events > 0 and self._client.can_continue
+        if time.monotonic() - self.began_at >= timeout_s and not keeps_its_tokens:
+            return Outcome.ROUTER_TIMEOUT
+        if outcome is not Outcome.RANK_ERROR and not self.group and self._is_key_changing:
+            return Outcome.UNAVAILABLE
+        return outcome
+
+    @property
+    def _is_key_changing(self) -> bool:
+        return self._client.access.is_key_changing(self.group, self._client.demand.model)

@@ -6,16 +6,20 @@ import asyncio
 import ssl
 import time
 from collections import Counter, deque
+from collections.abc import Coroutine
 from dataclasses import dataclass, field
 
 import aiohttp
 from aiohttp import web
 
 from yrnode.relay.balancer import Balancer
-from yrnode.relay.client import RelayError
+from yrnode.relay.errors import RelayError
 from yrnode.relay.messages import BlockedRequest, RelayReport, RelaySettings
+from yrnode.relay.permits import Permits
 from yrnode.relay.quarantine import Quarantine
-from yrnode.relay.request_log import RequestLog, get_request_id
+from yrnode.relay.rank_answers import RankAnswers
+from yrnode.relay.request_log import RequestLog, is_test_request
+from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.state_updates import StateUpdates
 from yrnode.relay.tls import RenewableContext
 
@@ -32,25 +36,40 @@ class RelayContext:
     blocked_requests: deque[tuple[float, BlockedRequest]] = field(
         default_factory=lambda: deque(maxlen=MAX_BLOCKED_REQUESTS)
     )
-    diagnoses: set[asyncio.Task[str]] = field(default_factory=set)
-    """They go on after their clients have left."""
+    waiting: set[object] = field(default_factory=set)
+    """The waits of all requests that have failed and have made no progress since."""
+    overloaded_until: float = 0.0
+    answers: RankAnswers = field(default_factory=RankAnswers)
     log: RequestLog = field(default_factory=RequestLog)
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     balancer: Balancer = field(init=False)
+    budget: RetryBudget = field(init=False)
+    permits: Permits = field(init=False)
+    _background: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.balancer = Balancer(self.settings)
+        self.budget = RetryBudget(self.settings.processes, time.monotonic())
+        self.permits = Permits(self.settings, self.quarantine)
+
+    def run_in_background(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Start a task that goes on after its client has left."""
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
 
     def record_refusal(self, request: web.Request, error: RelayError) -> None:
-        """Count and log a request that is refused on arrival. The message is left out: it may quote the request."""
-        code = str(getattr(error, "code", ""))
-        self.counts["refused"] += 1
-        self.log.write(code, f"request {get_request_id(request)} of {request.remote} refused: {error.status} {code}")
+        """Count and log a request that is refused on arrival."""
+        if not is_test_request(request):
+            self.counts["refused"] += 1
+        self.log.record_request(request, "refused", error.status, error.code)
 
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
         return {
-            "counts": self.counts,
+            "counts": {**self.counts, "waiting": len(self.waiting)},
+            "is_overloaded": time.monotonic() < self.overloaded_until,
             "has_certificate": self.tls.has_certificate,
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
         }

@@ -1,236 +1,225 @@
-"""Get one request answered: wait, send, and send again."""
+"""Get one inference request answered: send it, and after a failure send it again or end it.
+
+send           attempt.py         gives the response, or an `Outcome`
+diagnose       diagnosis.py       waits for a sign of the cause, and gives an `AttemptFailure`
+classify       failure_cause.py   gives a `FailureCause`
+decide         retry_policy.py    gives a `RetryDecision`
+wait           this module        for the retry budget, the backoff and a permit
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections import Counter
 from contextlib import ExitStack
 
 from aiohttp import web
 
-from yrnode.relay import failure_cause
 from yrnode.relay.attempt import RelayAttempt
-from yrnode.relay.client import RelayClient, RelayError
+from yrnode.relay.backoff import RequestBackoff
+from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
-from yrnode.relay.event_stream import PROOF_EVENTS
-from yrnode.relay.messages import RemovedBackend
+from yrnode.relay.diagnosis import START_S, AttemptDiagnosis
+from yrnode.relay.errors import RelayError
+from yrnode.relay.failure_cause import ClusterHealth, FailureCause, find_failure_cause
+from yrnode.relay.outcome import Outcome
+from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState
-from yrnode.relay.state_updates import SILENT_CAUSES
+from yrnode.relay.rank_choice import Target
+from yrnode.relay.request_log import get_request_id
+from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry
+from yrnode.relay.waiting import RequestWait
 
-MIN_DELAY_S = 0.1
-MAX_DELAY_S = 4.0
-HELD_PERIOD_S = 0.2
-MAX_FAILURES = 10
-"""With one cause, and without progress in between."""
-RANK_ERROR = "rank-error"
-"""A living rank has answered with an error. More than one repetition would make it look broken to the daemon."""
-LOWER_LIMITS = {RANK_ERROR: 2, "raised": 3, "hung": 3, failure_cause.UNEXPLAINED: 5}
-DIAGNOSIS_S = 10.0
-"""Before a client gets a rank's error, the daemon has this time to find that the rank is at fault."""
-START_S = 2.0
-"""A request without a stream shows no progress, so it counts as begun after this time."""
 MAX_PERMIT_S = 60.0
-SUBSTITUTE_WAIT_S = 60.0
-"""A client waits no longer for this node's router while another one serves."""
+"""An attempt that shows no progress holds up other requests for at most this time."""
 
 
 class RelayDelivery:
     def __init__(self, context: RelayContext, client: RelayClient) -> None:
         self._context = context
         self._client = client
-        self._updates = context.updates
-        self._permit = ExitStack()
-        self._failures: Counter[str] = Counter()
-        self._outcomes: set[str] = set()
-        self._waited_s = 0.0
-        self._is_waiting = False
-        self._is_broken = False
-        self._is_isolated = False
-        self._permit_s = START_S
+        self._wait = RequestWait(context)
+        self._history = RetryHistory()
+        self._backoff = RequestBackoff()
+        self._permit = Permit()
+        self._permit_s = MAX_PERMIT_S if client.is_stream else START_S
+        self._was_interrupted = False
+        self._dying_group = ""
+        self._last_failure = ""
+        self._counted_as = {"answered"}
 
     async def run(self) -> web.StreamResponse:
         client = self._client
+        self._context.budget.record_request()
         with ExitStack() as stack:
-            stack.enter_context(self._permit)
-            stack.callback(self._count_as_waiting, is_waiting=False)
+            stack.callback(self._leave_queues)
             if client.is_stream:
                 stack.callback(asyncio.create_task(client.keep_alive(self._context.settings.hold_headers)).cancel)
             try:
                 return await self._repeat_attempts()
             except RelayError as e:
-                self._context.counts["lost" if client.writes or e.status == 502 else "refused"] += 1
-                return await client.end_with(e.create_response())
+                self._record_end(e.status, e.code, is_lost=client.writes > 0 or e.status in (502, 504))
+                return await client.end_with(e.create_response(client.request.path))
 
     async def _repeat_attempts(self) -> web.StreamResponse:
-        client = self._client
-        self._reject_deadly()
+        self._refuse_if_blocked()
         if self._quarantine_state is not QuarantineState.CLEAR:
-            await self._wait(None)
+            self._wait.check_admission()
+            await self._await_next_attempt()
         while True:
-            was_complete = self._is_complete
-            attempt = RelayAttempt(client, self._release)
-            if (response := await self._send(attempt)) is not None:
-                self._release()
-                self._context.counts.update(("answered", *self._outcomes))
-                return response
-            if client.request.transport is None or client.request.transport.is_closing():
-                return client.response
-            finding = self._begin_diagnosis(attempt, was_complete)
-            if not client.can_continue:
-                raise RelayError(502, "stream_lost", "the answer broke off, and this request cannot be resumed")
-            if not await self._wait(finding):
-                break
+            attempt = RelayAttempt(self._context, self._client, self._choose_target(), self._record_progress)
+            result = await self._send(attempt)
+            if not isinstance(result, Outcome):
+                self._context.counts.update(self._counted_as)
+                return result
+            transport = self._client.request.transport
+            if transport is None or transport.is_closing():
+                return self._client.response
+            if (error := await self._handle_failure(attempt, result)) is not None:
+                self._record_end(error.status, "upstream_error", is_lost=True)
+                return await self._client.end_with(error)
+
+    def _choose_target(self) -> Target | None:
+        return self._context.balancer.choose(self._client.demand, self._client.access, self._backoff.failed_targets)
+
+    async def _send(self, attempt: RelayAttempt) -> web.StreamResponse | Outcome:
+        if not self._permit.is_held:
+            return await attempt.run()
+        expiry = asyncio.get_running_loop().call_later(self._permit_s, self._permit.release)
+        try:
+            return await attempt.run()
+        finally:
+            expiry.cancel()
+
+    async def _handle_failure(self, attempt: RelayAttempt, outcome: Outcome) -> web.Response | None:
+        """Return None when the next attempt is due, or the error to pass on. Raise RelayError to refuse."""
+        client = self._client
+        failed_at = time.monotonic()
+        self._last_failure = f"{outcome.value} (group {attempt.group})" if attempt.group else outcome.value
+        diagnosis = await self._diagnose(attempt, outcome)
+        cause = find_failure_cause(diagnosis.describe_failure())
         # The error of a resumed request may quote its ticket.
-        if attempt.error is None or client.writes:
-            code = "stream_lost" if client.writes else "no_answer"
-            raise RelayError(502, code, f"no rank has answered in {self._failures.total()} attempts")
-        self._context.counts["lost"] += 1
-        return await client.end_with(attempt.error)
+        has_error = attempt.error is not None and not client.writes
+        decision = decide_retry(cause, self._history, can_continue=client.can_continue, has_error=has_error)
+        self._record_failure(cause, attempt, survived_s=failed_at - attempt.began_at)
 
-    async def _send(self, attempt: RelayAttempt) -> web.StreamResponse | None:
-        task = asyncio.create_task(attempt.run(self._context.http))
+        if decision is RetryDecision.PASS_ON:
+            return attempt.error
+        if decision is RetryDecision.REFUSE:
+            raise self._explain_refusal(cause, outcome)
+        if decision is RetryDecision.REPLAY or (cause is FailureCause.OUTAGE and diagnosis.reached_rank):
+            self._was_interrupted = True
+        if decision is RetryDecision.RETRY:
+            await self._await_budget(diagnosis)
+        elif not client.writes:
+            self._wait.check_admission()
+        await self._await_backoff(attempt, failed_at)
+        await self._await_next_attempt()
+        return None
 
-        def leave(removal: RemovedBackend) -> None:
-            is_there = attempt.stream.group == removal["group"]
-            if self._client.can_continue and removal["cause"] in SILENT_CAUSES:
-                is_there |= not attempt.stream.group
-            # A group that hangs may still finish what no other one can.
-            if is_there and (self._client.can_continue or removal["cause"] == "lost"):
-                task.cancel()
+    async def _diagnose(self, attempt: RelayAttempt, outcome: Outcome) -> AttemptDiagnosis:
+        """The diagnosis takes over the permit. It goes on without the client, which may send a deadly body again."""
+        diagnosis = AttemptDiagnosis(self._context, self._client, attempt, outcome, self._dying_group)
+        permit, self._permit = self._permit, Permit()
+        work = diagnosis.run(permit, is_retry=self._history.retries > 0, was_interrupted=self._was_interrupted)
+        task = self._context.run_in_background(work)
+        if self._client.can_continue:
+            await self._wait.wait_for(asyncio.shield(task))
+            self._refuse_if_blocked()
+        self._dying_group = diagnosis.find_dying_group()
+        return diagnosis
 
-        self._updates.on_silence.add(leave)
+    async def _await_budget(self, diagnosis: AttemptDiagnosis) -> None:
+        """Wait for the retry budget, unless the rank proves faulty meanwhile. This wait never ends a request."""
+        budget = self._context.budget
+        place = budget.take_place(time.monotonic())
         try:
-            if self._is_broken or self._is_isolated:
-                await asyncio.wait([task], timeout=MAX_PERMIT_S if self._client.is_stream else self._permit_s)
-                if not task.done():
-                    self._return_permit()
-            await asyncio.wait([task])
-            return None if task.cancelled() else task.result()
-        finally:
-            task.cancel()
-            self._updates.on_silence.remove(leave)
-
-    async def _wait(self, finding: asyncio.Task[str] | None) -> bool:
-        """Return whether there is another attempt. `finding`: gives the cause of the last one's failure."""
-        counts = self._context.counts
-        settings = self._context.settings
-        is_new = not self._outcomes and not self._client.writes
-        if is_new and counts["waiting"] >= settings.divide(settings.max_waiting):
-            raise RelayError(503, "too_many_waiting", "too many requests wait for a rank")
-        if not self._client.writes and min(self._waited_s, self._updates.measure_bypassed_s()) > SUBSTITUTE_WAIT_S:
-            raise RelayError(503, "wait_exceeded", "this router does not work, but another one does")
-        self._outcomes.add("resumed" if self._client.writes else "delayed")
-        began_at = time.monotonic()
-        self._count_as_waiting(is_waiting=True)
-        try:
-            return await asyncio.wait_for(self._await_next_attempt(finding), settings.max_wait - self._waited_s)
-        except asyncio.TimeoutError:
-            raise RelayError(503, "wait_exceeded", f"no rank took the request in {settings.max_wait:g} s") from None
-        finally:
-            self._waited_s += time.monotonic() - began_at
-
-    def _count_as_waiting(self, *, is_waiting: bool) -> None:
-        """A request keeps its place during further attempts, or new ones would take it and exceed the limit."""
-        self._context.counts["waiting"] += is_waiting - self._is_waiting
-        self._is_waiting = is_waiting
-
-    def _begin_diagnosis(self, attempt: RelayAttempt, was_complete: bool) -> asyncio.Task[str]:
-        task = asyncio.create_task(self._find_cause(attempt, was_complete, self._permit.pop_all()))
-        self._context.diagnoses.add(task)
-        task.add_done_callback(self._context.diagnoses.discard)
-        return task
-
-    async def _find_cause(self, attempt: RelayAttempt, was_complete: bool, permit: ExitStack) -> str:
-        """Empty if the attempt does not count, because the service is known to be down."""
-        survived_s = time.monotonic() - attempt.began_at
-        is_early = attempt.stream.events < PROOF_EVENTS and (
-            self._client.is_stream or self._is_broken or survived_s < START_S
-        )
-        had_rank = bool(attempt.stream.group) or attempt.saw_dead_engine
-        state = self._updates.state
-        with permit:
-            if state is None:
-                self._is_broken |= had_rank
-                return "raised" if attempt.saw_dead_engine else "error" if had_rank or attempt.has_rank_error else ""
-            if not attempt.was_taken or not (had_rank or was_complete or state["groups"]):
-                return "error" if self._is_complete else ""
-            if is_early:
-                cause = await failure_cause.diagnose(
-                    self._context, self._client, attempt, permit, is_isolated=self._is_isolated
-                )
-            else:
-                cause = await failure_cause.await_removal(self._updates, attempt)
-        self._is_broken |= had_rank or cause != failure_cause.UNEXPLAINED
-        if cause == "raised":
-            self._permit_s = min(MAX_PERMIT_S, START_S + 2 * survived_s)
-        if attempt.stream.events >= PROOF_EVENTS:
-            return ""
-        return await self._classify_unexplained(attempt) if cause == failure_cause.UNEXPLAINED else cause
-
-    async def _classify_unexplained(self, attempt: RelayAttempt) -> str:
-        """Such a failure counts only while the daemon knows of no fault."""
-        is_rank_error = attempt.has_rank_error and not attempt.saw_dead_engine
-        if is_rank_error and self._failures[RANK_ERROR]:
-            await self._updates.wait_until(lambda: not self._is_complete, DIAGNOSIS_S)
-        if not self._is_complete:
-            return ""
-        return RANK_ERROR if is_rank_error else failure_cause.UNEXPLAINED
-
-    async def _await_next_attempt(self, finding: asyncio.Task[str] | None) -> bool:
-        if finding is not None:
-            due_at = time.monotonic() + min(MAX_DELAY_S, MIN_DELAY_S * 2 ** min(self._failures.total(), MAX_FAILURES))
-            cause = await asyncio.shield(finding)
-            self._reject_deadly()
-            self._failures[cause] += 1
-            if cause and self._failures[cause] >= LOWER_LIMITS.get(cause, MAX_FAILURES):
-                return False
-            state = self._updates.state
-            await self._updates.wait_until(lambda: self._updates.state != state, due_at - time.monotonic())
-        await self._take_permit()
-        return True
-
-    async def _take_permit(self) -> None:
-        while True:
-            self._reject_deadly()
-            quarantine_state = self._quarantine_state
-            self._is_isolated = quarantine_state is QuarantineState.SUSPECT
-            # Some routers would give a suspect to a rank that still starts.
-            if quarantine_state is QuarantineState.HELD or (self._is_isolated and self._updates.has_no_group):
-                await asyncio.sleep(HELD_PERIOD_S)
-                continue
-            if self._is_isolated or self._is_broken:
-                await self._context.quarantine.take_permit(self._permit, alone=self._is_isolated)
-            if self._quarantine_state is quarantine_state and not (self._is_isolated and self._updates.has_no_group):
-                return
-            self._permit.close()
-
-    def _return_permit(self) -> None:
-        self._is_isolated = False
-        self._permit.close()
-
-    def _release(self) -> None:
-        if self._quarantine_state is QuarantineState.SUSPECT:
-            self._context.quarantine.set_state(self._client.fingerprint, QuarantineState.CLEAR)
-        self._failures.clear()
-        self._waited_s = 0.0
-        self._count_as_waiting(is_waiting=False)
-        self._return_permit()
-
-    def _reject_deadly(self) -> None:
-        state = self._updates.state
-        if self._quarantine_state is QuarantineState.DEADLY or (
-            state and self._client.fingerprint in state["refused"]
-        ):
-            name = failure_cause.get_request_id(self._client)
-            raise RelayError(
-                422, "deadly_request", f"request {name} is refused: it has crashed the engine repeatedly"
+            await self._context.updates.wait_until(
+                lambda: budget.is_due(place, time.monotonic()) or diagnosis.list_removals(), self._wait.left_s
             )
+        finally:
+            budget.leave_place(place)
+
+    async def _await_backoff(self, attempt: RelayAttempt, failed_at: float) -> None:
+        """Wait for the end of the backoff, or for a new cluster state, which may bring a rank back."""
+        due_at = self._backoff.record_failure(attempt.target, attempt.retry_after_s, failed_at)
+        await self._wait.wait_for(self._context.updates.wait_for_change(due_at - time.monotonic()))
+
+    async def _await_next_attempt(self) -> None:
+        self._counted_as.add("resumed" if self._client.writes else "delayed")
+        await self._wait.wait_for(self._acquire_permit())
+
+    async def _acquire_permit(self) -> None:
+        """Wait until the request may be sent, and take a permit if it needs one."""
+        permits = self._context.permits
+        while True:
+            await self._context.updates.wait_until(self._may_send, math.inf)
+            self._refuse_if_blocked()
+            state = self._quarantine_state
+            if state.is_suspected:
+                await permits.acquire_for_suspect(self._permit, self._client.fingerprint)
+            elif self._was_interrupted:
+                await permits.acquire_for_replay(self._permit)
+            # Meanwhile, a copy of the request or another suspect may have crashed an engine.
+            if self._quarantine_state is state and self._may_send():
+                self._history.was_in_batch |= self._permit.batch_size > 1
+                return
+            self._permit.release()
+
+    def _may_send(self) -> bool:
+        state = self._quarantine_state
+        if state is QuarantineState.HELD:
+            return False
+        if state.is_suspected and self._context.updates.health is ClusterHealth.DOWN:
+            # Some routers would give a suspect to a rank that still starts.
+            return False
+        return self._backoff.is_open(self._choose_target(), time.monotonic())
+
+    def _refuse_if_blocked(self) -> None:
+        client = self._client
+        state = self._context.updates.state
+        if self._quarantine_state is QuarantineState.BLOCKED or (state and client.fingerprint in state["refused"]):
+            name = get_request_id(client.request, client.fingerprint)
+            message = f"request {name} is refused: it has crashed the engine repeatedly"
+            raise RelayError(422, "deadly_request", message)
+
+    def _explain_refusal(self, cause: FailureCause, outcome: Outcome) -> RelayError:
+        if cause is FailureCause.TIMEOUT:
+            return RelayError(504, "answer_timeout", outcome.value)
+        if not self._client.can_continue:
+            return RelayError(502, "stream_lost", "the answer broke off, and this request cannot be resumed")
+        message = f"no rank has answered in {self._history.failures.total()} attempts: {outcome.value}"
+        return RelayError(502, "stream_lost" if self._client.writes else "no_answer", message)
+
+    def _record_failure(self, cause: FailureCause, attempt: RelayAttempt, survived_s: float) -> None:
+        self._history.failures[cause] += 1
+        if cause is FailureCause.OVERLOAD:
+            self._wait.record_busy_rank(attempt.retry_after_s)
+        if cause is FailureCause.CRASH and not self._client.is_stream:
+            # Without events, only time shows that the next attempt has got past the place of the crash.
+            self._permit_s = min(MAX_PERMIT_S, START_S + 2 * survived_s)
+
+    def _record_progress(self) -> None:
+        """The request has shown that it is harmless, so its earlier failures no longer count."""
+        self._context.quarantine.release(self._client.fingerprint, QuarantineState.SUSPECT, QuarantineState.ISOLATED)
+        self._history = RetryHistory()
+        self._backoff = RequestBackoff()
+        self._dying_group = ""
+        self._leave_queues()
+
+    def _record_end(self, status: int, code: str, *, is_lost: bool) -> None:
+        client = self._client
+        end = "lost" if is_lost else "refused"
+        detail = self._last_failure and f"last failure: {self._last_failure}"
+        self._context.counts[end] += 1
+        self._context.log.record_request(client.request, end, status, code, client.fingerprint, detail)
+        self._leave_queues()
+
+    def _leave_queues(self) -> None:
+        self._wait.end()
+        self._permit.release()
 
     @property
     def _quarantine_state(self) -> QuarantineState:
         return self._context.quarantine.get_state(self._client.fingerprint)
-
-    @property
-    def _is_complete(self) -> bool:
-        return self._updates.state is not None and self._updates.state["is_complete"]

@@ -43,6 +43,9 @@ class RelayError(Exception):
             response.headers["Retry-After"] = str(RETRY_AFTER_S)
             # The next connection may reach another relay.
             response.force_close()
+        if self.status == 504:
+            # Otherwise the packages of OpenAI and Anthropic would have the answer computed again.
+            response.headers["X-Should-Retry"] = "false"
         return response
 
 

@@ -1,80 +1,103 @@
-"""Find out from the daemon why an attempt has failed, and whether the request is to blame.
+"""Determine why an attempt has failed, from its outcome and from what has happened around it. This module is pure.
 
-A request that had just begun when an engine raised is a suspect. It is then sent as the only broken request, and is
-deadly if an engine raises again. A stream that kills later becomes a suspect when it is resumed.
+The outcome alone is not enough. Status 500 may come from a bad request, which fails everywhere, or from a broken
+rank, whose requests another one would answer.
 """
 
 from __future__ import annotations
 
-import re
-import time
-from contextlib import ExitStack
+from dataclasses import dataclass
+from enum import Enum, auto
 
-from yrnode.relay.attempt import RelayAttempt
-from yrnode.relay.client import RelayClient
-from yrnode.relay.context import RelayContext
-from yrnode.relay.messages import BlockedRequest, RemovedBackend
-from yrnode.relay.quarantine import QuarantineState
-from yrnode.relay.state_updates import StateUpdates
-
-REMOVAL_S = 2.0
-"""The daemon usually takes a dead rank out of the router within this time."""
-UPDATE_S = 5.0
-CAUSE_S = 60.0
-"""An engine may be slow to exit, and the logs of all ranks of its group are compared afterwards."""
-UNEXPLAINED = "unexplained"
+from yrnode.relay.messages import RemovalCause
+from yrnode.relay.outcome import ERRORS, TIMEOUTS, Outcome
 
 
-async def diagnose(
-    context: RelayContext, client: RelayClient, attempt: RelayAttempt, permit: ExitStack, *, is_isolated: bool
-) -> str:
-    """Return the cause of an early failure. The permit lasts until then, or the next request would get the blame."""
-    quarantine = context.quarantine
-    with permit:
-        if quarantine.get_state(client.fingerprint) is QuarantineState.CLEAR:
-            quarantine.set_state(client.fingerprint, QuarantineState.HELD, 2 * CAUSE_S)
-        removal = await _find_removal(context.updates, attempt)
-        quarantine_state = quarantine.get_state(client.fingerprint)
-        if removal and removal["cause"] == "raised":
-            quarantine_state = max(
-                quarantine_state, QuarantineState.DEADLY if is_isolated else QuarantineState.SUSPECT
-            )
-            quarantine.set_state(client.fingerprint, quarantine_state, context.settings.refuse_for)
-            if is_isolated:
-                context.blocked_requests.append((time.monotonic(), _describe(client, removal)))
-        elif quarantine_state is QuarantineState.HELD:
-            quarantine.set_state(client.fingerprint, QuarantineState.CLEAR)
-    return removal["cause"] if removal else UNEXPLAINED
+class ClusterHealth(Enum):
+    SERVING = auto()  # every request should get an answer
+    IMPAIRED = auto()  # a group in the router has a fault, or one of several models does not serve
+    DOWN = auto()  # no group serves
+    UNKNOWN = auto()  # the daemon is away
 
 
-async def await_removal(updates: StateUpdates, attempt: RelayAttempt) -> str:
-    """Return the cause of a later failure. Without the wait, the next attempt would reach the same rank."""
-    await updates.wait_until(lambda: updates.list_removals(attempt.began_at, attempt.stream.group), REMOVAL_S)
-    return next(
-        (found["cause"] for found in updates.list_removals(attempt.began_at, attempt.stream.group)), UNEXPLAINED
-    )
+class FailureCause(Enum):
+    OUTAGE = auto()  # no rank could take the request
+    OVERLOAD = auto()  # the rank works, but has no room
+    CRASH = auto()  # the engine has raised an exception, perhaps because of this request
+    HANG = auto()  # the group has ceased to deliver, perhaps because of this request
+    INTERRUPTION = auto()  # the rank or the router has ended for another reason
+    TIMEOUT = auto()  # the answer takes longer than it may
+    BAD_REQUEST = auto()  # the rank works, but not for this request
+    INCOMPATIBLE_RANK = auto()  # the rank cannot continue this stream, but another one may
+    POSSIBLE_FAULT = auto()  # the cluster is not known to serve, which may explain the failure
+    UNEXPLAINED = auto()  # there is no sign of a fault
 
 
-async def _find_removal(updates: StateUpdates, attempt: RelayAttempt) -> RemovedBackend | None:
-    # An earlier one did not end this attempt.
-    since = max(attempt.began_at, time.monotonic() - CAUSE_S)
+@dataclass(frozen=True)
+class AttemptFailure:
+    """All that is known about a failed attempt."""
 
-    def list_removals() -> list[RemovedBackend]:
-        return updates.list_removals(since, attempt.stream.group)
-
-    await updates.wait_until(list_removals, CAUSE_S if attempt.saw_dead_engine and attempt.stream.group else UPDATE_S)
-    await updates.wait_until(lambda: all(found["cause"] != "unknown" for found in list_removals()), CAUSE_S)
-    return max(list_removals(), key=lambda found: found["cause"] == "raised", default=None)
-
-
-def _describe(client: RelayClient, removal: RemovedBackend) -> BlockedRequest:
-    return {
-        "fingerprint": client.fingerprint,
-        "request_id": get_request_id(client),
-        "client": client.request.remote or "",
-        "incident": removal["incident"],
-    }
+    outcome: Outcome
+    health: ClusterHealth = ClusterHealth.UNKNOWN
+    removal: RemovalCause | None = None
+    """Why the daemon has removed a backend that may have had the request."""
+    reached_rank: bool = False
+    """It is certain that a rank has had the request."""
+    has_progressed: bool = False
+    """The client has received new events."""
+    rank_answers: bool = False
+    """Since the failure, the rank has answered another request or a test."""
 
 
-def get_request_id(client: RelayClient) -> str:
-    return re.sub(r"[^\w.:-]", "_", client.request.headers.get("X-Request-Id") or client.fingerprint, flags=re.A)[:64]
+def find_failure_cause(failure: AttemptFailure) -> FailureCause:
+    outcome = failure.outcome
+    if outcome is Outcome.UNAVAILABLE:
+        return FailureCause.OUTAGE
+    if outcome is Outcome.BUSY:
+        return FailureCause.OVERLOAD
+    if failure.removal is not None:
+        return _classify_removal(failure.removal)
+    if outcome in TIMEOUTS:
+        return FailureCause.TIMEOUT
+    if outcome in ERRORS and failure.rank_answers:
+        return FailureCause.BAD_REQUEST
+    if outcome is Outcome.RESET and failure.has_progressed:
+        return FailureCause.INTERRUPTION
+    if failure.health is ClusterHealth.UNKNOWN:
+        return _guess_without_daemon(failure)
+    return _classify_by_health(failure)
+
+
+def _classify_removal(removal: RemovalCause) -> FailureCause:
+    if removal == "raised":
+        return FailureCause.CRASH
+    if removal == "hung":
+        return FailureCause.HANG
+    return FailureCause.INTERRUPTION
+
+
+def _classify_by_health(failure: AttemptFailure) -> FailureCause:
+    if failure.health is ClusterHealth.DOWN:
+        return FailureCause.OUTAGE
+    if failure.outcome is Outcome.ENGINE_DEAD:
+        return FailureCause.INTERRUPTION if failure.health is ClusterHealth.SERVING else FailureCause.OUTAGE
+    if failure.health is ClusterHealth.IMPAIRED and not failure.rank_answers:
+        return FailureCause.POSSIBLE_FAULT
+    if failure.outcome is Outcome.REPLAY_REJECTED:
+        return FailureCause.INCOMPATIBLE_RANK
+    if failure.outcome is Outcome.RANK_ERROR:
+        # The daemon tests a rank that gives errors, and has found no fault.
+        return FailureCause.BAD_REQUEST
+    return FailureCause.UNEXPLAINED
+
+
+def _guess_without_daemon(failure: AttemptFailure) -> FailureCause:
+    if failure.outcome is Outcome.ENGINE_DEAD:
+        return FailureCause.CRASH
+    if failure.outcome is Outcome.REPLAY_REJECTED:
+        return FailureCause.INCOMPATIBLE_RANK
+    if failure.outcome is Outcome.RANK_ERROR:
+        return FailureCause.UNEXPLAINED
+    if failure.reached_rank:
+        return FailureCause.INTERRUPTION
+    return FailureCause.POSSIBLE_FAULT

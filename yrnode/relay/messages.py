@@ -100,6 +100,8 @@ class RelayRoutes(TypedDict, total=False):
     models: dict[str, list[str]]
     """The names that requests may have, for each group that gives answers, also while it does not serve."""
     router_kind: str
+    router_timeout_s: float
+    """The router ends each request after this time. It is 0 if no such limit is known."""
     has_stages: bool
     """A request passes prefill or an encoder before the group that answers it."""
     has_custom_router: bool
@@ -134,4 +136,6 @@ class RelayReport(TypedDict):
     counts: dict[str, int]
     """See `RelayCounts`."""
     convictions: list[BlockedRequest]
+    is_overloaded: bool
+    """Requests wait because the ranks are full. A relay of 0.3.0 does not send this."""
     has_certificate: bool

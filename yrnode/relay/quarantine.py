@@ -1,60 +1,73 @@
-"""Which requests may be sent when. All processes of a relay share this, so it is created before they fork."""
+"""Which requests may have crashed an engine. A request is known by the fingerprint of its body.
+
+Example: 192 requests have just begun when an engine raises an exception, and one of them is deadly.
+
+    crash   requests that were sent    their state afterwards
+    1       all 192                    SUSPECT
+    2       a batch of 24 suspects     ISOLATED, and the batches without a crash are CLEAR
+    3       one isolated request       BLOCKED, and the others are CLEAR
+
+Halving the batches instead would crash an engine at each step.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import fcntl
 import mmap
 import struct
 import time
-from contextlib import ExitStack
 from enum import IntEnum
 
-from yrnode.relay.messages import RelaySettings
-
-POLL_PERIOD_S = 0.05
 _ENTRY = struct.Struct("16sBd")
 _ENTRIES = 1 << 16
 
 
 class QuarantineState(IntEnum):
     CLEAR = 0
-    HELD = 1  # it has failed early, and the cause is not known yet
-    SUSPECT = 2  # it had just begun when an engine raised
-    DEADLY = 3
+    HELD = 1  # it has failed early, and its copies wait until the cause is known
+    SUSPECT = 2  # it had just begun when an engine raised, and is sent again in a batch
+    ISOLATED = 3  # an engine has raised during its batch, and it is sent again alone
+    BLOCKED = 4  # an engine has raised while it was sent alone, and it is refused
+
+    @property
+    def is_suspected(self) -> bool:
+        return self in (QuarantineState.SUSPECT, QuarantineState.ISOLATED)
+
+
+def choose_state_after_crash(batch_size: int) -> QuarantineState:
+    """Return the state of a request that had just begun. `batch_size` is 0 unless it was sent as a suspect."""
+    if batch_size == 0:
+        return QuarantineState.SUSPECT
+    if batch_size == 1:
+        return QuarantineState.BLOCKED
+    return QuarantineState.ISOLATED
 
 
 class Quarantine:
-    def __init__(self, settings: RelaySettings) -> None:
+    """The states of all requests. The processes of a relay share them, so this is created before they fork."""
+
+    def __init__(self) -> None:
         self._table = mmap.mmap(-1, _ENTRY.size * _ENTRIES)
-        self._lock_file = f"{settings.run_dir}/permit.lock"
-        self._places = asyncio.Semaphore(settings.divide(settings.max_resuming))
-        self._single_place = asyncio.Semaphore()
 
     def get_state(self, fingerprint: str) -> QuarantineState:
-        found, quarantine_state, until = _ENTRY.unpack_from(self._table, _locate(fingerprint))
-        return (
-            QuarantineState(quarantine_state)
-            if found.hex() == fingerprint and time.monotonic() < until
-            else QuarantineState.CLEAR
-        )
+        found, state, until = _ENTRY.unpack_from(self._table, _locate(fingerprint))
+        if found.hex() == fingerprint and time.monotonic() < until:
+            return QuarantineState(state)
+        return QuarantineState.CLEAR
 
-    def set_state(self, fingerprint: str, quarantine_state: QuarantineState, duration_s: float = 0.0) -> None:
-        """It may replace that of another request, which is rare."""
+    def escalate(self, fingerprint: str, state: QuarantineState, duration_s: float) -> None:
+        """Set the state, unless a copy of the request has caused a higher one."""
+        if state >= self.get_state(fingerprint):
+            self._write(fingerprint, state, duration_s)
+
+    def release(self, fingerprint: str, *states: QuarantineState) -> None:
+        """Clear the request if it has one of these states."""
+        if self.get_state(fingerprint) in states:
+            self._write(fingerprint, QuarantineState.CLEAR, 0.0)
+
+    def _write(self, fingerprint: str, state: QuarantineState, duration_s: float) -> None:
+        # This may replace the entry of another request, which is rare.
         until = time.monotonic() + duration_s
-        _ENTRY.pack_into(self._table, _locate(fingerprint), bytes.fromhex(fingerprint), quarantine_state, until)
-
-    async def take_permit(self, permit: ExitStack, *, alone: bool) -> None:
-        """Wait until a broken request may be sent again. Its permit lasts until the stack is closed."""
-        places = self._single_place if alone else self._places
-        await places.acquire()
-        permit.callback(places.release)
-        file = permit.enter_context(open(self._lock_file, "a"))  # noqa: ASYNC230, SIM115  run_dir is local
-        while True:
-            try:
-                return fcntl.flock(file, (fcntl.LOCK_EX if alone else fcntl.LOCK_SH) | fcntl.LOCK_NB)
-            except BlockingIOError:
-                await asyncio.sleep(POLL_PERIOD_S)
+        _ENTRY.pack_into(self._table, _locate(fingerprint), bytes.fromhex(fingerprint), state, until)
 
 
 def _locate(fingerprint: str) -> int:

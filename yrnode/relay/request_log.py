@@ -23,6 +23,11 @@ def get_request_id(request: web.BaseRequest, fingerprint: str = "") -> str:
     return re.sub(r"[^\w.:-]", "_", name[:MAX_ID_LENGTH], flags=re.ASCII)
 
 
+def is_test_request(request: web.BaseRequest) -> bool:
+    """Return whether it is a test of the daemon."""
+    return request.query.get("probe") == "yrnode"
+
+
 class RequestLog:
     """Writes one line for each request. Beyond the limit, it writes only their number.
 
@@ -34,7 +39,14 @@ class RequestLog:
         """By code: when all its lines would have been written at the steady rate."""
         self._omitted: Counter[str] = Counter()
 
-    def write(self, code: str, line: str) -> None:
+    def record_request(
+        self, request: web.BaseRequest, end: str, status: int, code: str, fingerprint: str = "", detail: str = ""
+    ) -> None:
+        """`end` is "lost" or "refused". The message of an error is never logged, because it may quote the request."""
+        line = f"request {get_request_id(request, fingerprint)} of client {request.remote} {end}: {status} {code}"
+        self._write(code, f"{line}; {detail}" if detail else line)
+
+    def _write(self, code: str, line: str) -> None:
         now = time.monotonic()
         ends_at = max(now, self._backlog_ends_at.get(code, now))
         if (ends_at - now) * LINES_PER_S < BURST_LINES:

@@ -14,7 +14,6 @@ import time
 import aiohttp
 from aiohttp import web
 
-from yrnode.relay.attempt import pass_through
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.delivery import RelayDelivery
@@ -23,6 +22,7 @@ from yrnode.relay.guard import EntryGuard
 from yrnode.relay.headers import MAX_HEADER_BYTES
 from yrnode.relay.messages import MAX_MESSAGE_BYTES, RelaySettings
 from yrnode.relay.own_answers import answer_itself
+from yrnode.relay.pass_through import pass_through
 from yrnode.relay.quarantine import Quarantine
 
 CLIENT_TIMEOUT_S = 60
@@ -31,6 +31,8 @@ LINGER_S = 2.0
 """At a stop, a connection must be idle for this long, or its next request may be on the way."""
 ROUTER_IDLE_S = 2.0
 """uvicorn closes an idle connection after 5 s."""
+CONNECT_TIMEOUT_S = 5.0
+"""A dead machine does not refuse a connection."""
 PERIOD_S = 0.25
 MIN_PEAK = 50
 BACKLOG = 4096
@@ -89,7 +91,7 @@ class RelayServer:
             return e.create_response(request.path)
         else:
             return await (
-                RelayDelivery(context, client).run() if client.may_repeat else pass_through(context.http, client)
+                RelayDelivery(context, client).run() if client.may_repeat else pass_through(context, client)
             )
         finally:
             self._active -= 1
@@ -154,9 +156,8 @@ def _listen(settings: RelaySettings) -> socket.socket:
 
 async def serve(settings: RelaySettings, quarantine: Quarantine, control_socket: str) -> None:
     async with aiohttp.ClientSession(
-        settings.router_url,
-        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=ROUTER_IDLE_S),
-        timeout=aiohttp.ClientTimeout(),
+        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=ROUTER_IDLE_S, ssl=False),
+        timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,
         skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),

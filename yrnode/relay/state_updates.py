@@ -1,4 +1,4 @@
-"""What one process of the relay knows from the daemon."""
+"""The cluster state as one process of the relay receives it from the daemon, and the backends that were removed."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import math
 import time
 from collections.abc import Callable
 
+from yrnode.relay.failure_cause import ClusterHealth
 from yrnode.relay.messages import RelayClusterState, RemovedBackend
 
 STATE_LIFE_S = 10.0
-KEPT_S = 300.0
+REMOVALS_KEPT_S = 300.0
+POLL_PERIOD_S = 0.25
 SILENT_CAUSES = ("hung", "lost")
 """The connections of such a group stay open."""
 
@@ -18,50 +20,80 @@ SILENT_CAUSES = ("hung", "lost")
 class StateUpdates:
     def __init__(self) -> None:
         self.on_silence: set[Callable[[RemovedBackend], None]] = set()
+        """These are called when a group is removed that may never close its connections."""
         self._state: RelayClusterState | None = None
         self._received_at = -math.inf
         self._needed_at = time.monotonic()
         self._removals: dict[str, tuple[float, RemovedBackend]] = {}
-        self._changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters: set[asyncio.Future[None]] = set()
 
     @property
     def state(self) -> RelayClusterState | None:
-        """None without a daemon."""
+        """The last state, or None while the daemon is away."""
         return self._state if time.monotonic() - self._received_at < STATE_LIFE_S else None
 
     @property
-    def has_no_group(self) -> bool:
-        return self.state is not None and not self.state["groups"]
+    def health(self) -> ClusterHealth:
+        state = self.state
+        if state is None:
+            return ClusterHealth.UNKNOWN
+        if state["is_complete"]:
+            return ClusterHealth.SERVING
+        return ClusterHealth.IMPAIRED if state["groups"] else ClusterHealth.DOWN
+
+    @property
+    def router_timeout_s(self) -> float:
+        """The router's limit for one request, or 0. It stays valid while the daemon is away."""
+        return self._state.get("router_timeout_s", 0.0) if self._state else 0.0
 
     def measure_bypassed_s(self) -> float:
-        """For how long another router has served, and this one has not."""
+        """Return for how long another router has served, and this one has not."""
         return self._received_at - self._needed_at
 
     def update(self, state: RelayClusterState) -> None:
         previous, self._state = self._state, state
-        now = self._received_at = time.monotonic()
+        self._received_at = time.monotonic()
         if state["groups"] or not state["has_substitute"]:
-            self._needed_at = now
-        if previous is None or state == previous:
+            self._needed_at = self._received_at
+        if state == previous:
             return
+        if previous is not None:
+            self._record_removals(previous, state)
+        while self._waiters:
+            self._waiters.pop().set_result(None)
+
+    def _record_removals(self, previous: RelayClusterState, state: RelayClusterState) -> None:
+        now = self._received_at
         present = state["departures"]
-        known = self._removals.items()
-        self._removals = {key: (at, present.get(key, old)) for key, (at, old) in known if now - at < KEPT_S}
+        # The daemon may name the cause of a removal only later.
+        self._removals = {
+            key: (removed_at, present.get(key, removal))
+            for key, (removed_at, removal) in self._removals.items()
+            if now - removed_at < REMOVALS_KEPT_S
+        }
         for key in present.keys() - previous["departures"].keys():
-            self._removals[key] = now, present[key]
+            removal = present[key]
+            self._removals[key] = now, removal
             # The other ranks of a failed group may hang until their stop.
-            is_silent = present[key]["cause"] in SILENT_CAUSES or (present[key]["incident"] and state["groups"])
-            for notify in self.on_silence if is_silent else ():
-                notify(present[key])
-        self._changed.set_result(None)
-        self._changed = asyncio.get_running_loop().create_future()
+            if removal["cause"] in SILENT_CAUSES or (removal["incident"] and state["groups"]):
+                for notify in self.on_silence:
+                    notify(removal)
 
     def list_removals(self, since: float, group: str) -> list[RemovedBackend]:
-        """Those that may have hit a request. `group`: empty if it is not known."""
-        later = (removal for at, removal in self._removals.values() if at > since)
+        """List the removals that may have hit a request. `group` is empty if it is not known."""
+        later = (removal for removed_at, removal in self._removals.values() if removed_at > since)
         return [removal for removal in later if not group or removal["group"] in ("", group)]
 
+    async def wait_for_change(self, timeout_s: float) -> None:
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.add(waiter)
+        try:
+            await asyncio.wait([waiter], timeout=timeout_s)
+        finally:
+            self._waiters.discard(waiter)
+
     async def wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
+        """Test the condition with each new state, and periodically, because it may also depend on other things."""
         deadline = time.monotonic() + timeout_s
         while not condition() and (left_s := deadline - time.monotonic()) > 0:
-            await asyncio.wait([self._changed], timeout=left_s)
+            await self.wait_for_change(min(left_s, POLL_PERIOD_S))

@@ -1,0 +1,46 @@
+"""How long a request pauses between two attempts."""
+
+from __future__ import annotations
+
+import random
+import time
+from email.utils import parsedate_to_datetime
+
+from yrnode.relay.rank_choice import Target
+
+BASE_INTERVAL_S = 0.1
+MAX_INTERVAL_S = 4.0
+MAX_RETRY_AFTER_S = 60.0
+
+
+class RequestBackoff:
+    """Exponential backoff with jitter. Each target has its own interval, so that further ranks are tried quickly."""
+
+    def __init__(self) -> None:
+        self._intervals_s: dict[Target | None, float] = {}
+        self._closed_until: dict[Target | None, float] = {}
+
+    @property
+    def failed_targets(self) -> list[Target]:
+        """The targets that have failed the request, in the order of their last failures."""
+        return [target for target in self._intervals_s if target is not None]
+
+    def record_failure(self, target: Target | None, retry_after_s: float, now: float) -> float:
+        """Return when the next attempt is due. The target is None if there was no rank to choose."""
+        interval_s = self._intervals_s.pop(target, BASE_INTERVAL_S)
+        self._intervals_s[target] = min(2 * interval_s, MAX_INTERVAL_S)
+        self._closed_until[target] = now + retry_after_s * random.uniform(1.0, 1.5)
+        return now + interval_s * random.uniform(0.5, 1.0)
+
+    def is_open(self, target: Target | None, now: float) -> bool:
+        """Return whether the time of the target's `Retry-After` is over."""
+        return now >= self._closed_until.get(target, now)
+
+
+def parse_retry_after(header: str) -> float:
+    """Return the seconds of a `Retry-After`, which has a number or a date. Any other text means 0."""
+    try:
+        seconds = parsedate_to_datetime(header).timestamp() - time.time() if ":" in header else float(header)
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(seconds, MAX_RETRY_AFTER_S) if seconds > 0 else 0.0

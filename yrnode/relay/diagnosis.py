@@ -1,0 +1,169 @@
+"""After a failed attempt, wait for a sign of its cause, and quarantine the request if it may have caused a crash.
+
+There are two signs: the daemon removes the rank, or the rank answers another request.
+"""
+
+from __future__ import annotations
+
+import time
+
+from yrnode.relay.attempt import RelayAttempt
+from yrnode.relay.client import RelayClient
+from yrnode.relay.context import RelayContext
+from yrnode.relay.event_stream import PROOF_EVENTS
+from yrnode.relay.failure_cause import AttemptFailure, ClusterHealth
+from yrnode.relay.messages import BlockedRequest, RemovalCause, RemovedBackend
+from yrnode.relay.outcome import TIMEOUTS, Outcome
+from yrnode.relay.permits import Permit
+from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
+from yrnode.relay.request_log import get_request_id
+
+START_S = 2.0
+"""A request without a stream shows no progress, so it counts as begun after this time."""
+REMOVAL_S = 2.0
+"""The daemon usually removes a dead rank within this time. An earlier attempt could reach that rank again."""
+SLOW_REMOVAL_S = 5.0
+"""A request that may be deadly waits longer, or it would crash the next rank before it is a suspect."""
+RANK_TEST_S = 15.0
+"""Within this time the daemon has tested a rank that gives errors, and has reported it if it is broken."""
+CRASH_REPORT_S = 60.0
+"""An engine may be slow to exit, and the logs of all ranks of its group are compared afterwards."""
+_NOT_TAKEN = (Outcome.UNAVAILABLE, Outcome.BUSY, Outcome.REPLAY_REJECTED)
+
+
+class AttemptDiagnosis:
+    """The diagnosis of one attempt that has just failed.
+
+    `dying_group`: a group whose engine had died before the attempt, although the daemon had not removed it yet.
+    """
+
+    def __init__(
+        self, context: RelayContext, client: RelayClient, attempt: RelayAttempt, outcome: Outcome, dying_group: str
+    ) -> None:
+        self._context = context
+        self._client = client
+        self._attempt = attempt
+        self._outcome = outcome
+        self._dying_group = dying_group
+        self._failed_at = time.monotonic()
+
+    async def run(self, permit: Permit, *, is_retry: bool, was_interrupted: bool) -> None:
+        """Wait for a sign, and only then release the permit, or the next suspect would be blamed for this crash."""
+        try:
+            if not self._expects_sign:
+                return
+            if self._is_early(was_interrupted):
+                await self._examine_early_failure(permit.batch_size)
+            else:
+                await self._await_sign(REMOVAL_S)
+        finally:
+            permit.release()
+        if is_retry and self._outcome is Outcome.RANK_ERROR:
+            await self._await_sign(RANK_TEST_S)
+
+    def describe_failure(self) -> AttemptFailure:
+        """Return what is known by now."""
+        return AttemptFailure(
+            self._outcome,
+            ClusterHealth.DOWN if self._began_in_outage else self._context.updates.health,
+            self._find_removal_cause(),
+            reached_rank=self.reached_rank,
+            has_progressed=self._attempt.stream.events > 0,
+            rank_answers=self._rank_answers(),
+        )
+
+    def find_dying_group(self) -> str:
+        """Return the `dying_group` of the next attempt."""
+        if self._outcome is Outcome.ENGINE_DEAD and not self.list_removals():
+            return self._attempt.group or self._dying_group
+        return ""
+
+    def list_removals(self) -> list[RemovedBackend]:
+        """List the removed backends that may explain the failure. One that was removed long before it does not."""
+        attempt = self._attempt
+        window_s = REMOVAL_S if self._outcome in TIMEOUTS else CRASH_REPORT_S
+        removals = self._context.updates.list_removals(
+            max(attempt.began_at, self._failed_at - window_s), attempt.group
+        )
+        return [removal for removal in removals if removal["group"] or not attempt.is_direct]
+
+    @property
+    def reached_rank(self) -> bool:
+        return self._outcome is Outcome.ENGINE_DEAD or (bool(self._attempt.group) and self._outcome not in _NOT_TAKEN)
+
+    @property
+    def _began_in_outage(self) -> bool:
+        state = self._attempt.state
+        return state is not None and not state["groups"] and not self.reached_rank
+
+    @property
+    def _expects_sign(self) -> bool:
+        if self._outcome in _NOT_TAKEN:
+            return False
+        if self._context.updates.health is ClusterHealth.UNKNOWN:
+            return self._outcome is Outcome.RANK_ERROR
+        return not (self._began_in_outage and self._context.updates.health is ClusterHealth.DOWN)
+
+    def _is_early(self, was_interrupted: bool) -> bool:
+        """Return whether the attempt has failed before it has shown that the request is harmless."""
+        if self._outcome in TIMEOUTS:
+            return False
+        if self._client.is_stream:
+            return self._attempt.stream.events < PROOF_EVENTS
+        return was_interrupted or self._failed_at - self._attempt.began_at < START_S
+
+    async def _examine_early_failure(self, batch_size: int) -> None:
+        quarantine = self._context.quarantine
+        fingerprint = self._client.fingerprint
+        quarantine.escalate(fingerprint, QuarantineState.HELD, 2 * CRASH_REPORT_S)
+        await self._await_sign(CRASH_REPORT_S if self._is_removal_certain else SLOW_REMOVAL_S)
+        await self._context.updates.wait_until(self._are_causes_known, CRASH_REPORT_S)
+        if crash := self._find_crash():
+            state = choose_state_after_crash(batch_size)
+            quarantine.escalate(fingerprint, state, self._context.settings.refuse_for)
+            if state is QuarantineState.BLOCKED:
+                self._report_blocked_request(crash)
+        quarantine.release(fingerprint, QuarantineState.HELD)
+
+    @property
+    def _is_removal_certain(self) -> bool:
+        state = self._attempt.state
+        return self._outcome is Outcome.ENGINE_DEAD and state is not None and self._attempt.group in state["groups"]
+
+    async def _await_sign(self, patience_s: float) -> None:
+        left_s = self._failed_at + patience_s - time.monotonic()
+        await self._context.updates.wait_until(lambda: self.list_removals() or self._rank_answers(), left_s)
+
+    def _rank_answers(self) -> bool:
+        if self._outcome is Outcome.ENGINE_DEAD:
+            return False
+        return self._context.answers.have_all_answered(self._attempt.possible_ranks, since=self._failed_at)
+
+    def _are_causes_known(self) -> bool:
+        return all(removal["cause"] != "unknown" for removal in self.list_removals())
+
+    def _list_blamable_removals(self) -> list[RemovedBackend]:
+        """List the removals that this attempt may have caused."""
+        return [removal for removal in self.list_removals() if removal["group"] != self._dying_group]
+
+    def _find_crash(self) -> RemovedBackend | None:
+        return next((removal for removal in self._list_blamable_removals() if removal["cause"] == "raised"), None)
+
+    def _find_removal_cause(self) -> RemovalCause | None:
+        if not self.list_removals():
+            return None
+        if self._attempt.stream.events >= PROOF_EVENTS:
+            return "other"
+        if self._find_crash():
+            return "raised"
+        return next((removal["cause"] for removal in self._list_blamable_removals()), "other")
+
+    def _report_blocked_request(self, crash: RemovedBackend) -> None:
+        client = self._client
+        request = BlockedRequest(
+            fingerprint=client.fingerprint,
+            request_id=get_request_id(client.request, client.fingerprint),
+            client=client.request.remote or "",
+            incident=crash["incident"],
+        )
+        self._context.blocked_requests.append((time.monotonic(), request))

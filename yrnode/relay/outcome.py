@@ -1,0 +1,53 @@
+"""How one attempt has failed, as far as the relay can see without the daemon."""
+
+from __future__ import annotations
+
+from enum import Enum
+from http import HTTPStatus
+
+from yrnode.relay.rank import marks
+
+_ENGINE_DEAD_MESSAGES = (
+    b"EngineCore encountered an issue",
+    b"The server had an error while processing your request.",  # since vLLM 0.35
+)
+_ENGINE_RECOVERS_MESSAGE = b"The engine has faulted"
+
+
+class Outcome(Enum):
+    """The end of an attempt that has given no complete answer. The values appear in errors and in the log."""
+
+    UNAVAILABLE = "no rank was available"
+    BUSY = "the rank was busy"
+    RESET = "the answer broke off"
+    ENGINE_DEAD = "the engine has died"
+    RANK_ERROR = "the rank answered with an error"
+    ROUTER_ERROR = "the router answered with an error"
+    REPLAY_REJECTED = "the rank did not continue the stream"
+    ROUTER_TIMEOUT = "the answer outlasted the router's timeout; raise router.args.request-timeout-secs"
+    GATEWAY_TIMEOUT = "the answer outlasted a timeout between the relay and the rank"
+    IDLE_TIMEOUT = "the rank sent no event within the timeout router.relay.max_wait"
+
+
+ERRORS = frozenset({Outcome.RANK_ERROR, Outcome.ROUTER_ERROR})
+TIMEOUTS = frozenset({Outcome.ROUTER_TIMEOUT, Outcome.GATEWAY_TIMEOUT, Outcome.IDLE_TIMEOUT})
+
+
+def is_retriable(status: int) -> bool:
+    """Return whether another attempt may get a better answer than one with this status."""
+    return status == HTTPStatus.TOO_MANY_REQUESTS or (status >= 500 and status != HTTPStatus.NOT_IMPLEMENTED)
+
+
+def classify_error(status: int, body: bytes, *, is_direct: bool) -> Outcome:
+    """Classify a retriable response or error event. `is_direct`: there was no router in front of the rank."""
+    # The errors of routers have other forms than those of vLLM.
+    is_from_rank = is_direct or marks.is_server_error(b"data:" + body)
+    if any(message in body for message in _ENGINE_DEAD_MESSAGES):
+        return Outcome.ENGINE_DEAD
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
+        return Outcome.BUSY
+    if status == HTTPStatus.SERVICE_UNAVAILABLE:
+        return Outcome.BUSY if is_from_rank and _ENGINE_RECOVERS_MESSAGE not in body else Outcome.UNAVAILABLE
+    if status == HTTPStatus.GATEWAY_TIMEOUT:
+        return Outcome.GATEWAY_TIMEOUT
+    return Outcome.RANK_ERROR if is_from_rank else Outcome.ROUTER_ERROR

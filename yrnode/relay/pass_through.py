@@ -1,0 +1,54 @@
+"""Pass on a request that never waits and is received at most once: any but inference, and the daemon's tests."""
+
+from __future__ import annotations
+
+import time
+
+from aiohttp import web
+
+from yrnode.relay.client import RelayClient
+from yrnode.relay.context import RelayContext
+from yrnode.relay.errors import RelayError
+from yrnode.relay.messages import NO_ROUTER
+from yrnode.relay.rank_answers import list_possible_ranks
+from yrnode.relay.rank_choice import Target
+from yrnode.relay.request_log import is_test_request
+from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, open_upstream
+
+
+async def pass_through(context: RelayContext, client: RelayClient) -> web.StreamResponse:
+    try:
+        await _send_to_reachable_target(context, client)
+    except RelayError as e:
+        context.log.record_request(client.request, "lost" if e.status == 502 else "refused", e.status, e.code)
+        if not client.response.prepared:
+            return e.create_response(client.request.path)
+        client.cut_off()
+    return client.response
+
+
+async def _send_to_reachable_target(context: RelayContext, client: RelayClient) -> None:
+    balancer = context.balancer
+    unreachable: list[Target] = []
+    while (target := balancer.choose(client.demand, client.access, unreachable)) and target not in unreachable:
+        try:
+            with balancer.count_load(target):
+                return await _copy_answer(context, client, target)
+        except CONNECT_ERRORS:
+            unreachable.append(target)
+        except TRANSFER_ERRORS:
+            raise RelayError(502, "no_answer", f"the {'rank' if target.group else 'router'} gave no answer") from None
+    is_router = target is not None and not target.group
+    raise RelayError(503, NO_ROUTER, "the router does not run" if is_router else "no rank is available")
+
+
+async def _copy_answer(context: RelayContext, client: RelayClient, target: Target) -> None:
+    sent_at = time.monotonic()
+    async with open_upstream(context.http, client, target) as upstream:
+        if upstream.status == 200 and client.request.method == "POST" and is_test_request(client.request):
+            context.answers.record_answer(list_possible_ranks(target, "", context.updates.state), sent_at)
+        client.take_headers(upstream.status, upstream.headers)
+        client.response.content_length = upstream.content_length
+        await client.response.prepare(client.request)
+        async for data in upstream.content.iter_any():
+            await client.write(data)

@@ -1,0 +1,86 @@
+"""Decide what follows a failed attempt. This module is pure.
+
+Example: a request with a dead image link arrives while one of two replicas is full, and the other one is killed.
+
+    attempt   outcome      what follows it                 cause          decision
+    1, blue   BUSY                                         OVERLOAD       wait
+    2, green  RESET        the daemon removes green        INTERRUPTION   replay
+    3, blue   RANK_ERROR   blue answers another request    BAD_REQUEST    retry
+    4, blue   RANK_ERROR   blue answers another request    BAD_REQUEST    pass the error on
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from yrnode.relay.failure_cause import FailureCause
+
+
+class RetryDecision(Enum):
+    WAIT = auto()  # no rank has worked on the request: send it again after a backoff
+    REPLAY = auto()  # its rank has failed: send it again, but not together with too many others
+    RETRY = auto()  # the request itself may be at fault: send it again when the retry budget allows
+    PASS_ON = auto()  # give the client the error of the last attempt
+    REFUSE = auto()  # give the client an error of the relay
+
+
+@dataclass(frozen=True)
+class _Rule:
+    decision: RetryDecision
+    max_failures: float = math.inf
+    """Give up after this many failures with the cause. `max_wait` limits the causes that have no number."""
+
+
+_RULES = {
+    FailureCause.OUTAGE: _Rule(RetryDecision.WAIT),
+    FailureCause.OVERLOAD: _Rule(RetryDecision.WAIT),
+    FailureCause.CRASH: _Rule(RetryDecision.REPLAY, max_failures=3),
+    FailureCause.HANG: _Rule(RetryDecision.REPLAY, max_failures=3),
+    FailureCause.INTERRUPTION: _Rule(RetryDecision.REPLAY, max_failures=10),
+    FailureCause.TIMEOUT: _Rule(RetryDecision.REFUSE),
+    FailureCause.BAD_REQUEST: _Rule(RetryDecision.RETRY, max_failures=2),
+    FailureCause.INCOMPATIBLE_RANK: _Rule(RetryDecision.RETRY, max_failures=10),
+    FailureCause.POSSIBLE_FAULT: _Rule(RetryDecision.RETRY),
+    FailureCause.UNEXPLAINED: _Rule(RetryDecision.RETRY, max_failures=5),
+}
+
+
+@dataclass
+class RetryHistory:
+    """What has happened to a request since its last progress."""
+
+    failures: Counter[FailureCause] = field(default_factory=Counter)
+    was_in_batch: bool = False
+    """It was sent together with other suspects."""
+
+    @property
+    def retries(self) -> int:
+        """How often it was sent again, not counting waits and replays."""
+        return sum(count for cause, count in self.failures.items() if _RULES[cause].decision is RetryDecision.RETRY)
+
+
+def decide_retry(cause: FailureCause, history: RetryHistory, *, can_continue: bool, has_error: bool) -> RetryDecision:
+    """Return what follows a failure that is not in the history yet.
+
+    `can_continue`: another attempt could complete what the client has received. `has_error`: the attempt has ended
+    with an error that the client may see.
+    """
+    if not can_continue:
+        return RetryDecision.REFUSE
+    rule = _RULES[cause]
+    if _count_earlier_failures(cause, history) + 1 < rule.max_failures:
+        return rule.decision
+    return RetryDecision.PASS_ON if has_error else RetryDecision.REFUSE
+
+
+def _count_earlier_failures(cause: FailureCause, history: RetryHistory) -> int:
+    if cause is FailureCause.BAD_REQUEST:
+        # It also explains the errors whose cause was still open.
+        return history.retries
+    if cause is FailureCause.CRASH and history.was_in_batch:
+        # A search by batches takes one more crash, which the other suspects have to survive.
+        return history.failures[cause] - 1
+    return history.failures[cause]

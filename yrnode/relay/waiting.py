@@ -1,0 +1,63 @@
+"""Count a request while it waits for a rank, and limit its wait."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable
+
+from yrnode.relay.context import RelayContext
+from yrnode.relay.errors import RelayError
+
+SUBSTITUTE_WAIT_S = 60.0
+"""A client waits no longer for this node's router while another one serves."""
+OVERLOAD_AFTER_S = 2.0
+"""A shorter wait for a busy rank is not reported."""
+OVERLOAD_LASTS_S = 10.0
+
+
+class RequestWait:
+    """The wait of one request, from a failure until its next progress.
+
+    It keeps its place during further attempts, or new requests would take it and exceed `max_waiting`.
+    """
+
+    def __init__(self, context: RelayContext) -> None:
+        self._context = context
+        self._waited_s = 0.0
+        self._is_admitted = False
+
+    @property
+    def left_s(self) -> float:
+        return self._context.settings.max_wait - self._waited_s
+
+    def check_admission(self) -> None:
+        """Raise RelayError if the client should rather try again, perhaps at another relay."""
+        context = self._context
+        others = len(context.waiting) - (self in context.waiting)
+        if not self._is_admitted and others >= context.settings.divide(context.settings.max_waiting):
+            raise RelayError(503, "too_many_waiting", "too many requests wait for a rank")
+        if min(self._waited_s, context.updates.measure_bypassed_s()) > SUBSTITUTE_WAIT_S:
+            raise RelayError(503, "wait_exceeded", "this router does not work, but another one does")
+        self._is_admitted = True
+
+    async def wait_for(self, step: Awaitable[object]) -> None:
+        """Wait for the step, and raise RelayError when all steps together have taken `max_wait`."""
+        self._context.waiting.add(self)
+        began_at = time.monotonic()
+        try:
+            await asyncio.wait_for(step, self.left_s)
+        except asyncio.TimeoutError:
+            max_wait = self._context.settings.max_wait
+            raise RelayError(503, "wait_exceeded", f"no rank took the request in {max_wait:g} s") from None
+        finally:
+            self._waited_s += time.monotonic() - began_at
+
+    def record_busy_rank(self, retry_after_s: float) -> None:
+        """Report an overload to the daemon if the wait has become long."""
+        if self._waited_s + retry_after_s >= OVERLOAD_AFTER_S:
+            self._context.overloaded_until = time.monotonic() + OVERLOAD_LASTS_S + 2 * retry_after_s
+
+    def end(self) -> None:
+        self._context.waiting.discard(self)
+        self._waited_s = 0.0
