@@ -256,7 +256,7 @@ async def test_an_unknown_role_is_rejected(lab: ProxyWithServers) -> None:
 
 
 async def test_a_replica_gets_both_roles_and_returns_only_to_an_old_proxy_that_is_busy(lab: ProxyWithServers) -> None:
-    client = ReplicaAscendProxy(lab.http, lab.url)
+    client = ReplicaAscendProxy(lab.http, lab.url, own_urls=[backend.url for backend in lab.routes])
     assert not await client.list_backends(20.0)
     for backend in lab.routes:
         await client.remove_backend(backend, 20.0)

@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import contextlib
 import json
+import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from aiohttp import web
 
 ISOLATED = 1e15
 TRANSFER = "kv_transfer_params"
+OWN_KEY = {"Authorization": f"Bearer {os.environ.get('OPENAI_API_KEY')}"}
 
 
 def key_of(server: str) -> str:
@@ -113,7 +115,7 @@ class Proxy:
     async def _answers(self, server: str) -> bool:
         with contextlib.suppress(aiohttp.ClientError, asyncio.TimeoutError):
             url = f"http://{server}/v1/models"
-            async with aiohttp.request("GET", url, timeout=aiohttp.ClientTimeout(5)) as answer:
+            async with aiohttp.request("GET", url, headers=OWN_KEY, timeout=aiohttp.ClientTimeout(5)) as answer:
                 return answer.status == 200
         return False
 
@@ -151,7 +153,7 @@ class Proxy:
         try:
             async with (
                 aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()) as http,
-                http.post(f"http://{pool.servers[key]}{path}", json=body) as answer,
+                http.post(f"http://{pool.servers[key]}{path}", json=body, headers=OWN_KEY) as answer,
             ):
                 return await answer.read() if answer.status == 200 else None
         except aiohttp.ClientError:

@@ -377,6 +377,8 @@ class NodeView:
     requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()
     """The last readings, oldest first: their time, and the count of each group that was known. Only shown."""
     # RelayLink
+    has_outdated_router: bool = False
+    """The router behind this node's relay sends an API key that a group no longer accepts."""
     delivered_backends: frozenset[str] | None = None
     """The URLs of the `relay_backends` that the relay has last received from this daemon."""
     relay_counts: RelayCounts | None = None

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Mapping
 from yrnode.relay.messages import NO_KEY, AccessRules, GroupKeys
 
 CHANGE_WINDOW_S = 10.0
-"""A rank with the previous key may still get requests for a moment after the rollout of its group has begun."""
+"""A rank or a router with the previous key may still get requests for a moment after its rollout has begun."""
 ModelNames = frozenset[str]
 """All names of one model."""
 
@@ -32,7 +32,8 @@ class KeyRing:
 
     def update(self, rules: AccessRules) -> None:
         groups = {name: _keep_running_keys(self.groups.get(name, new), new) for name, new in rules["groups"].items()}
-        if any(self.groups.get(name, new)["keys"] != new["keys"] for name, new in groups.items()):
+        has_new_keys = any(self.groups.get(name, new)["keys"] != new["keys"] for name, new in groups.items())
+        if has_new_keys or self.has_outdated_router != rules["has_outdated_router"]:
             self._changed_at = time.monotonic()
         self.groups = groups
         self.has_outdated_router = rules["has_outdated_router"]
@@ -73,4 +74,5 @@ def _keep_running_keys(known: GroupKeys, reported: GroupKeys) -> GroupKeys:
         return known if known["generation"] else reported
     if known["generation"] != reported["generation"]:
         return reported
-    return {**reported, "keys": list(dict.fromkeys((*known["keys"], *reported["keys"])))}
+    added = [key for key in reported["keys"] if key not in (NO_KEY, *known["keys"])]
+    return {**reported, "keys": known["keys"] + added}

@@ -69,7 +69,7 @@ from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.components import etcd_nodes, phase
 from yrnode.policy.ranks.rank_faults import has_sleeping_rank
-from yrnode.policy.routing.route import lacks_group, list_routes
+from yrnode.policy.routing.route import lacks_group, list_tested_routes
 from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
@@ -314,7 +314,7 @@ def _create_check_context(
     node: _Node, http: aiohttp.ClientSession, etcd_monitor: EtcdMonitor, metrics: Metrics
 ) -> CheckContext:
     router = RouterContext(
-        list_routes=lambda: list_routes(node.state.create_snapshot(time.monotonic())),
+        list_routes=lambda: list_tested_routes(node.state.create_snapshot(time.monotonic())),
         lacks_group=lambda: lacks_group(node.state.create_snapshot(time.monotonic())),
     )
     shared = {

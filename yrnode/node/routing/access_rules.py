@@ -40,7 +40,11 @@ def _describe_group(name: str, cluster: Cluster, of_router: RenderedRevision, sn
     record = get_group_record(name, snapshot)
     revision = revisions.assigned.get(name, "")
     running = revisions.rendered.get(revision)
-    next_keys = revisions.rendered[revisions.current].api_keys.get(name, ())
+    models = collect_served_names(cluster.groups[name])
+    current = revisions.rendered[revisions.current]
+    # The key for another model must not open the one that the group still serves.
+    keeps_model = name in current.layouts and not models.isdisjoint(current.layouts[name].served_names)
+    next_keys = current.api_keys.get(name, ()) if keeps_model else ()
     if record is not None and running is not None and name in running.api_keys:
         keys = running.api_keys[name]
         generation = f"{record.generation} {revision}"
@@ -49,7 +53,7 @@ def _describe_group(name: str, cluster: Cluster, of_router: RenderedRevision, sn
         keys = (*of_router.api_keys.get(name, ()), *next_keys)
         generation = ""
     return {
-        "models": sorted(collect_served_names(cluster.groups[name])),
+        "models": sorted(models),
         "keys": list(dict.fromkeys(keys)) or [NO_KEY],
         "next_keys": list(next_keys),
         "generation": generation,

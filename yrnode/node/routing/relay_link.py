@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from yrnode.config.cluster import Cluster
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
+from yrnode.model.layout import ROUTER
 from yrnode.model.snapshot import Failure
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.node.findings import record_findings
@@ -32,10 +33,12 @@ class RelayLink:
 
     def build_relay_state(self) -> RelayClusterState:
         snapshot = self.state.create_snapshot(time.monotonic())
+        rules = build_access_rules(self.get_cluster(), snapshot)
+        self._record_router_key(is_outdated=rules is not None and rules["has_outdated_router"])
         return {
             **build_relay_state(snapshot),
             **build_routes(self.get_cluster(), snapshot.relay_backends),
-            "access": build_access_rules(self.get_cluster(), snapshot),
+            "access": rules,
         }
 
     def record_delivery(self, delivered: RelayClusterState | None) -> None:
@@ -46,9 +49,20 @@ class RelayLink:
             self.state.delivered_backends = urls
             self.state.wake.set()
 
+    def _record_router_key(self, *, is_outdated: bool) -> None:
+        """A rollout does not wait until a router with a problem takes a group, so it reaches the router's step."""
+        if is_outdated != self.state.has_outdated_router:
+            self.state.has_outdated_router = is_outdated
+            cause = Cause(Reason.DEGRADED, "has another API key than a group until yrnode rollout ends", "", ROUTER)
+            found = {ROUTER: Failure(time.monotonic(), cause)} if is_outdated else {}
+            record_findings(self.state, self.events, "router key", found)
+            self.state.wake.set()
+
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
         """Those of all processes. There are none after the end of the relay."""
         state = self.state
+        if not reports:
+            self._record_router_key(is_outdated=False)
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
         found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
         if (requests := tuple(found[-MAX_PUBLISHED:])) != state.deadly_requests:

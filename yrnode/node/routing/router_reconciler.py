@@ -167,7 +167,9 @@ class RouterReconciler:
             return RECONCILE_PERIOD_S
         if router.instance != self._instance:
             self._reset_observed_state(router.instance)
-        if client is None:
+        # The relay bypasses a router that has an earlier key than the replicas.
+        is_bypassed = self._node_state.has_outdated_router and not self._node_state.router_layout.decode
+        if client is None or is_bypassed:
             self._report_relay_backends()
             return RECONCILE_PERIOD_S
         return await self._change_backends(client, router)

@@ -47,8 +47,9 @@ def is_ready(registration: NodeRegistration) -> bool:
 
 
 def is_about_router(problem: Problem) -> bool:
-    """Or about its relay, which works while it refuses a request."""
-    return problem.cause.component in (ROUTER, RELAY) and problem.cause.reason is not Reason.DEADLY_REQUEST
+    """Whether the problem may keep the router or its relay from working."""
+    still_works = problem.cause.reason in (Reason.DEADLY_REQUEST, Reason.FOREIGN_BACKEND)
+    return problem.cause.component in (ROUTER, RELAY) and not still_works
 
 
 def should_run(registration: NodeRegistration) -> bool:

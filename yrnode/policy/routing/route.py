@@ -23,6 +23,11 @@ def find_route(snapshot: Snapshot) -> RequestRoute | None:
     return next(iter(list_routes(snapshot)), None)
 
 
+def list_tested_routes(snapshot: Snapshot) -> list[RequestRoute]:
+    """A router with an earlier API key would fail its test, and no restart would help."""
+    return [] if snapshot.has_outdated_router else list_routes(snapshot)
+
+
 def list_routes(snapshot: Snapshot) -> list[RequestRoute]:
     """Return one for each model that this node's router can serve."""
     router = snapshot.components.get(ROUTER)
