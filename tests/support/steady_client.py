@@ -23,9 +23,17 @@ class SteadyClient:
     """
 
     def __init__(
-        self, url: str, model: str = "demo", stream_tokens: int = 40, prefix: str = "", period_s: float = PERIOD_S
+        self,
+        url: str,
+        model: str = "demo",
+        stream_tokens: int = 40,
+        prefix: str = "",
+        period_s: float = PERIOD_S,
+        *,
+        key: str = "",
     ) -> None:
         self._url, self._model, self._stream_tokens = f"{url}/v1/completions", model, stream_tokens
+        self._headers = {"Authorization": f"Bearer {key}"} if key else {}
         self._prefix = prefix
         self._period_s = period_s
         self.sent = self.completed = 0
@@ -66,7 +74,7 @@ class SteadyClient:
             "stream": stream,
         }
         try:
-            async with http.post(self._url, json=body) as answer:
+            async with http.post(self._url, json=body, headers=self._headers) as answer:
                 errors = self.cut if answer.status == 200 else self.failed
                 text = await answer.text()
             if answer.status == 200 and is_complete(text, stream):

@@ -29,7 +29,7 @@ def test_the_upgrade_restarts_nothing_and_the_status_asks_for_a_restart_of_the_r
             # The second daemon reads what the first one of this version has saved.
             for _ in range(2):
                 node.upgrade()
-                assert list_notices(node) == [("router-breaker", ["yrnode restart router"])]
+                assert list_notices(node) == [("router-breaker", ["yrnode restart router"]), ("open-entry", [])]
             assert "yrnode restart router" in node.cli("status").stdout
             assert "no change" in run_command(node, "apply", "--rollout")
             assert not any(target["pending"] for target in node.status()["config"]["targets"])
@@ -41,6 +41,6 @@ def test_the_upgrade_restarts_nothing_and_the_status_asks_for_a_restart_of_the_r
             node.wait_members(blue="in", green="in")
         client.assert_nothing_lost()
         assert [name for name, pid in node.pids().items() if pid != pids[name]] == ["router"]
-        assert list_notices(node) == []
+        assert list_notices(node) == [("open-entry", [])]
         node.upgrade()
-        assert list_notices(node) == []
+        assert list_notices(node) == [("open-entry", [])]

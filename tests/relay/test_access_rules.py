@@ -1,0 +1,179 @@
+"""What the cluster file and the state of the cluster mean for the guard of the entry."""
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from tests.node.revisions.two_revisions import RENDERER, TwoRevisions, load
+from yrnode.api.config_status import build_config_status
+from yrnode.compat.migration.state_dir import BACKUP_DIR
+from yrnode.config.fixed_keys import merge_current_keys
+from yrnode.model.cluster import NodeRegistration
+from yrnode.model.errors import UsageError
+from yrnode.model.redaction import Redactor
+from yrnode.model.revision import Revision, RolloutState
+from yrnode.model.routing import RouterStatus
+from yrnode.model.versions import FOURTH_VERSION, ClusterVersion
+from yrnode.node.findings import record_foreign_backends
+from yrnode.node.revisions.files import RevisionFiles
+from yrnode.node.revisions.startup import guards_by_default
+from yrnode.node.routing.access_rules import build_access_rules
+from yrnode.programs.base.preflight.finding import PreflightContext
+from yrnode.programs.router.preflight_entry import check_entry
+from yrnode.programs.specs import build_specs
+from yrnode.relay.messages import NO_KEY
+from yrnode.store import codec
+
+RELAY = {"router.relay": True}
+OLD = {**RELAY, "env.VLLM_API_KEY": "old"}
+NEW = {"env.VLLM_API_KEY": "new"}
+PROXY = {"router.kind": "ascend-proxy", "router.script": "/proxy.py"}
+STAGES = {"router.groups": None, "router.prefill": "blue", "router.decode": "green"}
+
+
+def in_both_groups(key, value):
+    return {f"groups.{name}.{key}": value for name in ("blue", "green")}
+
+
+def read_rules(two):
+    old, new = two.loaded
+    return build_access_rules(merge_current_keys(old.cluster, new.cluster), two.create_snapshot())
+
+
+def read_keys(two):
+    return {name: (group["keys"], group["next_keys"]) for name, group in read_rules(two)["groups"].items()}
+
+
+def list_warnings(loaded, *, is_new=True):
+    host = RENDERER.create_host(loaded, loaded.cluster)
+    findings = check_entry(PreflightContext(host, build_specs(host), False), guards_by_default=is_new)
+    return [finding.message for finding in findings]
+
+
+@pytest.mark.parametrize(
+    ("edits", "keys"),
+    [
+        (RELAY, [NO_KEY]),
+        (OLD, ["old"]),
+        (OLD | in_both_groups("args.api-key", ["a", "b"]), ["a", "b"]),
+        (OLD | in_both_groups("args.api-key", False), ["old"]),
+        (RELAY | STAGES | {"groups.blue.env.VLLM_API_KEY": "of-prefill"}, ["of-prefill"]),
+    ],
+)
+def test_the_relay_demands_the_keys_of_the_ranks(edits, keys):
+    assert read_rules(TwoRevisions({}, edits))["groups"]["green"]["keys"] == keys
+
+
+@pytest.mark.parametrize("router", [{}, PROXY])
+def test_each_group_has_the_key_of_its_revision(router):
+    two = TwoRevisions(NEW, OLD | router)
+    assert not read_rules(two)["has_outdated_router"]
+    two.run({"green": RolloutState(two.new)})
+    assert read_keys(two) == {"blue": (["old"], ["new"]), "green": (["new"], ["new"])}
+    assert read_rules(two)["has_outdated_router"] == (router == PROXY)
+    assert two.state.revisions.keeps_relay(two.old, two.new)
+
+
+def test_the_key_of_the_next_model_does_not_open_the_present_one():
+    two = TwoRevisions(NEW | in_both_groups("args.served-model-name", "next"), OLD)
+    assert read_keys(two)["blue"] == (["old"], [])
+
+
+def test_a_failed_script_does_not_open_the_entry():
+    two = TwoRevisions({}, RELAY)
+    failed = RENDERER.render_revision(replace(two.loaded[0], error="key.sh failed"), two.loaded[1])
+    two.state.revisions = replace(two.state.revisions, rendered={**two.state.revisions.rendered, two.old: failed})
+    assert read_rules(two) is None
+
+
+def test_an_address_counts_only_until_all_nodes_are_upgraded():
+    two = TwoRevisions({}, OLD)
+    assert read_rules(two)["node_addresses"] == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+    two.state.cluster_version = ClusterVersion(FOURTH_VERSION)
+    assert read_rules(two)["node_addresses"] == []
+
+
+def test_the_credential_of_a_node_is_redacted():
+    stored = codec.encode(NodeRegistration("a", secret="0123abcd" * 4)).decode()
+    assert "0123abcd" in stored
+    assert "0123abcd" not in Redactor()(stored)
+
+
+@pytest.mark.parametrize(
+    ("is_new", "edits", "is_guarded", "warns"),
+    [
+        (True, {}, True, False),
+        (True, {"router.guard": False}, False, False),
+        (False, {}, False, True),
+        (False, {"router.guard": True}, True, False),
+        (False, {"router.guard": False}, False, False),
+    ],
+)
+def test_an_entry_that_was_open_stays_so_with_a_warning(is_new, edits, is_guarded, warns):
+    two = TwoRevisions({}, OLD | edits)
+    current = replace(two.loaded[1], revision=replace(two.loaded[1].revision, guards_entry=is_new))
+    rendered = {each.revision.id: RENDERER.render_revision(each, current) for each in two.loaded}
+    two.state.revisions = replace(two.state.revisions, rendered=rendered)
+    assert read_rules(two)["is_guarded"] == is_guarded
+    assert [n["kind"] for n in build_config_status(two.create_snapshot())["notices"]] == ["open-entry"] * warns
+    assert len(list_warnings(current, is_new=is_new)) == warns
+
+
+def test_the_state_of_a_node_shows_whether_its_cluster_is_new(tmp_path):
+    (tmp_path / "first format" / BACKUP_DIR).mkdir(parents=True)
+    RevisionFiles(tmp_path / "earlier").save_text(Revision(1, ""))
+    RevisionFiles(tmp_path / "guarded").save_text(Revision(1, "", guards_entry=True))
+    names = ("first format", "earlier", "guarded", "empty")
+    assert [name for name in names if guards_by_default(tmp_path / name)] == ["guarded", "empty"]
+
+
+def test_the_guard_needs_a_new_relay_and_further_paths_need_nothing():
+    two = TwoRevisions({"router.guard": True}, OLD)
+    assert not two.state.revisions.keeps_relay(two.old, two.new)
+    two = TwoRevisions({"router.paths": ["/metrics", "/docs/*"]}, OLD)
+    assert not two.state.revisions.is_different("router", two.old, two.new)
+    assert read_rules(two)["further_paths"] == ["/metrics", "/docs/*"]
+
+
+@pytest.mark.parametrize(
+    ("edits", "text"),
+    [
+        ({"router.guard": True}, "add relay: true"),
+        ({"router.paths": ["/metrics"]}, "add relay: true"),
+        *(({**RELAY, "router.paths": [path]}, "no plain path") for path in ("metrics", "/a/../b", "/a?b", "/a b")),
+        ({**RELAY, "router.paths": ["/workers"]}, "only nodes"),
+    ],
+)
+def test_what_is_rejected(edits, text):
+    with pytest.raises(UsageError, match=text):
+        load(1, edits)
+
+
+def test_a_key_stands_on_no_command_line():
+    loaded = load(1, OLD, PROXY, in_both_groups("args.api-key", "sesame"))
+    specs = {spec.name: spec for spec in RENDERER.render_revision(loaded, loaded).specs}
+    assert [name for name, spec in specs.items() if "sesame" in " ".join(spec.argv)] == []
+    assert specs["rank/blue/0"].env["VLLM_API_KEY"] == specs["router"].env["OPENAI_API_KEY"] == "sesame"
+
+
+@pytest.mark.parametrize(
+    ("edits", "text"),
+    [
+        (NEW, "the entry is open"),
+        (RELAY | in_both_groups("args.api-key", ["a", "b"]), "command line of rank/blue/0"),
+        (RELAY | {"router.args.api-key": "a"}, "command line of router"),
+    ],
+)
+def test_check_warns_of_a_key_that_does_not_protect(edits, text):
+    (warning,) = list_warnings(load(1, edits))
+    assert text in warning
+
+
+async def test_a_foreign_backend_is_a_problem_while_the_router_has_it():
+    state = TwoRevisions({}).state
+    for urls in (("http://10.9.9.9:1",), ()):
+        state.router = RouterStatus("vllm-router", "", {}, urls)
+        await record_foreign_backends(state, Mock())
+        messages = [found.cause.message for found in state.findings["foreign backends"].values()]
+        assert messages == [f"has a backend that yrnode has not added: {url}" for url in urls]
