@@ -56,7 +56,7 @@ async def test_what_is_no_inference_passes_once_and_unchanged():
                 relay.url + path, data=b'{"background":  true}', headers={"X-Own": "2"}
             ) as answer:
                 assert (answer.status, answer.headers["X-Answer"], await answer.read()) == (500, "1", b"\xff")
-        assert seen == [(path, "2", b'{"background":  true}') for path in paths]
+        assert seen == [(path.replace("%2F", "/"), "2", b'{"background":  true}') for path in paths]
         assert await relay.read_counts() == RelayCounts()
 
 

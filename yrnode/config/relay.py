@@ -27,7 +27,7 @@ class Relay(Model):
     """The process in front of each router that lets requests wait, and streams continue."""
 
     max_wait: PositiveDuration = Field(default="20m", validate_default=True)
-    """How long a request waits for a rank."""
+    """How long a request waits for a rank, and a stream for its next event."""
     max_waiting: _Count = 1024
     """How many requests may wait. A stream that has begun always may."""
     max_bytes: _Bytes = Field(default="1GB", validate_default=True)

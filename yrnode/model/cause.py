@@ -86,6 +86,7 @@ class Reason(OpenEnum):
     IDLE_REPLICA = "idle-replica"  # without requests, while a replica has a queue
     DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
     FOREIGN_BACKEND = "foreign-backend"  # the router has a backend that yrnode has not added
+    OVERLOAD = "overload"  # requests wait in a relay, because the ranks have no room
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
 
@@ -106,6 +107,7 @@ REASON_SUBSTITUTES = {
     Reason.LOGGED_ERROR: Reason.CHECK_WARNING,
     Reason.SLOW_REPLICA: Reason.CHECK_WARNING,
     Reason.IDLE_REPLICA: Reason.CHECK_WARNING,
+    Reason.OVERLOAD: Reason.CHECK_WARNING,
     Reason.DEADLY_REQUEST: Reason.CHECK_WARNING,
     Reason.FOREIGN_BACKEND: Reason.CHECK_WARNING,
     Reason.NOTIFY_FAILED: Reason.CHECK_WARNING,

@@ -77,3 +77,5 @@ class RequestRoute:
     answering: tuple[str, ...]
     generation: int
     clients_succeed: bool = field(default=False, compare=False)
+    is_overloaded: bool = field(default=False, compare=False)
+    """The ranks have no room for the relay's requests, and none of them has a fault."""

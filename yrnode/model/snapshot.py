@@ -382,6 +382,8 @@ class NodeView:
     delivered_backends: frozenset[str] | None = None
     """The URLs of the `relay_backends` that the relay has last received from this daemon."""
     relay_counts: RelayCounts | None = None
+    is_overloaded: bool = False
+    """Requests wait in this node's relay, because the ranks have no room."""
     deadly_requests: tuple[DeadlyRequest, ...] = ()
     """Those that this node's relay has found."""
     # DirectoryMonitor

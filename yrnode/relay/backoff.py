@@ -11,6 +11,7 @@ from yrnode.relay.rank_choice import Target
 BASE_INTERVAL_S = 0.1
 MAX_INTERVAL_S = 4.0
 MAX_RETRY_AFTER_S = 60.0
+_JITTER = random.SystemRandom()
 
 
 class RequestBackoff:
@@ -29,8 +30,8 @@ class RequestBackoff:
         """Return when the next attempt is due. The target is None if there was no rank to choose."""
         interval_s = self._intervals_s.pop(target, BASE_INTERVAL_S)
         self._intervals_s[target] = min(2 * interval_s, MAX_INTERVAL_S)
-        self._closed_until[target] = now + retry_after_s * random.uniform(1.0, 1.5)
-        return now + interval_s * random.uniform(0.5, 1.0)
+        self._closed_until[target] = now + retry_after_s * _JITTER.uniform(1.0, 1.5)
+        return now + interval_s * _JITTER.uniform(0.5, 1.0)
 
     def is_open(self, target: Target | None, now: float) -> bool:
         """Return whether the time of the target's `Retry-After` is over."""

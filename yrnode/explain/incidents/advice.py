@@ -172,6 +172,12 @@ ADVICE = {
         "如持续如此，请检查路由选择副本的策略（如 router.args.policy）；不会因此重启。",
         _UNEVEN,
     ),
+    Reason.OVERLOAD: _watch(
+        "服务过载",
+        "add a replica, or let the ranks queue more requests; nothing restarts",
+        "如持续如此，请增加副本，或调大 rank 的排队上限；不会因此重启。",
+        "The service is overloaded",
+    ),
     Reason.DEADLY_REQUEST: _watch(
         "请求导致引擎崩溃",
         "get the request from its client, and report it to vLLM with the rank's log",

@@ -23,6 +23,9 @@ from yrnode.store import codec
 from yrnode.telemetry.events import EventLog
 
 MAX_PUBLISHED = 16
+OVERLOAD = Cause(
+    Reason.OVERLOAD, "the service is overloaded", "requests get status 429 or 503, and wait in the relay"
+)
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,7 @@ class RelayLink:
         if not reports:
             self._record_router_key(is_outdated=False)
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
+        self._record_overload(reports)
         found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
         if (requests := tuple(found[-MAX_PUBLISHED:])) != state.deadly_requests:
             state.deadly_requests = requests
@@ -72,6 +76,14 @@ class RelayLink:
             problems = {request.fingerprint: Failure(now, _explain(request, relay)) for request in requests}
             record_findings(state, self.events, "relay", problems)
             state.wake.set()
+
+    def _record_overload(self, reports: Sequence[RelayReport]) -> None:
+        is_overloaded = any(report.get("is_overloaded") for report in reports)
+        if is_overloaded != self.state.is_overloaded:
+            self.state.is_overloaded = is_overloaded
+            problems = {"overload": Failure(time.monotonic(), OVERLOAD)} if is_overloaded else {}
+            record_findings(self.state, self.events, "overload", problems)
+            self.state.wake.set()
 
 
 def _explain(request: DeadlyRequest, component: str) -> Cause:

@@ -45,7 +45,8 @@ def _create_route(groups: tuple[str, ...], snapshot: Snapshot) -> RequestRoute:
     generation = sum(get_generations(groups, snapshot).values()) + has_restarted_cache(snapshot)
     others = (node for name, node in snapshot.cluster.nodes.items() if name != snapshot.node_name)
     answered = {*list_answering_groups(snapshot), *(name for node in others for name in node.ladder.answering_groups)}
-    return RequestRoute(groups, answering, generation, not answered.isdisjoint(answering))
+    is_overloaded = snapshot.is_overloaded and not any(list_rank_faults(name, snapshot) for name in groups)
+    return RequestRoute(groups, answering, generation, not answered.isdisjoint(answering), is_overloaded)
 
 
 def lacks_group(snapshot: Snapshot) -> bool:

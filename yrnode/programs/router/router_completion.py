@@ -141,6 +141,8 @@ class RouterCompletionCheck(Check):
     async def _evaluate_answer(self, result: CheckResult, route: RequestRoute) -> CheckResult | None:
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
         busy = await self._find_busy_rank(route) if result.status is CheckStatus.FAIL else None
+        if busy and route.is_overloaded and "unavailable" in result.measurements:
+            return ok(f"the ranks are overloaded; the test got no place ({result.detail})", queued=1)
         if await self._works_for_clients(busy):
             return self._excuse(f"the test got no place ({result.detail})")
         self._working_since = None
