@@ -96,7 +96,8 @@ def test_what_bypasses_a_router(kind, models, path, fields, expected):
 
 
 def test_prefill_and_decode_are_reached_only_through_the_router():
-    assert describe_targets(create_balancer("vllm-router", ONE, has_stages=True), {"stream": None}) == "router"
+    balancer = create_balancer("vllm-router", ONE, has_stages=True)
+    assert describe_targets(balancer, {**BIG, "stream": None}) == "router"
 
 
 def test_any_rank_answers_a_get():

@@ -133,7 +133,6 @@ def create_node(edits: Edits, both: Edits = SEVERAL, routed: tuple[str, ...] = B
         (FLAG, (), ["a", "b"], True),
         ({"router.groups": ["green"]}, (), ["a", "b"], False),
         ({"router.port": 8001}, BOTH, ["a", "b"], True),
-        ({"router.relay": {"tls": {"cert": "/a.crt", "key": "/a.key"}}}, BOTH, ["a", "b"], True),
         ({"router.nodes": ["b"]}, BOTH, ["a"], False),
         ({"router.nodes": ["b"]}, (), ["a"], True),
         ({"router.nodes": ["a", "b", "c"]}, (), [], False),
@@ -147,6 +146,15 @@ def test_a_router_stops_without_an_outage_while_another_serves(
     snapshot = node.create_snapshot()
     assert [status.node for status in list_target_statuses(snapshot) if status.is_pending] == pending
     assert plan_rollout(ROUTER, snapshot, "a").has_outage is has_outage
+
+
+@pytest.mark.parametrize("had_tls", [False, True])
+def test_turning_tls_on_is_an_outage_and_other_files_are_none(had_tls: bool) -> None:
+    relay = {"tls": {"cert": "/old.crt", "key": "/old.key"}} if had_tls else True
+    edits = {"router.relay": {"tls": {"cert": "/new.crt", "key": "/new.key"}}}
+    snapshot = create_node(edits, {**SEVERAL, "router.relay": relay}).create_snapshot()
+    assert [status.node for status in list_target_statuses(snapshot) if status.is_pending] == ["a", "b"]
+    assert plan_rollout(ROUTER, snapshot, "a").has_outage is not had_tls
 
 
 @pytest.mark.parametrize(("routed", "awaited"), [((), ["router on b to become ready"]), (("green",), [])])
