@@ -177,7 +177,7 @@ class RouterReconciler:
     def _report_relay_backends(self) -> None:
         """A relay gets its whole list with each check, so no change has to be requested."""
         if (urls := self._node_state.delivered_backends) is not None:
-            self._observed.listed = urls
+            self._observed = ObservedBackends(urls)
             self._emit_changes()
             self._publish_status("")
 
