@@ -88,8 +88,13 @@ class Trial:
 
     def send_signal(self, number: int, title: str = "", component: str = "") -> None:
         """`title`: the beginning of the name of a child process."""
-        pid = self._supervisor.get_pid(self.blame(component))
-        os.kill(find_descendant(pid, title) if title else pid, number)
+        name = self.blame(component)
+        pid = self._supervisor.get_pid(name)
+        if self.deployment.specs[name].is_relay:
+            # Its first process has no requests.
+            os.killpg(pid, number)
+        else:
+            os.kill(find_descendant(pid, title) if title else pid, number)
 
     def blame(self, component: str = "") -> str:
         """Record that a component gets a fault, and return its name."""
