@@ -22,6 +22,7 @@ from yrnode.relay.messages import RemovedBackend
 from yrnode.relay.outcome import ERRORS, Outcome, classify_error, is_retriable
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.stages import require_carried_path
 from yrnode.relay.state_updates import SILENT_CAUSES
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, open_upstream
 
@@ -141,6 +142,8 @@ class RelayAttempt:
             return Outcome.UNAVAILABLE
         if self._is_replay and not is_retriable(status):
             return Outcome.REPLAY_REJECTED
+        if status == HTTPStatus.NOT_FOUND and not self._context.balancer.table.has_custom_router:
+            require_carried_path(self._context.balancer.table, client.demand)
         body = await self._hold_body(upstream)
         answer = web.Response(status=status, headers=copy_headers(upstream.headers), body=body)
         if is_retriable(status):

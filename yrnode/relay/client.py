@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hashlib
 import json
@@ -17,7 +16,6 @@ from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.rank import marks
 
-COMMENT_PERIOD_S = 1.0
 EVENT_STREAM = "text/event-stream"
 _INFERENCE = (
     *(*marks.APIS, "/count_tokens", "/generate", "/invocations", "/transcriptions", "/translations"),
@@ -82,17 +80,12 @@ class RelayClient:
         self.writes += 1
         await self.response.write(data)
 
-    async def keep_alive(self, hold_s: float) -> None:
-        """Send comments while the stream has no events."""
-        await asyncio.sleep(hold_s)
-        seen = 0
-        with contextlib.suppress(ConnectionError):
-            while self.response.content_type == EVENT_STREAM:
-                if self.writes == seen:
-                    await self.response.prepare(self.request)
-                    await self.response.write(b": waiting\n\n")
-                seen = self.writes
-                await asyncio.sleep(COMMENT_PERIOD_S)
+    async def write_comment(self) -> None:
+        """Show the client of an event stream that its connection is alive."""
+        if self.response.content_type == EVENT_STREAM:
+            with contextlib.suppress(ConnectionError):
+                await self.response.prepare(self.request)
+                await self.response.write(b": waiting\n\n")
 
     async def end_with(self, answer: web.Response) -> web.StreamResponse:
         """After the headers, an error is an event."""

@@ -14,6 +14,7 @@ from aiohttp import web
 
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.errors import RelayError
+from yrnode.relay.keep_alive import KeepAlive
 from yrnode.relay.messages import BlockedRequest, RelayReport, RelaySettings
 from yrnode.relay.permits import Permits
 from yrnode.relay.quarantine import Quarantine
@@ -40,6 +41,7 @@ class RelayContext:
     """The waits of all requests that have failed and have made no progress since."""
     overloaded_until: float = 0.0
     answers: RankAnswers = field(default_factory=RankAnswers)
+    keep_alive: KeepAlive = field(default_factory=KeepAlive)
     log: RequestLog = field(default_factory=RequestLog)
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     balancer: Balancer = field(init=False)

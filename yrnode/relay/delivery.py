@@ -55,7 +55,7 @@ class RelayDelivery:
         with ExitStack() as stack:
             stack.callback(self._leave_queues)
             if client.is_stream:
-                stack.callback(asyncio.create_task(client.keep_alive(self._context.settings.hold_headers)).cancel)
+                stack.enter_context(self._context.keep_alive.watch(client, self._context.settings.hold_headers))
             try:
                 return await self._repeat_attempts()
             except RelayError as e:

@@ -34,7 +34,7 @@ def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]
 def require_carried_path(table: RouteTable, demand: Demand) -> None:
     """Raise RelayError for other inference than completions.
 
-    Operators add routes to the sample proxies, so other routers than vllm-router must first have answered with 404.
+    Operators add routes to the sample proxies, so for those this applies only after they have answered with 404.
     """
     if _needs_both_stages(table, demand) and demand.path not in _CARRIED_PATHS:
         reason = "the router cannot carry a request of this API through both prefill and decode"
