@@ -8,10 +8,12 @@ import pytest
 from tests.support import recited
 from tests.support.ascend import RANK_ENV, STANDBY_ENV
 from tests.support.ascend_cluster import build_group
+from tests.support.ascend_releases import NEWEST
 from tests.support.ports import allocate_ports
 from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import relayed, send_deadly_among_streams
 from tests.support.waiting import until
+from yrnode.relay.rank import marks
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1200)]
 CASES = ("tools", "text", "stop", "length", "schema")
@@ -34,8 +36,22 @@ def list_programs(lab):
 async def test_a_cut_after_any_event_changes_nothing(lab):
     with relayed({"serve": reciting(lab)}, programs=list_programs(lab)) as node:
         node.wait_for_state()
-        assert node.get_proof("serve") == PROVEN
-        assert await recited.list_unequal_answers(node.get_rank_url("serve"), CASES, 12) == []
+        url = node.get_rank_url("serve")
+        assert node.get_proof("serve").startswith(PROVEN)
+        assert await recited.list_unequal_answers(url, CASES, 12) == []
+        if lab.release == NEWEST:
+            assert node.get_proof("serve") == PROVEN
+            assert await recited.list_unequal_answers(url, recited.AGENT_CASES, 12) == []
+            await assert_other_weights_are_refused(url)
+
+
+async def assert_other_weights_are_refused(url):
+    ticket = marks.create_ticket(b',[0,[[1]],[0,0],""]')
+    async with open_client() as http:
+        for path, body in recited.WITH_TOOLS.items():
+            async with http.post(url + path, json={**body, "stream": True, marks.ARGUMENTS: ticket}) as answer:
+                blocks = (await answer.read()).split(b"\n\n")
+            assert blocks[:2] == [b": yr1 begin serve", b": yr1 refuse the model's weights have changed"], path
 
 
 @pytest.mark.releases("0.26.0rc1", "0.35.0rc1")

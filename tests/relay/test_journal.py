@@ -1,11 +1,14 @@
 """The marks of a rank, and the files that switch them off."""
 
+import importlib
+import itertools
 import json
 import os
 from dataclasses import replace
 
 import pytest
 
+from tests.support.releases import VERSION_0_3_0, build_release
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
@@ -18,15 +21,16 @@ def identity(monkeypatch):
     monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
 
 
-def answer(words, steps=b"", name="a", prompt=(1, 2), finish="stop"):
-    """Return the events and the marks of a rank that writes one word in each step."""
-    own = journal.take_ticket({"stream": True, marks.ARGUMENTS: marks.create_ticket(steps)})
+def answer(words, steps=b"", name="a", prompt=(1, 2), finish="stop", rank=journal, describe=lambda name, at: {}):
+    """Return the events and the marks of a rank that writes one word in each step. `describe`: further fields."""
+    own = rank.take_ticket({"stream": True, marks.ARGUMENTS: marks.create_ticket(steps)})
     own.set_prompt(prompt)
     sent = b""
     for at, word in enumerate(words):
         if at >= len(own.earlier_steps):
             own.add_step([at], finish if at == len(words) - 1 else None)
-        sent += own.mark(b"data: %s\n\n" % json.dumps({"id": name, "created": ord(name), "text": word}).encode())
+        event = {"id": name, "created": ord(name), "text": word, **describe(name, at)}
+        sent += own.mark(b"data: %s\n\n" % json.dumps(event).encode())
     blocks = (sent + own.mark(marks.DONE + b"\n\n")).split(b"\n\n")[:-1]
     return [b for b in blocks if b.startswith(b"data")], [
         b[len(marks.PREFIX) :] for b in blocks if b.startswith(b":")
@@ -37,6 +41,55 @@ def answer(words, steps=b"", name="a", prompt=(1, 2), finish="stop"):
 def test_another_rank_sends_the_rest_under_the_same_id(cut):
     events, found = answer("wxyz")
     assert answer("wxyz", b"," + b",".join(found[:cut]), "b") == (events[cut:], found[cut:])
+
+
+def join_marks(found):
+    return b"".join(b"," + mark for mark in found)
+
+
+def test_each_random_value_keeps_the_form_in_which_the_client_got_it():
+    def describe(name, at):
+        return {"item_id": f"{name}{at // 2}", "earlier": [{"id": f"{name}{number}"} for number in range(at // 2)]}
+
+    found = []
+    for name in "ab":
+        found += answer("uvwxyz", join_marks(found), name, describe=describe)[1][:2]
+    last = json.loads(answer("uvwxyz", join_marks(found), "c", describe=describe)[0][-2][5:])
+    assert (last["id"], last["earlier"], last["item_id"]) == ("a", [{"id": "a0"}, {"id": "b1"}], "c2")
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"prompt_tokens": 9, "prompt_tokens_details": {"cached_tokens": 8}}, {"prompt_tokens": 9}),
+        ({"input_tokens": 1, "cache_read_input_tokens": 8}, {"input_tokens": 9}),
+    ],
+)
+def test_the_cache_of_a_rank_does_not_prevent_a_replay(first, second):
+    found = answer("wxyz", describe=lambda *_: {"usage": first})[1]
+    assert answer("wxyz", join_marks(found[:2]), describe=lambda *_: {"usage": second})[1] == found[2:]
+
+
+def test_a_stream_moves_between_this_release_and_0_3_0_in_any_order(tmp_path, monkeypatch):
+    def describe(name, at):
+        return {"calls": [{"id": f"call-{name}{at}"}], "usage": {"prompt_tokens": 2, "completion_tokens": at}}
+
+    (tmp_path / "earlier_rank").mkdir()
+    for source in (build_release(VERSION_0_3_0).parent / "source/yrnode/relay/rank").glob("*.py"):
+        text = source.read_text().replace("yrnode.relay.rank", "earlier_rank")
+        (tmp_path / "earlier_rank" / source.name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    earlier = importlib.import_module("earlier_rank.journal")
+    monkeypatch.setattr(earlier.switch, "read_identity", switch.read_identity)
+    for ranks in itertools.product((earlier, journal), repeat=4):
+        received, found = [], []
+        for name, rank in zip("abcd", ranks, strict=True):
+            events, new = answer("wxyz", join_marks(found), name, rank=rank, describe=describe)
+            received.append(json.loads(events[0][5:]))
+            found.append(new[0])
+        assert [(each["id"], each["created"], each["text"]) for each in received] == [("a", 97, w) for w in "wxyz"]
+        assert [each["calls"][0]["id"] for each in received] == ["call-a0", "call-b1", "call-c2", "call-d3"]
+        assert found[-1] == marks.END
 
 
 @pytest.mark.parametrize(
@@ -63,6 +116,37 @@ def test_an_unknown_ticket_is_removed_and_its_guard_stays(ticket):
 )
 def test_what_cannot_be_replayed_is_not_marked(fields):
     assert not journal.take_ticket({"stream": True, marks.ARGUMENTS: marks.create_ticket(), **fields}).is_marked
+
+
+@pytest.mark.parametrize(
+    ("has_store", "fields", "is_marked"),
+    [
+        ("0", {"store": True}, True),
+        ("1", {"store": False}, True),
+        ("1", {}, False),
+        ("1", {"store": False, "previous_response_id": "resp_1"}, False),
+        ("0", {"tools": [{"type": "function"}, {"type": "custom"}, {"type": "web_search"}]}, True),
+        ("0", {"tools": [{"type": "function"}, {"type": "mcp"}]}, False),
+        ("0", {"include": ["reasoning.encrypted_content"]}, True),
+        ("0", {"include": ["message.output_text.logprobs"]}, False),
+    ],
+)
+def test_which_responses_are_marked(monkeypatch, has_store, fields, is_marked):
+    monkeypatch.setenv("VLLM_ENABLE_RESPONSES_API_STORE", has_store)
+    body = {"stream": True, marks.ARGUMENTS: marks.create_ticket(), **fields}
+    assert journal.take_ticket(body, marks.RESPONSES).is_marked == is_marked
+
+
+def test_one_api_is_off_until_the_next_start(tmp_path, monkeypatch):
+    def list_resumed_apis():
+        return [api for api in marks.APIS if journal.take_ticket({marks.ARGUMENTS: marks.create_ticket()}, api)]
+
+    monkeypatch.setattr(switch, "_WORKING_DIR", tmp_path)
+    (tmp_path / switch.name_off_file(marks.MESSAGES)).touch()
+    assert list_resumed_apis() == [marks.COMPLETIONS, marks.RESPONSES]
+    spec = resumption.add_resumption(ComponentSpec("r", "rank", Tier.ENGINE, (), {}, tmp_path, tmp_path), "m", {})
+    resumption.prepare_resumption(spec, None)
+    assert list_resumed_apis() == list(marks.APIS)
 
 
 DIED = Cause(Reason.START_FAILED, "did not start")

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support import recited, vllm
+from tests.support.certs import make_certs
 from tests.support.relayed_node import relayed
-from tests.support.waiting import scale
+from tests.support.sdk_clients import KEY, stream_during
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(3000)]
 TOOLS = Path(__file__).parents[1] / "tools"
@@ -46,32 +47,33 @@ async def test_a_cut_after_any_event_changes_nothing(group, speculation):
         node.wait_for_state()
         assert node.get_proof("blue") == "a cut test stream has continued"
         router = node.component("router")["checks"]["health"]["detail"].partition("/health")[0]
-        assert await recited.list_unequal_answers(router, recited.CASES) == []
+        assert await recited.list_unequal_answers(router, recited.COMPLETION_CASES) == []
+        assert await recited.list_unequal_answers(node.get_rank_url("blue"), recited.AGENT_CASES) == []
         assert node.status()["groups"]["blue"]["generation"] == 1
 
 
-def test_ten_kills_lose_no_stream_with_tools(group, tmp_path):
-    generator = random.Random(1)
-    with relayed({"blue": group, "green": group}, ROUTER, PROGRAMS) as node:
+async def test_ten_kills_lose_no_stream_of_the_real_clients(group, tmp_path):
+    def kill_ten_times():
+        generator = random.Random(1)
+        for _ in range(5):
+            for name in generator.sample(["blue", "green"], 2):
+                answered = node.read_counts()["answered"]
+                node.wait("answers", lambda least=answered + 8: node.read_counts()["answered"] > least, 300)
+                time.sleep(generator.uniform(0, 2))
+                title = generator.choice(["", "EngineCor"])
+                os.kill(vllm.member(node, f"rank/{name}/0", title).pid, signal.SIGKILL)
+            node.wait("the fault", lambda: node.status()["service"]["state"] != "serving")
+            node.wait_for_state()
+
+    certs = make_certs(tmp_path)
+    tls = {"cert": certs.cert("server"), "key": certs.key("server")}
+    group = {**group, "env": {**group["env"], "VLLM_API_KEY": KEY}}
+    with relayed({"blue": group, "green": group}, {"kind": "relay"}, PROGRAMS, {"tls": tls}) as node:
         node.wait_for_state()
-        argv = [PYTHON, TOOLS / "openai_clients.py", f"{node.url}/v1", json.dumps(recited.CASES["tools"][0])]
-        with subprocess.Popen([*argv, tmp_path / "stop"], stdout=subprocess.PIPE, env=vllm.lab_env()) as clients:
-            try:
-                for _ in range(5):
-                    for name in generator.sample(["blue", "green"], 2):
-                        answered = node.read_counts()["answered"]
-                        node.wait("answers", lambda least=answered + 8: node.read_counts()["answered"] > least, 300)
-                        time.sleep(generator.uniform(0, 2))
-                        title = generator.choice(["", "EngineCor"])
-                        os.kill(vllm.member(node, f"rank/{name}/0", title).pid, signal.SIGKILL)
-                    node.wait("the fault", lambda: node.status()["service"]["state"] != "serving")
-                    node.wait_for_state()
-                (tmp_path / "stop").touch()
-                outcomes = json.loads(clients.communicate(timeout=scale(300))[0])
-            finally:
-                clients.kill()
+        whole = await stream_during(kill_ten_times, node.url, certs.ca, recited.WITH_TOOLS)
         counts = node.read_counts()
-        print(outcomes, counts)
-        assert list(outcomes) == ['1 ID, tool_calls: read{"path": "甲.py"}read{"path": "b.md"}']
+        print(counts)
+        for answer in whole.values():
+            assert {"Which 文件?", '{"path": "甲.py"}', '{"path": "b.md"}'} <= set(answer.parts.values())
         assert (counts["lost"], counts["refused"]) == (0, 0)
         assert counts["resumed"] >= 10

@@ -146,38 +146,3 @@ async def relay_before(handler, **changes):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
             await runner.cleanup()
-
-
-async def cut_everywhere(url, cases, at_once=4):
-    """Break each case once after each of its events. Yield its name, its unbroken answer, and the broken ones."""
-    cut = set()
-    slots = asyncio.Semaphore(at_once)
-
-    async def pass_on(request):
-        body = await request.json()
-        left = -1 if body["user"] in cut else int(body["user"].split()[-1])
-        async with relay.http.post(url + request.path, json=body) as answer:
-            response = web.StreamResponse(status=answer.status, headers={"Content-Type": answer.content_type})
-            await response.prepare(request)
-            async for line in answer.content:
-                if line.startswith(b"data:") and (left := left - 1) == -1:
-                    cut.add(body["user"])
-                    await response.write(line[: len(line) // 2])
-                    break
-                await response.write(line)
-        return response
-
-    async def read_broken(body, user):
-        async with slots:
-            return await read_stream(relay.http, relay.url, {**body, "user": user})
-
-    async with relay_before(pass_on, max_wait=60) as relay:
-        for name, body in cases.items():
-            whole = await read_stream(relay.http, url, body)
-            cut.clear()
-            broken = await asyncio.gather(*(read_broken(body, f"{name} {at}") for at in range(whole.events + 1)))
-            print(f"{name}: {broken.count(whole)} of {len(broken)} equal, {len(cut)} cut: {dict(whole.parts)}")
-            # Steps merge on a busy host, so a stream may end before its cut.
-            assert whole in broken, broken[0]
-            assert len(cut) > whole.events / 4
-            yield name, whole, broken
