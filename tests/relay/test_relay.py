@@ -38,7 +38,7 @@ async def count_up(request, until_token=20, group=b"blue"):
 WHOLE = {"text": "".join(map(str, range(20))), "last": "data: [DONE]\n"}
 
 
-def depart(cause, key="1", group="blue"):
+def remove(cause, key="1", group="blue"):
     return {"departures": {key: {"group": group, "cause": cause, "incident": f"blue/{key}"}}}
 
 
@@ -144,9 +144,9 @@ async def test_only_the_streams_of_a_silent_group_move():
         events = []
         unknown, blue, green = (relay.stream(events.append, user=group) for group in ("", "blue", "green"))
         await until(lambda: len(silent) == 3 and len(events) == 20)
-        await relay.publish(**depart("lost"))
+        await relay.publish(**remove("lost"))
         assert [(await unknown).parts, (await blue).parts, attempts["green"]] == [WHOLE, WHOLE, 1]
-        await relay.publish(**depart("other", "2", "green"))
+        await relay.publish(**remove("other", "2", "green"))
         assert (await green).parts == WHOLE
         abandoned = relay.stream(user="red")
         await until(lambda: silent == ["red"])
@@ -158,14 +158,14 @@ async def test_only_the_streams_of_a_silent_group_move():
     ("cause", "token", "crashes", "code"),
     [("raised", 0, 2, "deadly_request"), ("raised", 12, 3, "deadly_request"), ("other", 0, 4, None)],
 )
-async def test_only_an_engine_that_raises_convicts(cause, token, crashes, code):
+async def test_only_an_engine_that_raises_blocks_a_request(cause, token, crashes, code):
     struck = []
 
     async def router(request):
         if len(struck) == 4:
             return await count_up(request)
         struck.append(await count_up(request, token))
-        await relay.publish(**depart(cause, str(len(struck))))
+        await relay.publish(**remove(cause, str(len(struck))))
         return struck[-1]
 
     async with relay_before(router, processes=2) as relay:

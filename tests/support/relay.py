@@ -94,6 +94,7 @@ class RunningRelay:
     settings: messages.RelaySettings
     process: subprocess.Popen
     http: aiohttp.ClientSession
+    upstream_url: str = ""
     state: dict = field(
         default_factory=lambda: {
             "departures": {},
@@ -140,7 +141,7 @@ async def relay_before(handler, **changes):
         try:
             await until(lambda: all(map(_accepts, settings.list_sockets())))
             async with open_client() as http:
-                yield RunningRelay(settings, process, http)
+                yield RunningRelay(settings, process, http, url)
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)

@@ -19,7 +19,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.event_stream import EventStreamReader
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.messages import RemovedBackend
-from yrnode.relay.outcome import ERRORS, Outcome, classify_error, is_retriable
+from yrnode.relay.outcome import ERRORS, AttemptOutcome, classify_error, is_retriable
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.stages import require_carried_path
@@ -69,10 +69,10 @@ class RelayAttempt:
     def retry_after_s(self) -> float:
         return 0.0 if self.error is None else parse_retry_after(self.error.headers.get("Retry-After", ""))
 
-    async def run(self) -> web.StreamResponse | Outcome:
+    async def run(self) -> web.StreamResponse | AttemptOutcome:
         """Return the complete response for the client, or how the attempt has failed."""
         if self.target is None:
-            return Outcome.UNAVAILABLE
+            return AttemptOutcome.UNAVAILABLE
         exchange = asyncio.create_task(self._exchange(self.target))
 
         def leave_group(removal: RemovedBackend) -> None:
@@ -86,7 +86,7 @@ class RelayAttempt:
         finally:
             exchange.cancel()
             self._context.updates.on_silence.remove(leave_group)
-        return self._refine(result) if isinstance(result, Outcome) else result
+        return self._refine(result) if isinstance(result, AttemptOutcome) else result
 
     def _should_leave(self, removal: RemovedBackend) -> bool:
         """Return whether to end the attempt because of a removed group whose connections stay open."""
@@ -98,8 +98,8 @@ class RelayAttempt:
         return removal["cause"] in SILENT_CAUSES
 
     async def _await_exchange(
-        self, exchange: asyncio.Task[web.StreamResponse | Outcome]
-    ) -> web.StreamResponse | Outcome:
+        self, exchange: asyncio.Task[web.StreamResponse | AttemptOutcome]
+    ) -> web.StreamResponse | AttemptOutcome:
         """Wait for its end. A stream has an idle timeout, because the relay's comments defeat that of the client."""
         client = self._client
         period_s = self._context.settings.max_wait / IDLE_CHECKS if client.is_stream else None
@@ -108,40 +108,40 @@ class RelayAttempt:
             writes = client.writes
             await asyncio.wait([exchange], timeout=period_s)
             if exchange.done():
-                return Outcome.RESET if exchange.cancelled() else exchange.result()
+                return AttemptOutcome.RESET if exchange.cancelled() else exchange.result()
             transport = client.request.transport
             waits_for_client = transport is not None and transport.get_write_buffer_size() > 0
             idle_checks = 0 if client.writes > writes or waits_for_client else idle_checks + 1
-        return Outcome.IDLE_TIMEOUT
+        return AttemptOutcome.IDLE_TIMEOUT
 
-    async def _exchange(self, target: Target) -> web.StreamResponse | Outcome:
+    async def _exchange(self, target: Target) -> web.StreamResponse | AttemptOutcome:
         try:
             async with open_upstream(self._context.http, self._client, target, "accept-encoding") as upstream:
                 if self.stream.accepts(upstream):
                     return await self._read_stream(upstream)
                 return await self._read_answer(upstream)
         except CONNECT_ERRORS:
-            return Outcome.UNAVAILABLE
+            return AttemptOutcome.UNAVAILABLE
         except TRANSFER_ERRORS:
-            return Outcome.RESET
+            return AttemptOutcome.RESET
 
-    async def _read_stream(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | Outcome:
+    async def _read_stream(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | AttemptOutcome:
         if await self.stream.copy(upstream):
             self._record_progress()
             return self._client.response
         if self.stream.is_replay_ignored:
-            return Outcome.REPLAY_REJECTED
+            return AttemptOutcome.REPLAY_REJECTED
         if self.stream.error is not None:
             return self._record_error(self.stream.error)
-        return Outcome.RESET
+        return AttemptOutcome.RESET
 
-    async def _read_answer(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | Outcome:
+    async def _read_answer(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | AttemptOutcome:
         client = self._client
         status = upstream.status
         if status == HTTPStatus.UNAUTHORIZED and self._is_key_changing:
-            return Outcome.UNAVAILABLE
+            return AttemptOutcome.UNAVAILABLE
         if self._is_replay and not is_retriable(status):
-            return Outcome.REPLAY_REJECTED
+            return AttemptOutcome.REPLAY_REJECTED
         if status == HTTPStatus.NOT_FOUND and not self._context.balancer.table.has_custom_router:
             require_carried_path(self._context.balancer.table, client.demand)
         body = await self._hold_body(upstream)
@@ -151,7 +151,7 @@ class RelayAttempt:
         if status == HTTPStatus.OK:
             if not body and not client.writes:
                 # The sample proxies answer so when a rank fails.
-                return Outcome.ROUTER_ERROR
+                return AttemptOutcome.ROUTER_ERROR
             self._record_progress()
         return client.response if client.writes else await client.end_with(answer)
 
@@ -173,21 +173,21 @@ class RelayAttempt:
             self._context.answers.record_answer(self.possible_ranks, self.began_at)
         self._on_progress()
 
-    def _record_error(self, error: web.Response) -> Outcome:
+    def _record_error(self, error: web.Response) -> AttemptOutcome:
         self.error = error
         body = error.body if isinstance(error.body, bytes) else b""
         return classify_error(error.status, body, is_direct=self.is_direct)
 
-    def _refine(self, outcome: Outcome) -> Outcome:
+    def _refine(self, outcome: AttemptOutcome) -> AttemptOutcome:
         """Recognize the failures that a router reports like any other: its own timeout, and a rejected key."""
-        if self.is_direct or outcome not in (*ERRORS, Outcome.RESET):
+        if self.is_direct or outcome not in (*ERRORS, AttemptOutcome.RESET):
             return outcome
         timeout_s = self._context.updates.router_timeout_s or math.inf
         keeps_its_tokens = self.stream.events > 0 and self._client.can_continue
         if time.monotonic() - self.began_at >= timeout_s and not keeps_its_tokens:
-            return Outcome.ROUTER_TIMEOUT
-        if outcome is not Outcome.RANK_ERROR and not self.group and self._is_key_changing:
-            return Outcome.UNAVAILABLE
+            return AttemptOutcome.ROUTER_TIMEOUT
+        if outcome is not AttemptOutcome.RANK_ERROR and not self.group and self._is_key_changing:
+            return AttemptOutcome.UNAVAILABLE
         return outcome
 
     @property

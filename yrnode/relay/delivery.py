@@ -1,10 +1,12 @@
 """Get one inference request answered: send it, and after a failure send it again or end it.
 
-send           attempt.py         gives the response, or an `Outcome`
-diagnose       diagnosis.py       waits for a sign of the cause, and gives an `AttemptFailure`
-classify       failure_cause.py   gives a `FailureCause`
-decide         retry_policy.py    gives a `RetryDecision`
-wait           this module        for the retry budget, the backoff and a permit
+Each attempt passes these steps:
+
+    send       attempt.py         gives the response, or an `AttemptOutcome`
+    diagnose   diagnosis.py       waits for a sign of the cause, and gives an `AttemptFailure`
+    classify   failure_cause.py   gives a `FailureCause`
+    decide     retry_policy.py    gives a `RetryDecision`
+    wait       this module        for the retry budget, the backoff and a permit
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.diagnosis import START_S, AttemptDiagnosis
 from yrnode.relay.errors import RelayError
 from yrnode.relay.failure_cause import ClusterHealth, FailureCause, find_failure_cause
-from yrnode.relay.outcome import Outcome
+from yrnode.relay.outcome import AttemptOutcome
 from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
@@ -70,7 +72,7 @@ class RelayDelivery:
         while True:
             attempt = RelayAttempt(self._context, self._client, self._choose_target(), self._record_progress)
             result = await self._send(attempt)
-            if not isinstance(result, Outcome):
+            if not isinstance(result, AttemptOutcome):
                 self._context.counts.update(self._counted_as)
                 return result
             transport = self._client.request.transport
@@ -83,7 +85,7 @@ class RelayDelivery:
     def _choose_target(self) -> Target | None:
         return self._context.balancer.choose(self._client.demand, self._client.access, self._backoff.failed_targets)
 
-    async def _send(self, attempt: RelayAttempt) -> web.StreamResponse | Outcome:
+    async def _send(self, attempt: RelayAttempt) -> web.StreamResponse | AttemptOutcome:
         if not self._permit.is_held:
             return await attempt.run()
         expiry = asyncio.get_running_loop().call_later(self._permit_s, self._permit.release)
@@ -92,7 +94,7 @@ class RelayDelivery:
         finally:
             expiry.cancel()
 
-    async def _handle_failure(self, attempt: RelayAttempt, outcome: Outcome) -> web.Response | None:
+    async def _handle_failure(self, attempt: RelayAttempt, outcome: AttemptOutcome) -> web.Response | None:
         """Return None when the next attempt is due, or the error to pass on. Raise RelayError to refuse."""
         client = self._client
         failed_at = time.monotonic()
@@ -118,7 +120,7 @@ class RelayDelivery:
         await self._await_next_attempt()
         return None
 
-    async def _diagnose(self, attempt: RelayAttempt, outcome: Outcome) -> AttemptDiagnosis:
+    async def _diagnose(self, attempt: RelayAttempt, outcome: AttemptOutcome) -> AttemptDiagnosis:
         """The diagnosis takes over the permit. It goes on without the client, which may send a deadly body again."""
         diagnosis = AttemptDiagnosis(self._context, self._client, attempt, outcome, self._dying_group)
         permit, self._permit = self._permit, Permit()
@@ -184,7 +186,7 @@ class RelayDelivery:
             message = f"request {name} is refused: it has crashed the engine repeatedly"
             raise RelayError(422, "deadly_request", message)
 
-    def _explain_refusal(self, cause: FailureCause, outcome: Outcome) -> RelayError:
+    def _explain_refusal(self, cause: FailureCause, outcome: AttemptOutcome) -> RelayError:
         if cause is FailureCause.TIMEOUT:
             return RelayError(504, "answer_timeout", outcome.value)
         if not self._client.can_continue:

@@ -13,7 +13,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.event_stream import PROOF_EVENTS
 from yrnode.relay.failure_cause import AttemptFailure, ClusterHealth
 from yrnode.relay.messages import BlockedRequest, RemovalCause, RemovedBackend
-from yrnode.relay.outcome import TIMEOUTS, Outcome
+from yrnode.relay.outcome import TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
 from yrnode.relay.request_log import get_request_id
@@ -28,7 +28,7 @@ RANK_TEST_S = 15.0
 """Within this time the daemon has tested a rank that gives errors, and has reported it if it is broken."""
 CRASH_REPORT_S = 60.0
 """An engine may be slow to exit, and the logs of all ranks of its group are compared afterwards."""
-_NOT_TAKEN = (Outcome.UNAVAILABLE, Outcome.BUSY, Outcome.REPLAY_REJECTED)
+_NOT_TAKEN = (AttemptOutcome.UNAVAILABLE, AttemptOutcome.BUSY, AttemptOutcome.REPLAY_REJECTED)
 
 
 class AttemptDiagnosis:
@@ -38,7 +38,12 @@ class AttemptDiagnosis:
     """
 
     def __init__(
-        self, context: RelayContext, client: RelayClient, attempt: RelayAttempt, outcome: Outcome, dying_group: str
+        self,
+        context: RelayContext,
+        client: RelayClient,
+        attempt: RelayAttempt,
+        outcome: AttemptOutcome,
+        dying_group: str,
     ) -> None:
         self._context = context
         self._client = client
@@ -58,7 +63,7 @@ class AttemptDiagnosis:
                 await self._await_sign(REMOVAL_S)
         finally:
             permit.release()
-        if is_retry and self._outcome is Outcome.RANK_ERROR:
+        if is_retry and self._outcome is AttemptOutcome.RANK_ERROR:
             await self._await_sign(RANK_TEST_S)
 
     def describe_failure(self) -> AttemptFailure:
@@ -74,7 +79,7 @@ class AttemptDiagnosis:
 
     def find_dying_group(self) -> str:
         """Return the `dying_group` of the next attempt."""
-        if self._outcome is Outcome.ENGINE_DEAD and not self.list_removals():
+        if self._outcome is AttemptOutcome.ENGINE_DEAD and not self.list_removals():
             return self._attempt.group or self._dying_group
         return ""
 
@@ -89,7 +94,9 @@ class AttemptDiagnosis:
 
     @property
     def reached_rank(self) -> bool:
-        return self._outcome is Outcome.ENGINE_DEAD or (bool(self._attempt.group) and self._outcome not in _NOT_TAKEN)
+        return self._outcome is AttemptOutcome.ENGINE_DEAD or (
+            bool(self._attempt.group) and self._outcome not in _NOT_TAKEN
+        )
 
     @property
     def _began_in_outage(self) -> bool:
@@ -98,10 +105,10 @@ class AttemptDiagnosis:
 
     @property
     def _expects_sign(self) -> bool:
-        if self._outcome in _NOT_TAKEN:
+        if self._outcome in _NOT_TAKEN or self._outcome is AttemptOutcome.IDLE_TIMEOUT:
             return False
         if self._context.updates.health is ClusterHealth.UNKNOWN:
-            return self._outcome is Outcome.RANK_ERROR
+            return self._outcome is AttemptOutcome.RANK_ERROR
         return not (self._began_in_outage and self._context.updates.health is ClusterHealth.DOWN)
 
     def _is_early(self, was_interrupted: bool) -> bool:
@@ -128,14 +135,18 @@ class AttemptDiagnosis:
     @property
     def _is_removal_certain(self) -> bool:
         state = self._attempt.state
-        return self._outcome is Outcome.ENGINE_DEAD and state is not None and self._attempt.group in state["groups"]
+        return (
+            self._outcome is AttemptOutcome.ENGINE_DEAD
+            and state is not None
+            and self._attempt.group in state["groups"]
+        )
 
     async def _await_sign(self, patience_s: float) -> None:
         left_s = self._failed_at + patience_s - time.monotonic()
         await self._context.updates.wait_until(lambda: self.list_removals() or self._rank_answers(), left_s)
 
     def _rank_answers(self) -> bool:
-        if self._outcome is Outcome.ENGINE_DEAD:
+        if self._outcome is AttemptOutcome.ENGINE_DEAD:
             return False
         return self._context.answers.have_all_answered(self._attempt.possible_ranks, since=self._failed_at)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from yrnode.relay.messages import RemovalCause
-from yrnode.relay.outcome import ERRORS, TIMEOUTS, Outcome
+from yrnode.relay.outcome import ERRORS, TIMEOUTS, AttemptOutcome
 
 
 class ClusterHealth(Enum):
@@ -37,7 +37,7 @@ class FailureCause(Enum):
 class AttemptFailure:
     """All that is known about a failed attempt."""
 
-    outcome: Outcome
+    outcome: AttemptOutcome
     health: ClusterHealth = ClusterHealth.UNKNOWN
     removal: RemovalCause | None = None
     """Why the daemon has removed a backend that may have had the request."""
@@ -51,9 +51,9 @@ class AttemptFailure:
 
 def find_failure_cause(failure: AttemptFailure) -> FailureCause:
     outcome = failure.outcome
-    if outcome is Outcome.UNAVAILABLE:
+    if outcome is AttemptOutcome.UNAVAILABLE:
         return FailureCause.OUTAGE
-    if outcome is Outcome.BUSY:
+    if outcome is AttemptOutcome.BUSY:
         return FailureCause.OVERLOAD
     if failure.removal is not None:
         return _classify_removal(failure.removal)
@@ -61,7 +61,7 @@ def find_failure_cause(failure: AttemptFailure) -> FailureCause:
         return FailureCause.TIMEOUT
     if outcome in ERRORS and failure.rank_answers:
         return FailureCause.BAD_REQUEST
-    if outcome is Outcome.RESET and failure.has_progressed:
+    if outcome is AttemptOutcome.RESET and failure.has_progressed:
         return FailureCause.INTERRUPTION
     if failure.health is ClusterHealth.UNKNOWN:
         return _guess_without_daemon(failure)
@@ -79,24 +79,24 @@ def _classify_removal(removal: RemovalCause) -> FailureCause:
 def _classify_by_health(failure: AttemptFailure) -> FailureCause:
     if failure.health is ClusterHealth.DOWN:
         return FailureCause.OUTAGE
-    if failure.outcome is Outcome.ENGINE_DEAD:
+    if failure.outcome is AttemptOutcome.ENGINE_DEAD:
         return FailureCause.INTERRUPTION if failure.health is ClusterHealth.SERVING else FailureCause.OUTAGE
     if failure.health is ClusterHealth.IMPAIRED and not failure.rank_answers:
         return FailureCause.POSSIBLE_FAULT
-    if failure.outcome is Outcome.REPLAY_REJECTED:
+    if failure.outcome is AttemptOutcome.REPLAY_REJECTED:
         return FailureCause.INCOMPATIBLE_RANK
-    if failure.outcome is Outcome.RANK_ERROR:
+    if failure.outcome is AttemptOutcome.RANK_ERROR:
         # The daemon tests a rank that gives errors, and has found no fault.
         return FailureCause.BAD_REQUEST
     return FailureCause.UNEXPLAINED
 
 
 def _guess_without_daemon(failure: AttemptFailure) -> FailureCause:
-    if failure.outcome is Outcome.ENGINE_DEAD:
+    if failure.outcome is AttemptOutcome.ENGINE_DEAD:
         return FailureCause.CRASH
-    if failure.outcome is Outcome.REPLAY_REJECTED:
+    if failure.outcome is AttemptOutcome.REPLAY_REJECTED:
         return FailureCause.INCOMPATIBLE_RANK
-    if failure.outcome is Outcome.RANK_ERROR:
+    if failure.outcome is AttemptOutcome.RANK_ERROR:
         return FailureCause.UNEXPLAINED
     if failure.reached_rank:
         return FailureCause.INTERRUPTION

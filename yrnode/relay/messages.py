@@ -18,7 +18,13 @@ NODE_HEADER = "x-yrnode-secret"
 NO_KEY = ""
 """In a list of API keys, it stands for every client."""
 MAX_MESSAGE_BYTES = 1 << 20
-RemovalCause = Literal["unknown", "raised", "hung", "lost", "other"]
+RemovalCause = Literal[
+    "unknown",  # the logs of the ranks are still being compared
+    "raised",  # an engine has raised an exception
+    "hung",  # the group runs, but does not deliver
+    "lost",  # a machine does not answer
+    "other",  # such as a kill or a planned stop
+]
 
 
 @dataclass(frozen=True)
@@ -114,9 +120,9 @@ class RelayRoutes(TypedDict, total=False):
 
 class RelayClusterState(RelayRoutes):
     departures: dict[str, RemovedBackend]
-    """One is new if the previous state did not have its key."""
+    """The removed backends. One is new if the previous state did not have its key."""
     groups: list[str]
-    """Those in the router. Empty unless it can answer."""
+    """The groups in the router. Empty unless it can answer."""
     is_complete: bool
     """Every request should get an answer."""
     has_substitute: bool

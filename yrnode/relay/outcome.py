@@ -14,7 +14,7 @@ _ENGINE_DEAD_MESSAGES = (
 _ENGINE_RECOVERS_MESSAGE = b"The engine has faulted"
 
 
-class Outcome(Enum):
+class AttemptOutcome(Enum):
     """The end of an attempt that has given no complete answer. The values appear in errors and in the log."""
 
     UNAVAILABLE = "no rank was available"
@@ -29,8 +29,8 @@ class Outcome(Enum):
     IDLE_TIMEOUT = "the rank sent no event within the timeout router.relay.max_wait"
 
 
-ERRORS = frozenset({Outcome.RANK_ERROR, Outcome.ROUTER_ERROR})
-TIMEOUTS = frozenset({Outcome.ROUTER_TIMEOUT, Outcome.GATEWAY_TIMEOUT, Outcome.IDLE_TIMEOUT})
+ERRORS = frozenset({AttemptOutcome.RANK_ERROR, AttemptOutcome.ROUTER_ERROR})
+TIMEOUTS = frozenset({AttemptOutcome.ROUTER_TIMEOUT, AttemptOutcome.GATEWAY_TIMEOUT, AttemptOutcome.IDLE_TIMEOUT})
 
 
 def is_retriable(status: int) -> bool:
@@ -38,16 +38,20 @@ def is_retriable(status: int) -> bool:
     return status == HTTPStatus.TOO_MANY_REQUESTS or (status >= 500 and status != HTTPStatus.NOT_IMPLEMENTED)
 
 
-def classify_error(status: int, body: bytes, *, is_direct: bool) -> Outcome:
+def classify_error(status: int, body: bytes, *, is_direct: bool) -> AttemptOutcome:
     """Classify a retriable response or error event. `is_direct`: there was no router in front of the rank."""
     # The errors of routers have other forms than those of vLLM.
     is_from_rank = is_direct or marks.is_server_error(b"data:" + body)
     if any(message in body for message in _ENGINE_DEAD_MESSAGES):
-        return Outcome.ENGINE_DEAD
+        return AttemptOutcome.ENGINE_DEAD
     if status == HTTPStatus.TOO_MANY_REQUESTS:
-        return Outcome.BUSY
+        return AttemptOutcome.BUSY
     if status == HTTPStatus.SERVICE_UNAVAILABLE:
-        return Outcome.BUSY if is_from_rank and _ENGINE_RECOVERS_MESSAGE not in body else Outcome.UNAVAILABLE
+        return (
+            AttemptOutcome.BUSY
+            if is_from_rank and _ENGINE_RECOVERS_MESSAGE not in body
+            else AttemptOutcome.UNAVAILABLE
+        )
     if status == HTTPStatus.GATEWAY_TIMEOUT:
-        return Outcome.GATEWAY_TIMEOUT
-    return Outcome.RANK_ERROR if is_from_rank else Outcome.ROUTER_ERROR
+        return AttemptOutcome.GATEWAY_TIMEOUT
+    return AttemptOutcome.RANK_ERROR if is_from_rank else AttemptOutcome.ROUTER_ERROR

@@ -100,6 +100,14 @@ async def test_a_rejected_request_is_no_failure(service, status):
     assert {(result.status, result.measurements["refused"]) for result in await service.run(25)} == {(UNKNOWN, 1)}
 
 
+@pytest.mark.parametrize(("status", "load", "fails"), [(503, 1, False), (503, 0, True), (500, 1, True)])
+async def test_an_overload_excuses_a_test_that_full_ranks_reject(service, status, load, fails):
+    service.route = replace(service.route, is_overloaded=True)
+    service.router.status = status
+    service.decode.load = load
+    assert any(map(is_confirmed, await service.run(25))) == fails
+
+
 async def test_silence_with_idle_ranks_is_confirmed_after_two_timeouts(service, monkeypatch):
     silence(service, monkeypatch)
     results = await service.run(13)

@@ -245,7 +245,7 @@ class VllmApiServer:
 
     def _handle_engine_death(self) -> None:
         """Answer with status 503 for a moment, then exit with code 0. After a fault without recovery, hang."""
-        write_log_record("ERROR", f"EngineDeadError: {EngineDeadError()}")
+        write_log_record("ERROR", f"EngineDeadError: {EngineDeadError.LOGGED}")
         if not os.environ.get("VLLM_KEEP_ALIVE_ON_ENGINE_DEATH") and not self._frontend.has_faulted:
             asyncio.get_running_loop().call_later(self._options.fake_death_linger, self._ended.set)
 

@@ -12,14 +12,17 @@ from dataclasses import dataclass, field
 
 from yrnode.extras.fake_vllm.link import Link, Message
 from yrnode.extras.fake_vllm.metrics_page import EngineMetrics
-from yrnode.extras.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
+from yrnode.extras.fake_vllm.options import HAS_SCALE_DOWN, RELEASE, VllmOptions
 
 
 class EngineDeadError(RuntimeError):
     """The engine is gone; the client gets status 500."""
 
+    LOGGED = "EngineCore encountered an issue. See stack trace (above) for the root cause."
+    SENT = "The server had an error while processing your request." if RELEASE >= (0, 35) else LOGGED
+
     def __init__(self) -> None:
-        super().__init__("EngineCore encountered an issue. See stack trace (above) for the root cause.")
+        super().__init__(self.SENT)
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""Decide what this node's relay is to know: which groups have ceased to serve, and why."""
+"""Build the cluster state for this node's relay: which groups serve, and why others were removed."""
 
 from __future__ import annotations
 
@@ -69,7 +69,9 @@ def _classify_end(name: str, record: GroupRecord) -> RemovalCause:
         or record.cause.reason not in _MAY_BE_RAISED
     ):
         return "other"
-    return "raised" if any(map(_has_raised, incident.culprits)) else "other" if incident.is_final else "unknown"
+    if any(map(_has_raised, incident.culprits)):
+        return "raised"
+    return "other" if incident.is_final else "unknown"
 
 
 def _has_raised(cause: Cause) -> bool:
@@ -83,7 +85,7 @@ def _list_backends(name: str, snapshot: Snapshot) -> list[BackendStatus]:
 
 
 def _find_silence(name: str, snapshot: Snapshot) -> RemovalCause | None:
-    """Only after the group has left the router, or its requests would return to it."""
+    """Return why the group is silent, but only after it has left the router, or its requests would return to it."""
     backends = _list_backends(name, snapshot)
     if any(status.serving for status in backends):
         return None

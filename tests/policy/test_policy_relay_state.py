@@ -1,0 +1,99 @@
+"""The state that the daemon sends to its relay, for the replicas `pre` on n1 and `dec` on n2."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.policy.test_policy_ladder import (
+    REPLICAS,
+    SPLIT,
+    add_fault,
+    change_ladder,
+    create_service,
+    set_group,
+    set_router,
+)
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.engine_recovery import EngineRecovery
+from yrnode.model.group import Phase
+from yrnode.model.incident import Incident, NodeTime
+from yrnode.model.known_errors import KNOWN_ERRORS, PROCESS_DIED, is_victim
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role
+from yrnode.model.snapshot import Connection, ReplicaFailure
+from yrnode.policy.routing.relay_state import build_relay_state
+from yrnode.policy.routing.route import find_route
+
+SERVICE = create_service(REPLICAS)
+EXITED = Cause(Reason.EXITED, "exited")
+RAISED = replace(EXITED, error="npu-exception")
+START_FAILED = replace(RAISED, reason=Reason.START_FAILED)
+
+
+def restart(cause, *culprits, incident="pre/2", is_final=True):
+    found = Incident(incident, NodeTime(), culprits or (cause,), is_final=is_final)
+    return set_group(SERVICE, "pre", 2, Phase.STARTING, cause=cause, incident=found)
+
+
+def add_backend(snapshot, *, listed=False, substitutes=()):
+    backend = Backend(url="http://n1", role=Role.REGULAR, rank="rank/pre/0", group="pre", node="n1", nodes=("n1",))
+    status = BackendStatus(backend, DesiredBackend(Desired.ABSENT, "", substitutes=substitutes), listed)
+    return replace(snapshot, router=replace(snapshot.router, backends={backend.url: status}))
+
+
+SILENT = replace(SERVICE, replica_failures=(ReplicaFailure("pre", "n1", Connection.NO_ANSWER),))
+REMOVALS = {
+    "an exception": (restart(RAISED), "raised"),
+    "an exception of another rank": (restart(EXITED, RAISED), "raised"),
+    "an exception in an earlier incident": (restart(EXITED, RAISED, incident="pre/1"), "other"),
+    "the logs are still compared": (restart(EXITED, is_final=False), "unknown"),
+    "an exit without an error": (restart(EXITED), "other"),
+    "a killed server": (restart(Cause(Reason.KILLED, "was killed"), is_final=False), "other"),
+    "a killed engine": (restart(replace(EXITED, error=PROCESS_DIED.name)), "other"),
+    "the error of a victim": (restart(replace(EXITED, error=next(filter(is_victim, KNOWN_ERRORS)))), "other"),
+    "a recovery in the engine": (set_group(SERVICE, "pre", recovery=EngineRecovery(count=1, cause=RAISED)), "raised"),
+    "a failed start behind a custom router": (restart(START_FAILED), "raised"),
+    "a failed start outside the router": (add_backend(restart(START_FAILED)), None),
+    "a hang beside a replica": (add_backend(SERVICE, substitutes=("dec",)), "hung"),
+    "a hang, still in the router": (add_backend(SERVICE, listed=True, substitutes=("dec",)), None),
+    "a silent machine": (add_backend(SILENT), "lost"),
+    "a silent machine, still in the router": (add_backend(SILENT, listed=True), None),
+    "a drain": (add_backend(SERVICE), None),
+}
+
+
+def list_new_removals(snapshot):
+    known = build_relay_state(SERVICE)["departures"]
+    removals = build_relay_state(snapshot)["departures"]
+    return [(removal["group"], removal["cause"]) for key, removal in removals.items() if key not in known]
+
+
+@pytest.mark.parametrize(("snapshot", "cause"), REMOVALS.values(), ids=REMOVALS)
+def test_why_a_group_was_removed(snapshot, cause):
+    assert list_new_removals(snapshot) == ([("pre", cause)] if cause else [])
+
+
+def test_a_removed_router_has_no_group():
+    assert list_new_removals(set_router(SERVICE, state=ComponentState.STARTING)) == [("", "other")]
+
+
+HEALTH = {
+    "all serve": (SERVICE, ["pre", "dec"], True),
+    "a replica restarts": (restart(EXITED), ["dec"], True),
+    "prefill restarts": (replace(restart(EXITED), router_layout=SPLIT), [], False),
+    "a faulty replica is in the router": (add_fault(SERVICE, "pre"), ["pre", "dec"], False),
+    "the test through the router fails": (change_ladder(SERVICE, failing_since=1.0), ["pre", "dec"], False),
+    "the router restarts": (set_router(SERVICE, state=ComponentState.STARTING), [], False),
+}
+
+
+@pytest.mark.parametrize(("snapshot", "groups", "is_complete"), HEALTH.values(), ids=HEALTH)
+def test_which_groups_serve(snapshot, groups, is_complete):
+    state = build_relay_state(snapshot)
+    assert (state["groups"], state["is_complete"]) == (groups, is_complete)
+
+
+def test_an_overload_hides_no_fault():
+    overloaded = replace(SERVICE, is_overloaded=True)
+    snapshots = SERVICE, overloaded, add_fault(overloaded, "pre")
+    assert [find_route(snapshot).is_overloaded for snapshot in snapshots] == [False, True, False]

@@ -1,0 +1,250 @@
+"""Retries never make a fault larger. The relay runs in front of scripted ranks, or of a scripted router."""
+
+import asyncio
+import contextlib
+from collections import Counter
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
+
+from tests.relay.test_relay import SERVING, WHOLE, count_up, remove
+from tests.support.relay import relay_before
+from tests.support.waiting import until
+from yrnode.relay import request_log
+from yrnode.relay.retry_budget import MAX_BURST
+
+ENGINE_DEAD = "The server had an error while processing your request."
+
+
+def create_error(status=500, message="cannot fetch the secret image", **options):
+    return web.json_response({"error": {"message": message, "code": status}}, status=status, **options)
+
+
+def get_group(request):
+    return request.path.split("/")[1]
+
+
+async def read_prompt(request):
+    return (await request.json())["prompt"]
+
+
+@contextlib.asynccontextmanager
+async def relay_before_ranks(handler, groups=("blue", "green"), **settings):
+    """The relay chooses the rank, whose URL ends with its group. A task plays the daemon."""
+
+    async def keep_publishing():
+        while True:
+            await asyncio.sleep(0.5)
+            await relay.publish()
+
+    async with relay_before(handler, router_url="", hold_headers=60, **settings) as relay:
+        backends = [{"url": f"{relay.upstream_url}/{group}", "group": group} for group in groups]
+        models = {group: ["tiny"] for group in groups}
+        await relay.publish(groups=groups, is_complete=True, backends=backends, models=models, router_kind="relay")
+        daemon = asyncio.create_task(keep_publishing())
+        try:
+            yield relay
+        finally:
+            daemon.cancel()
+
+
+async def post(relay, prompt, query=""):
+    url = f"{relay.url}/v1/completions{query}"
+    async with relay.http.post(url, json={"prompt": prompt}, headers={"X-Request-Id": "job 7"}) as answer:
+        await answer.read()
+        return answer
+
+
+@pytest.mark.parametrize("status", [429, 503])
+async def test_a_request_waits_for_busy_ranks_and_the_relay_reports_an_overload(status):
+    rejections = []
+    is_full = True
+
+    async def rank(request):
+        if not is_full:
+            return await count_up(request)
+        rejections.append(get_group(request))
+        return create_error(status)
+
+    async def is_overloaded():
+        return (await relay.publish())[0]["is_overloaded"]
+
+    async with relay_before_ranks(rank, groups=("blue", "green", "red")) as relay:
+        assert not await is_overloaded()
+        stream = relay.stream()
+        await until(lambda: len(rejections) > 11)
+        await until(is_overloaded)
+        assert (await relay.read_counts()).waiting == 1
+        is_full = False
+        assert (await stream).parts == WHOLE
+        assert (await relay.read_counts()).waiting == 0
+
+
+async def test_retry_after_closes_only_the_rank_that_has_sent_it(capfd):
+    seen = []
+
+    async def rank(request):
+        seen.append(get_group(request))
+        return create_error(429, headers={"Retry-After": "60"})
+
+    async with relay_before_ranks(rank, max_wait=3) as relay:
+        assert (await post(relay, "a")).status == 503
+    assert sorted(seen) == ["blue", "green"]
+    assert "refused: 503 wait_exceeded; last failure: the rank was busy" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize("query", ["", "?probe=yrnode"], ids=["another request", "a test"])
+async def test_the_second_error_is_passed_on_when_its_rank_answers(query, capfd):
+    seen = []
+
+    async def rank(request):
+        if await read_prompt(request) != "secret":
+            return web.json_response({})
+        seen.append(get_group(request))
+        return create_error()
+
+    async def send_others():
+        await asyncio.gather(*(post(relay, str(number), query) for number in range(24)))
+        return bad.done()
+
+    async with relay_before_ranks(rank) as relay:
+        # Time alone ends no request while the daemon reports a fault.
+        await relay.publish(is_complete=False)
+        bad = asyncio.create_task(post(relay, "secret"))
+        await until(send_others)
+    assert (bad.result().status, sorted(seen)) == (500, ["blue", "green"])
+    log = capfd.readouterr().out
+    assert "request job_7 of client 127.0.0.1 lost: 500 upstream_error" in log
+    assert "secret" not in log
+
+
+async def test_retries_beyond_the_budget_are_not_dropped():
+    attempts = Counter()
+
+    async def router(request):
+        prompt = await read_prompt(request)
+        attempts[prompt] += 1
+        return web.Response(status=502) if attempts[prompt] == 1 else web.json_response({})
+
+    async with relay_before(router, max_waiting=1, max_wait=3) as relay:
+        answers = await asyncio.gather(*(post(relay, str(number)) for number in range(3 * MAX_BURST)))
+    assert ({answer.status for answer in answers}, set(attempts.values())) == ({200}, {2})
+
+
+@pytest.mark.parametrize(("status", "named"), [(500, "request-timeout-secs"), (504, "timeout")])
+async def test_an_answer_that_has_outlasted_a_timeout_is_not_computed_again(status, named):
+    seen = []
+
+    async def router(request):
+        seen.append(request)
+        await asyncio.sleep(0.2)
+        return web.Response(status=status, text="error sending request")
+
+    async with relay_before(router) as relay:
+        await relay.publish(**SERVING, router_timeout_s=0.1)
+        answer = await post(relay, "a")
+    assert (answer.status, answer.headers["X-Should-Retry"], len(seen)) == (504, "false", 1)
+    assert named in await answer.text()
+
+
+@pytest.mark.parametrize("tokens", [0, 10])
+async def test_a_silent_stream_ends_after_max_wait(tokens):
+    async def rank(request):
+        await count_up(request, tokens)
+        await asyncio.Event().wait()
+
+    async with relay_before_ranks(rank, max_wait=1) as relay:
+        assert (await relay.stream()).error["code"] == "answer_timeout"
+        assert (await relay.read_counts()).lost == 1
+
+
+async def test_a_fault_moves_only_the_requests_of_its_rank():
+    seen = Counter()
+    finish = asyncio.Event()
+
+    async def rank(request):
+        seen[get_group(request)] += 1
+        await finish.wait()
+        return web.json_response({})
+
+    async with relay_before_ranks(rank) as relay:
+        answers = asyncio.gather(*(post(relay, str(number)) for number in range(20)))
+        await until(lambda: seen.total() == 20)
+        moved = seen["blue"]
+        await relay.publish(**remove("hung"))
+        await until(lambda: seen["green"] == 20)
+        finish.set()
+        assert {answer.status for answer in await answers} == {200}
+        assert 0 < moved == seen["blue"] == (await relay.read_counts()).delayed
+
+
+class CrashingEngine:
+    """It raises when it has all requests of a burst, and later whenever it gets the deadly one."""
+
+    def __init__(self, burst):
+        self.relay = None
+        self.crashes = 0
+        self.most_at_once = 0
+        self._burst = burst
+        self._running = 0
+
+    async def handle(self, request):
+        crashes_before = self.crashes
+        self._running += 1
+        if self.crashes:
+            self.most_at_once = max(self.most_at_once, self._running)
+            is_deadly = await read_prompt(request) == "deadly"
+            await asyncio.sleep(0.1 if is_deadly else 0.2)
+        else:
+            await until(lambda: self.crashes or self._running == self._burst)
+            is_deadly = not self.crashes
+        self._running -= 1
+        if is_deadly:
+            self.crashes += 1
+            await self.relay.publish(**remove("raised", str(self.crashes)))
+        return await count_up(request) if self.crashes == crashes_before else create_error(message=ENGINE_DEAD)
+
+
+@pytest.mark.parametrize(
+    ("innocent", "deadly", "processes", "max_crashes"), [(96, 0, 1, 1), (64, 1, 1, 3), (64, 3, 2, 3), (4, 1, 1, 2)]
+)
+async def test_suspects_are_cleared_in_batches(innocent, deadly, processes, max_crashes):
+    prompts = [str(number) for number in range(innocent)]
+    prompts[innocent // 2 : innocent // 2] = ["deadly"] * deadly
+    engine = CrashingEngine(len(prompts))
+    async with relay_before_ranks(engine.handle, groups=("blue",), processes=processes) as engine.relay:
+        answers = await asyncio.gather(*(engine.relay.stream(prompt=prompt) for prompt in prompts))
+    assert [answer.status for answer in answers] == [422 if prompt == "deadly" else 200 for prompt in prompts]
+    assert engine.crashes <= max_crashes
+    assert (engine.most_at_once > 1) == (innocent > 8)
+
+
+async def test_an_engine_that_was_dead_already_makes_no_suspect():
+    attempts = []
+
+    async def rank(request):
+        attempts.append(request)
+        if len(attempts) == 1:
+            response = await count_up(request, 10)
+            await response.write(b"data: %s\n\n" % create_error(message=ENGINE_DEAD).body)
+            return response
+        if len(attempts) == 4:
+            return await count_up(request)
+        # The first report comes late, and the second would block a suspect.
+        await relay.publish(**remove("raised", str(len(attempts))))
+        return create_error(message=ENGINE_DEAD)
+
+    async with relay_before_ranks(rank, groups=("blue",)) as relay:
+        assert (await relay.stream()).parts == WHOLE
+
+
+async def test_the_log_is_bounded_for_each_code(monkeypatch, capsys):
+    monkeypatch.setattr(request_log, "BURST_LINES", 2.5)
+    monkeypatch.setattr(request_log, "LINES_PER_S", 0.001)
+    log = request_log.RequestLog()
+    for code in ["invalid_api_key"] * 50 + ["stream_lost"]:
+        log.record_request(make_mocked_request("POST", "/"), "refused", 400, code)
+    codes = [line.split()[-1] for line in capsys.readouterr().out.splitlines()]
+    assert codes == ["invalid_api_key"] * 3 + ["stream_lost"]
+    await until(lambda: "not logged: 47 invalid_api_key" in capsys.readouterr().out)
