@@ -15,6 +15,7 @@ from yrnode.programs.base.program import Program, UnexpectedExit
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.registry import PROGRAMS
+from yrnode.programs.router.client_keys import list_client_keys
 
 
 def create_host(
@@ -58,3 +59,8 @@ def list_client_logs(spec: ComponentSpec) -> list[Path]:
 
 def explain_exit(ended: UnexpectedExit) -> Cause:
     return PROGRAMS[ended.spec.kind].explain_exit(ended)
+
+
+def collect_client_keys(cluster: Cluster, engine_env: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
+    """Return the API keys for the clients of each group, also of those on other nodes."""
+    return {name: list_client_keys(cluster, name, engine_env) for name in cluster.groups}

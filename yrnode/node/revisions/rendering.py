@@ -27,8 +27,7 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings
-from yrnode.programs.router.client_keys import list_client_keys
-from yrnode.programs.specs import build_specs
+from yrnode.programs.specs import build_specs, collect_client_keys
 
 
 @dataclass(frozen=True)
@@ -136,8 +135,7 @@ class Renderer:
         if own is None:
             return rendered
         if not loaded.error and any(self._runs_relay(each.cluster) for each in known):
-            keys = {name: list_client_keys(loaded.cluster, name, loaded.engine_env) for name in loaded.cluster.groups}
-            rendered = replace(rendered, api_keys=keys)
+            rendered = replace(rendered, api_keys=collect_client_keys(loaded.cluster, loaded.engine_env))
         if own is loaded:
             specs = build_specs(self.create_host(loaded, current.cluster))
         else:
