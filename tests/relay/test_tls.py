@@ -82,16 +82,18 @@ def test_only_settled_and_usable_files_replace_a_certificate(certs, monkeypatch)
 
 
 async def test_an_open_request_outlasts_a_renewal(certs):
+    body = {"input": "word " * 100_000}
     arrived, renewed = asyncio.Event(), asyncio.Event()
 
     async def answer(request):
+        assert await request.json() == body
         arrived.set()
         await renewed.wait()
         return web.Response(text=request.headers["X-Forwarded-Proto"])
 
     async with relay_before(answer, has_tls=True, processes=2) as relay:
         url = relay.url.replace("http", "https")
-        request = asyncio.ensure_future(relay.http.post(f"{url}/v1/embeddings", json={}, ssl=certs.context))
+        request = asyncio.ensure_future(relay.http.post(f"{url}/v1/embeddings", json=body, ssl=certs.context))
         assert [report["has_certificate"] for report in await relay.publish()] == [False, False]
         await relay.publish(certificate=read_pair(certs, "server"))
         await until(arrived.is_set)

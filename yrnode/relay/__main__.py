@@ -19,6 +19,7 @@ sys.path.append(str(Path(__file__).absolute().parents[2]))
 from yrnode.relay.messages import RelaySettings
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.server import serve
+from yrnode.relay.tls import shrink_tls_buffers
 
 
 class _PlacesOnly(logging.Formatter):
@@ -38,6 +39,7 @@ def main(settings: RelaySettings) -> int:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     quarantine = Quarantine()
+    shrink_tls_buffers()
     gc.freeze()
 
     def work(control_socket: str) -> None:
@@ -51,7 +53,7 @@ def main(settings: RelaySettings) -> int:
     for worker in workers:
         worker.start()
     signal.signal(signal.SIGTERM, stop)
-    print(f"relaying {settings.host}:{settings.port} to {settings.router_url}", flush=True)
+    print(f"relaying {settings.host}:{settings.port} to {settings.router_url or 'the ranks'}", flush=True)
     running = {worker.sentinel: worker for worker in workers}
     while running:
         ended = wait(running)

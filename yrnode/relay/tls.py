@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import os
 import ssl
+from asyncio import sslproto
 from typing import Any
+
+RECORD_BYTES = 1 << 14
+
+
+def shrink_tls_buffers() -> None:
+    """Since Python 3.11, asyncio fills a buffer of 256 kB for each TLS connection, and has no setting for it."""
+    protocol: Any = sslproto.SSLProtocol
+    protocol.max_size = RECORD_BYTES
 
 
 def load_context(pem: str) -> ssl.SSLContext:

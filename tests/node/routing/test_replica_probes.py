@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from yrnode.model.snapshot import Connection
-from yrnode.node.routing.replica_probes import Target, begin_probe, end_probe
+from yrnode.node.routing.replica_probes import ProbeTarget, begin_probe, end_probe
 
 RESULTS = {"+": Connection.ACCEPTED, "x": Connection.REFUSED, ".": Connection.NO_ANSWER, "?": Connection.UNKNOWN}
 WORKER_PORT = 18481
@@ -54,7 +54,7 @@ def test_the_kernel_answers_for_a_server_that_does_not_run() -> None:
 def test_a_node_fails_after_four_lost_probes_or_one_refusal(
     port: int, results: str, failure: Connection | None
 ) -> None:
-    target = Target("blue", "a", "127.0.0.1", [port], WORKER_PORT)
+    target = ProbeTarget("blue", "a", "127.0.0.1", [port], WORKER_PORT)
     for result in results:
         target.add_result(RESULTS[result])
     found = target.find_failure()
@@ -62,7 +62,7 @@ def test_a_node_fails_after_four_lost_probes_or_one_refusal(
 
 
 def test_the_ranks_of_a_node_take_turns_until_one_refuses() -> None:
-    target = Target("blue", "a", "127.0.0.1", [1, 2, 3], WORKER_PORT)
+    target = ProbeTarget("blue", "a", "127.0.0.1", [1, 2, 3], WORKER_PORT)
     ports = []
     for result in "++++xx+":
         ports.append(target.get_port())

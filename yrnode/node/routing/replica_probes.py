@@ -31,7 +31,7 @@ _UNREACHABLE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ET
 
 
 @dataclass
-class Target:
+class ProbeTarget:
     """The part of a replica on one node. `ports`: of its ranks, probed in turn. `worker_port`: stands in for the
     port of a rank that has none at this address."""
 
@@ -71,7 +71,7 @@ class ReplicaProbes:
         self._node_state = node_state
         self._access = access
         self._inputs: tuple[Cluster, object] | None = None
-        self._targets: list[Target] = []
+        self._targets: list[ProbeTarget] = []
 
     async def run(self) -> None:
         while True:
@@ -104,9 +104,9 @@ class ReplicaProbes:
         for (group, node), own in ports.items():
             key = group, node, cluster.nodes[node].address
             is_same = key in known and known[key].ports == own
-            self._targets.append(known[key] if is_same else Target(*key, own, cluster.datasystem.port))
+            self._targets.append(known[key] if is_same else ProbeTarget(*key, own, cluster.datasystem.port))
 
-    async def _probe(self, targets: list[Target]) -> None:
+    async def _probe(self, targets: list[ProbeTarget]) -> None:
         probes = [begin_probe(target.address, target.get_port()) for target in targets]
         try:
             await asyncio.sleep(ROUND_S)
