@@ -187,19 +187,19 @@ class CrashingEngine:
         self.crashes = 0
         self.most_at_once = 0
         self._burst = burst
-        self._running = 0
+        self._running = Counter()
 
     async def handle(self, request):
         crashes_before = self.crashes
-        self._running += 1
+        self._running[crashes_before] += 1
         if self.crashes:
-            self.most_at_once = max(self.most_at_once, self._running)
+            self.most_at_once = max(self.most_at_once, self._running[crashes_before])
             is_deadly = await read_prompt(request) == "deadly"
             await asyncio.sleep(0.1 if is_deadly else 0.2)
         else:
-            await until(lambda: self.crashes or self._running == self._burst)
+            await until(lambda: self.crashes or self._running[0] == self._burst)
             is_deadly = not self.crashes
-        self._running -= 1
+        self._running[crashes_before] -= 1
         if is_deadly:
             self.crashes += 1
             await self.relay.publish(**remove("raised", str(self.crashes)))

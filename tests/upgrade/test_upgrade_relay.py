@@ -16,7 +16,7 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.skipif(not VLLM_ROUTER, reason="YRNODE_VLLM_ROUTER is not set"),
 ]
-REQUEST = {"model": "tiny", "prompt": "a tale", "max_tokens": 100, "ignore_eos": True}
+REQUEST = {"model": "demo", "prompt": "a tale", "max_tokens": 100, "ignore_eos": True}
 
 
 async def test_streams_continue_and_a_deadly_request_is_refused():
