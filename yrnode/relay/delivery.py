@@ -38,6 +38,8 @@ MAX_PERMIT_S = 60.0
 
 
 class RelayDelivery:
+    """All attempts of one request."""
+
     def __init__(self, context: RelayContext, client: RelayClient) -> None:
         self._context = context
         self._client = client
@@ -47,9 +49,13 @@ class RelayDelivery:
         self._permit = Permit()
         self._permit_s = MAX_PERMIT_S if client.is_stream else START_S
         self._was_interrupted = False
+        """A rank has failed while it had the request, so further attempts need a permit."""
         self._dying_group = ""
+        """See `AttemptDiagnosis`."""
         self._last_failure = ""
+        """Its description for the log."""
         self._counted_as = {"answered"}
+        """The counters that an answer will raise."""
 
     async def run(self) -> web.StreamResponse:
         client = self._client

@@ -5,6 +5,7 @@ There are two signs: the daemon removes the rank, or the rank answers another re
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 from yrnode.relay.attempt import RelayAttempt
@@ -28,6 +29,8 @@ RANK_TEST_S = 15.0
 """Within this time the daemon has tested a rank that gives errors, and has reported it if it is broken."""
 CRASH_REPORT_S = 60.0
 """An engine may be slow to exit, and the logs of all ranks of its group are compared afterwards."""
+STATE_SPREAD_S = 1.0
+"""Within this time all processes of the relay have received a state that one of them has."""
 _NOT_TAKEN = (AttemptOutcome.UNAVAILABLE, AttemptOutcome.BUSY, AttemptOutcome.REPLAY_REJECTED)
 
 
@@ -130,6 +133,9 @@ class AttemptDiagnosis:
             quarantine.escalate(fingerprint, state, self._context.settings.refuse_for)
             if state is QuarantineState.BLOCKED:
                 self._report_blocked_request(crash)
+            if batch_size:
+                # A process that has not received this removal yet would blame its next batch for it.
+                await asyncio.sleep(STATE_SPREAD_S)
         quarantine.release(fingerprint, QuarantineState.HELD)
 
     @property
