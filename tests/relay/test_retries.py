@@ -202,7 +202,8 @@ class CrashingEngine:
         self._running[crashes_before] -= 1
         if is_deadly:
             self.crashes += 1
-            await self.relay.publish(**remove("raised", str(self.crashes)))
+            # The first process that receives this cancels the handler.
+            await asyncio.shield(self.relay.publish(**remove("raised", str(self.crashes))))
         return await count_up(request) if self.crashes == crashes_before else create_error(message=ENGINE_DEAD)
 
 
