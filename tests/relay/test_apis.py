@@ -5,8 +5,6 @@ import json
 import os
 import signal
 
-import anthropic
-import openai
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
@@ -129,6 +127,9 @@ async def test_a_proxy_is_refused_only_the_routes_that_it_lacks():
 
 
 async def test_the_packages_read_a_resumed_stream_and_raise_the_error_of_a_lost_one(monkeypatch):
+    import anthropic
+    import openai
+
     async def router(request):
         body = await request.json()
         is_replay = marks.GUARD in body[marks.ARGUMENTS]

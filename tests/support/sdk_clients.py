@@ -5,9 +5,6 @@ import contextlib
 import ssl
 from collections import Counter
 
-import anthropic
-import openai
-
 from tests.support.relay import Joined
 from tests.support.streams import CHAT, MESSAGES, join_events
 from tests.support.waiting import scale
@@ -20,6 +17,10 @@ _ARGUMENTS = ("model", "messages", "input", "max_tokens", "max_output_tokens", "
 @contextlib.asynccontextmanager
 async def open_sdks(url, ca=None):
     """Yield a function that reads the stream for a path and a body, and joins its events."""
+    # These imports would add seconds to each collection of the tests.
+    import anthropic
+    import openai
+
     options = {"api_key": KEY, "max_retries": 0, "timeout": scale(30)}
     transport = {"verify": ssl.create_default_context(cafile=ca), "trust_env": False}
     of_openai = openai.AsyncOpenAI(

@@ -46,6 +46,7 @@ class RelayClient:
         self.events = 0
         self._body = body
         self._arguments: dict[str, Any] | None = None
+        self._arguments_at = 0
         if sends_tickets and self.may_repeat and self.api:
             self._make_room_for_ticket(fields)
 
@@ -58,16 +59,18 @@ class RelayClient:
         self._arguments = arguments
         if marks.ARGUMENTS in fields or not (self._body.startswith(b"{") and self._body.endswith(b"}")):
             self._body = _encode(others)
+        self._arguments_at = len(self._body) - len(b"}")
 
     @property
     def can_continue(self) -> bool:
         return bool(self.steps) or not self.writes
 
     def build_body(self) -> bytes:
-        if self._arguments is None:
-            return self._body
-        added = _encode({marks.ARGUMENTS: self._arguments | marks.create_ticket(self.steps)})
-        return b",".join((memoryview(self._body)[:-1], added[1:]))
+        """Return the body with the present ticket. It replaces the previous one, so that a prompt is held once."""
+        if self._arguments is not None:
+            added = _encode({marks.ARGUMENTS: self._arguments | marks.create_ticket(self.steps)})
+            self._body = b",".join((memoryview(self._body)[: self._arguments_at], added[1:]))
+        return self._body
 
     def take_headers(self, status: int, headers: Mapping[str, str]) -> None:
         if not self.response.prepared:
@@ -79,6 +82,17 @@ class RelayClient:
             await self.response.prepare(self.request)
         self.writes += 1
         await self.response.write(data)
+
+    def offer_event(self, event: bytes, step_mark: bytes) -> bool:
+        """Write one more chunk of a chunked response, unless that would have to wait. Return whether it is written."""
+        transport = self.request.transport
+        if transport is None or transport.is_closing() or transport.get_write_buffer_size():
+            return False
+        self.steps += b"," + step_mark
+        self.writes += 1
+        self.events += 1
+        transport.write(b"%x\r\n%s\r\n" % (len(event), event))
+        return True
 
     async def write_comment(self) -> None:
         """Show the client of an event stream that its connection is alive."""

@@ -9,6 +9,7 @@ from aiohttp import web
 
 from yrnode.relay.client import EVENT_STREAM, RelayClient
 from yrnode.relay.errors import RelayError, parse_error_event
+from yrnode.relay.fast_path import FastPath
 from yrnode.relay.rank import marks
 
 PROOF_EVENTS = 8
@@ -24,13 +25,12 @@ class EventStreamReader:
     def __init__(self, client: RelayClient, on_proof: Callable[[], None]) -> None:
         self.group = ""
         """The group that the marks name. It is empty for a stream without marks."""
-        self.events = 0
-        """How many events the client has received from this attempt."""
         self.error: web.Response | None = None
         """The error that has ended the stream, unless it is the request's own."""
         self.is_replay_ignored = False
         """The rank has begun a new answer instead of continuing the old one."""
         self._client = client
+        self._earlier_events = client.events
         self._on_proof = on_proof
         self._is_resumed = client.writes > 0
         self._is_marked = False
@@ -39,6 +39,11 @@ class EventStreamReader:
         self._held: list[bytes] = []
         self._rest = b""
         """The beginning of an event or a mark."""
+
+    @property
+    def events(self) -> int:
+        """How many events the client has received since this attempt began."""
+        return self._client.events - self._earlier_events
 
     def accepts(self, upstream: aiohttp.ClientResponse) -> bool:
         """Return whether the answer is an event stream. Some releases of the sample proxy declare one as JSON."""
@@ -51,16 +56,37 @@ class EventStreamReader:
         client.take_headers(200, upstream.headers)
         if not client.response.prepared:
             client.response.content_type = EVENT_STREAM
-        while data := await upstream.content.readany():
-            if count := self._read_blocks(data):
-                await client.write(self._release(count))
-            if self.error is not None or self.is_replay_ignored:
-                return False
+        await self._copy_events(upstream)
+        if self._has_failed:
+            return False
         if self._is_complete:
             await client.write(self._release(len(self._held)))
             return True
         # The relay does not know the last event of other APIs.
         return not client.api and self.events > 0 and not self._rest
+
+    async def _copy_events(self, upstream: aiohttp.ClientResponse) -> None:
+        fast_path = None
+        read_bytes = 0
+        try:
+            while not self._has_failed and (data := await upstream.content.readany()):
+                read_bytes += len(data)
+                if count := self._read_blocks(data):
+                    await self._client.write(self._release(count))
+                if self._is_steady and (fast_path := fast_path or FastPath.attach(self._client, upstream)):
+                    fast_path.passed_bytes = read_bytes
+        finally:
+            if fast_path:
+                fast_path.detach()
+
+    @property
+    def _has_failed(self) -> bool:
+        return self.error is not None or self.is_replay_ignored
+
+    @property
+    def _is_steady(self) -> bool:
+        """Whether a further event with its mark would only have to be passed on."""
+        return self._is_marked and not self._held and not self._rest and self.events >= PROOF_EVENTS
 
     def _read_blocks(self, data: bytes) -> int:
         """Hold the events of `data`, keep its marks, and return how many of the held events the client may get."""
@@ -113,7 +139,6 @@ class EventStreamReader:
         """Remove the first held events, and return them for the client."""
         if self.events < PROOF_EVENTS <= self.events + count:
             self._on_proof()
-        self.events += count
         self._client.events += count
         data = b"\n\n".join(self._held[:count]) + b"\n\n"
         del self._held[:count]

@@ -86,6 +86,8 @@ class RelayServer:
                 return answer
             body = await self._read_body(request, sizes)
             client = RelayClient(request, body, access, sends_tickets=context.settings.sends_tickets)
+            # The client keeps its own copy, with the ticket.
+            del body
         except RelayError as e:
             context.record_refusal(request, e)
             return e.create_response(request.path)
