@@ -1,4 +1,4 @@
-"""`make bench ONLY=relay`: what a chunk costs in the relay, in vllm-router and in the sample proxy.
+"""`make bench ONLY=relay`: what a chunk costs in the relay and in the routers, and its mark in the rank.
 
 One process plays the rank and the clients, so each chunk has its time of sending on the same clock.
 """
@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import MISSING, dataclass, fields
 from functools import partial
 from pathlib import Path
 
@@ -22,10 +23,15 @@ import aiohttp
 import psutil
 from aiohttp import web
 
+from bench.marks_cost import measure_marks
 from tests.support.ascend import PROXY
 from tests.support.ports import allocate_ports
 from tests.support.relay import build_command, create_settings
+from tests.support.releases import VERSION_0_3_0, build_release
 from tests.support.waiting import until
+from yrnode.programs.relay.program import ALLOCATOR
+from yrnode.programs.router.relay_health import exchange_state
+from yrnode.relay.messages import RelaySettings
 from yrnode.relay.rank import marks
 
 LOADS = {10: 0.02, 1000: 0.5}
@@ -33,11 +39,20 @@ LOADS = {10: 0.02, 1000: 0.5}
 RAMP_S = 10.0
 WINDOW_S = 8.0
 REST_S = 8.0
+MAX_CPU_RATIO = 1.5
+MAX_SHARE_OF_MARKS = 0.1
+EARLIER = "relay of 0.3.0"
 PROMPT = "word " * 800
 _CHUNK = (
     b'data: {"id":"chatcmpl-8c1f0a2b","object":"chat.completion.chunk","created":1790000000,"model":"demo","choices":'
     b'[{"index":0,"delta":{"content":"@%f@"},"logprobs":null,"finish_reason":null,"token_ids":null}]}\n\n'
 )
+
+
+@dataclass(frozen=True)
+class Cost:
+    chunk_us: float
+    busy_mb: float
 
 
 class Streams:
@@ -90,7 +105,7 @@ def read_use(process: psutil.Process) -> tuple[float, float]:
     return sum(sum(p.cpu_times()[:2]) for p in tree), sum(p.memory_full_info().pss for p in tree) / 1e6
 
 
-async def measure(streams: Streams, name: str, port: int, process: psutil.Process, count: int) -> None:
+async def measure(streams: Streams, name: str, port: int, process: psutil.Process, count: int) -> Cost:
     streams.period_s, streams.open = LOADS[count], 0
     _, idle_mb = read_use(process)
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
@@ -109,6 +124,7 @@ async def measure(streams: Streams, name: str, port: int, process: psutil.Proces
     times = " | ".join(f"{1000 * statistics.quantiles(delays, n=100)[at]:.2f}" for at in (49, 98))
     memory = f"{idle_mb:.0f}, {busy_mb:.0f}, {read_use(process)[1]:.0f}"
     print(f"| {name} | {count} | {len(delays) / WINDOW_S:.0f} | {cpu_us:.0f} | {times} | {memory} |", flush=True)
+    return Cost(cpu_us, busy_mb)
 
 
 async def is_listening(port: int) -> bool:
@@ -118,27 +134,45 @@ async def is_listening(port: int) -> bool:
     return False
 
 
-async def main(vllm_router: str, lab: Path, directory: str) -> None:
+def build_earlier_command(settings: RelaySettings) -> list[str]:
+    """Return the command of 0.3.0's relay, which has only the settings without a default."""
+    programs = build_release(VERSION_0_3_0)
+    known = {field.name: getattr(settings, field.name) for field in fields(settings) if field.default is MISSING}
+    variables = map("=".join, {**ALLOCATOR, "PYTHONPATH": ""}.items())
+    script = programs.parent / "source/yrnode/relay/__main__.py"
+    return ["env", *variables, str(programs / "python"), "-s", str(script), json.dumps(known)]
+
+
+async def announce_rank(settings: RelaySettings, url: str) -> None:
+    """Send what the daemon sends with `router.kind: relay`."""
+    state = {"departures": {}, "groups": ["serve"], "is_complete": True, "has_substitute": False, "refused": []}
+    routes = {"router_kind": "relay", "models": {"serve": ["demo"]}, "backends": [{"url": url, "group": "serve"}]}
+    await exchange_state(settings.list_sockets()[0], state | routes)
+
+
+async def measure_programs(vllm_router: str, lab: Path, directory: str) -> dict[str, Cost]:
+    """Print a row for each program and load, and return the costs at the highest load."""
     streams = Streams()
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", streams.answer)
     runner = web.AppRunner(app, access_log=None)
     await runner.setup()
-    rank = allocate_ports(5)
+    rank = allocate_ports(6)
     await web.TCPSite(runner, "127.0.0.1", rank, backlog=4096).start()
     url = f"http://127.0.0.1:{rank}"
     servers = [
         f"--{role}-{flag}" for role in ("prefiller", "decoder") for flag in ("hosts=127.0.0.1", f"ports={rank}")
     ]
+    relay = create_settings("", directory, port=rank + 1)
     programs = {
         "nothing": ["sleep", "600"],
-        "relay": build_command(create_settings(url, directory, port=rank + 1)),
+        "relay": build_command(relay),
         "vllm-router": [
             vllm_router,
             "--host=127.0.0.1",
             f"--port={rank + 2}",
             f"--worker-urls={url}",
-            f"--prometheus-port={rank + 4}",
+            f"--prometheus-port={rank + 5}",
         ],
         "sample proxy": [
             str(lab / "bin/python"),
@@ -147,15 +181,34 @@ async def main(vllm_router: str, lab: Path, directory: str) -> None:
             f"--port={rank + 3}",
             *servers,
         ],
+        EARLIER: build_earlier_command(create_settings(url, directory, port=rank + 4)),
     }
+    costs = {}
     print("| through | streams | chunks/s | CPU, µs a chunk | delay, median ms | 99 % | MB before, during, after |")
     print("|---" * 7 + "|")
     for port, (name, argv) in enumerate(programs.items(), rank):
         with run_program(argv) as process:
             await until(partial(is_listening, port))
-            for count in LOADS:
-                await measure(streams, name, port, process, count)
+            if name == "relay":
+                await announce_rank(relay, url)
+            for count in sorted(LOADS):
+                costs[name] = await measure(streams, name, port, process, count)
     await runner.cleanup()
+    return costs
+
+
+async def main(vllm_router: str, lab: Path, directory: str) -> None:
+    costs = await measure_programs(vllm_router, lab, directory)
+    share_of_marks = await measure_marks(lab.name, Path(directory, "lab"))
+    relay = costs["relay"]
+    figures = {
+        "CPU time for a chunk, relay / vllm-router": (relay.chunk_us / costs["vllm-router"].chunk_us, MAX_CPU_RATIO),
+        "CPU time of the API server, with / without marks": (1 + share_of_marks, 1 + MAX_SHARE_OF_MARKS),
+        f"memory for {max(LOADS)} streams, relay / {EARLIER}": (relay.busy_mb / costs[EARLIER].busy_mb, 1.0),
+    }
+    print()
+    for name, (ratio, limit) in figures.items():
+        print(f"{name}: {ratio:.2f}, at most {limit:.2f}: {'met' if ratio <= limit else 'MISSED'}")
 
 
 if __name__ == "__main__":
