@@ -84,7 +84,7 @@ class RelayClient:
         await self.response.write(data)
 
     def offer_event(self, event: bytes, step_mark: bytes) -> bool:
-        """Write one more chunk of a chunked response, unless that would have to wait. Return whether it is written."""
+        """Write a further chunk of a chunked response unless that would wait. Return whether it is written."""
         transport = self.request.transport
         if transport is None or transport.is_closing() or transport.get_write_buffer_size():
             return False

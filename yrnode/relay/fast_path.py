@@ -29,7 +29,7 @@ class FastPath(asyncio.Protocol):
 
     def __init__(self, client: RelayClient, content: aiohttp.StreamReader, transport: Any) -> None:
         self.passed_bytes = -1
-        """How many bytes of `content` the general path has passed on. While it has more, no read may overtake them."""
+        """How many bytes of `content` the general path has passed on. No read may overtake the others."""
         self._client = client
         self._content = content
         self._transport = transport
