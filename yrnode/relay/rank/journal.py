@@ -40,8 +40,29 @@ class RandomValues:
         values = (field.partition(b":")[2] for field in _RANDOM_FIELD.findall(text.encode()))
         self._earlier = iter(dict.fromkeys(values))
         self._for_client: dict[bytes, bytes] = {}
+        self._last_span = self._last_span_for_client = self._last_span_without_values = b""
 
-    def translate(self, field: bytes) -> bytes:
+    def translate(self, event: bytes) -> tuple[bytes, bytes]:
+        """Return the event with the client's random values, and without any.
+
+        Most events only repeat the span from the first to the last random field of the previous one. Replacing that
+        costs a fraction of a search for all fields. Times and fingerprints never come without an ID.
+        """
+        fixed_text = event.replace(self._last_span, self._last_span_without_values, 1)
+        if fixed_text.find(b'id":') >= 0 or fixed_text.find(b'"signature"') >= 0:
+            self._read_span(event)
+            fixed_text = event.replace(self._last_span, self._last_span_without_values, 1)
+        if self._last_span_for_client != self._last_span:
+            event = event.replace(self._last_span, self._last_span_for_client, 1)
+        return event, fixed_text
+
+    def _read_span(self, event: bytes) -> None:
+        span = b"".join(_RANDOM_FIELD.split(event)[1:-1])
+        self._last_span = span
+        self._last_span_for_client = _RANDOM_FIELD.sub(lambda found: self._translate_field(found[0]), span)
+        self._last_span_without_values = _RANDOM_FIELD.sub(b"", span)
+
+    def _translate_field(self, field: bytes) -> bytes:
         key, _, value = field.partition(b":")
         if value not in self._for_client:
             earlier = next(self._earlier, None)
@@ -62,8 +83,6 @@ class StreamJournal:
         """The engine gives no further step. The remaining events get the mark of the end together."""
         self._origin: list[int] = earlier[0][2] if earlier else []
         self._values = RandomValues(earlier)
-        self._last_fields: list[bytes] = []
-        self._last_translation: list[bytes] = []
         self._earlier_count = len(earlier)
         self._earlier_checksum = earlier[-1][0] if earlier else 0
         self._count = 0
@@ -105,7 +124,7 @@ class StreamJournal:
             return self.begin() + event if self._has_announced_marks else event
         if self._has_failed or not event.startswith(marks.EVENTS):
             return event
-        event, fixed_text = self._translate(event)
+        event, fixed_text = self._values.translate(event)
         if event.startswith(marks.CLOSING_EVENTS):
             return self._mark_end(event)
         if self.is_finished:
@@ -114,18 +133,6 @@ class StreamJournal:
             # /v1/responses sends two events before the engine has the request. The first mark covers them.
             return b"" if self._earlier_count else event
         return self._mark_step(event, fixed_text)
-
-    def _translate(self, event: bytes) -> tuple[bytes, bytes]:
-        """Return the event with the client's random values, and without any."""
-        parts = _RANDOM_FIELD.split(event)
-        fields = parts[1::2]
-        if fields != self._last_fields:
-            self._last_fields = fields
-            self._last_translation = [self._values.translate(field) for field in fields]
-        if self._earlier_count:
-            parts[1::2] = self._last_translation
-            event = b"".join(parts)
-        return event, b"".join(parts[::2])
 
     def _mark_end(self, event: bytes) -> bytes:
         self._has_failed = marks.is_server_error(event) or self._count < self._earlier_count

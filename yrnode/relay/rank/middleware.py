@@ -78,14 +78,12 @@ class _MarkedAnswer:
         self._send = send
         self._journal = journal
 
-    async def send(self, message: Message) -> None:
+    def send(self, message: Message) -> Awaitable[None]:
         if self.is_stream:
             message["body"] = self._journal.mark(message.get("body", b""))
-            await self._send(message)
         elif message["type"] == "http.response.start":
-            await self._begin(message)
-        else:
-            await self._send(message)
+            return self._begin(message)
+        return self._send(message)
 
     async def _begin(self, message: Message) -> None:
         self.is_stream = any(value.startswith(b"text/event-stream") for _, value in message["headers"])

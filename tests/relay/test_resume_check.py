@@ -1,0 +1,47 @@
+"""The check `rank.resume` turns off an API only if it has seen that API fail."""
+
+import asyncio
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from tests.support.marked_streams import answer_request
+from tests.support.streams import MESSAGES, RESPONSES
+from yrnode.programs.vllm.checks.rank_check import RankContext
+from yrnode.programs.vllm.checks.resume import ResumeCheck
+from yrnode.relay.rank import marks, switch
+
+
+class CheckWithoutNode(ResumeCheck):
+    spec = SimpleNamespace(timeout_s=120.0)
+    lane = SimpleNamespace(run=asyncio.to_thread)
+
+    def __init__(self, http, url, directory):
+        self.context = SimpleNamespace(http=http)
+        self.shared = RankContext()
+        server = {"url": url, "model": "tiny", "key": "", "is_prefill": False, "is_encoder": False}
+        self.params = {**server, "group": "blue", "working_dir": directory}
+
+
+@pytest.mark.parametrize("path", [MESSAGES, RESPONSES])
+@pytest.mark.parametrize(("fault", "is_off"), [("", False), ("no route", False), ("no marks", True), ("other", True)])
+async def test_a_failed_api_is_turned_off_alone(tmp_path, monkeypatch, path, fault, is_off):
+    async def rank(request):
+        body = await request.json()
+        own_fault = fault if request.path == path else ""
+        if own_fault == "no route":
+            return web.Response(status=404)
+        words = "ABCDEF" if own_fault == "other" and marks.GUARD in body[marks.ARGUMENTS] else "abcdef"
+        if own_fault == "no marks":
+            del body[marks.ARGUMENTS]
+        return web.Response(body=answer_request(request.path, body, words))
+
+    monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
+    async with RawTestServer(rank) as server, aiohttp.ClientSession() as http:
+        check = CheckWithoutNode(http, f"http://127.0.0.1:{server.port}", tmp_path)
+        result = await check.probe(SimpleNamespace(component="rank/blue/0", instance="1", is_ready=False))
+    assert result.detail == "a cut test stream has continued" + f"; streams of {path} do not continue" * is_off
+    assert [file.name for file in tmp_path.iterdir()] == [switch.name_off_file(marks.find_api(path))] * is_off
