@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from contextlib import ExitStack
 
 from aiohttp import web
 
@@ -60,15 +59,14 @@ class RelayDelivery:
     async def run(self) -> web.StreamResponse:
         client = self._client
         self._context.budget.record_request()
-        with ExitStack() as stack:
-            stack.callback(self._leave_queues)
-            if client.is_stream:
-                stack.enter_context(self._context.keep_alive.watch(client, self._context.settings.hold_headers))
+        with self._context.keep_alive.watch(client, self._context.settings.hold_headers):
             try:
                 return await self._repeat_attempts()
             except RelayError as e:
                 self._record_end(e.status, e.code, is_lost=client.writes > 0 or e.status in (502, 504))
                 return await client.end_with(e.create_response(client.request.path))
+            finally:
+                self._leave_queues()
 
     async def _repeat_attempts(self) -> web.StreamResponse:
         self._refuse_if_blocked()

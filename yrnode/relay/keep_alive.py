@@ -22,6 +22,9 @@ class KeepAlive:
     @contextmanager
     def watch(self, client: RelayClient, hold_s: float) -> Iterator[None]:
         """The first comment waits for `hold_s`, because no error can have its own status after it."""
+        if not client.is_stream:
+            yield
+            return
         beginning = asyncio.get_running_loop().call_later(hold_s, self._check_stream, client)
         try:
             yield
