@@ -21,6 +21,8 @@ from yrnode.relay.rank import switch
 
 BODY = {"model": "tiny", "stream": True}
 HEADERS = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
+END_OF_CHUNK = re.compile(rb'(?<=\]\n\n)|(?<=delta\n)(?=data: .*5")')
+"""A chunk ends after each step mark. Some also end between the lines of an event, as behind a proxy."""
 WORDS = [f" {number}" for number in range(40)]
 
 
@@ -48,7 +50,7 @@ async def open_relay(words, disturb):
         with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):
             while head := (await reader.readuntil(b"\r\n\r\n")).decode():
                 body = json.loads(await reader.readexactly(int(re.search(r"Length: (\d+)", head)[1])))
-                parts = re.split(rb"(?<=\]\n\n)", answer_request(head.split()[1], body, words))
+                parts = END_OF_CHUNK.split(answer_request(head.split()[1], body, words))
                 for data in disturb([HEADERS, *(b"%x\r\n%s\r\n" % (len(part), part) for part in (*parts, b""))]):
                     if data is None:
                         return
