@@ -20,6 +20,7 @@ SCENARIOS = {
     "guides/clients.md": (
         "relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon",
         "relay/test_router_breaker.py::test_bad_requests_get_their_errors_and_restart_nothing",
+        "relay/test_apis.py::test_the_packages_lose_no_stream_with_a_key_and_tls",
     ),
     "guides/containers.md": ("node/container/test_init_container.py::test_a_killed_daemon_restarts_alone",),
     "guides/deploy.md": ("deploy/test_first_day.py::test_two_commands",),
@@ -66,5 +67,8 @@ SCENARIOS = {
     "security": ("node/test_accounts.py", "node/test_local_attacker.py", "node/test_secrets.py"),
     "the browser": ("api/test_page_in_browser.py",),
     "the event loop": ("node/test_event_loop_guard.py::test_the_event_loop_uses_no_file_in_the_life_of_a_node",),
-    "the real vllm-ascend": (REAL_PREFILL_AND_DECODE,),
+    "the real vllm-ascend": (
+        REAL_PREFILL_AND_DECODE,
+        f"ascend/test_resumed_streams.py::test_a_cut_after_any_event_changes_nothing[{NEWEST}]",
+    ),
 }
