@@ -64,7 +64,12 @@ SCENARIOS = {
         "incidents/test_rank_rows.py::test_a_frozen_rank[short]",
     ),
     "tutorials/trial.md": ("deploy/test_trial.py",),
-    "security": ("node/test_accounts.py", "node/test_local_attacker.py", "node/test_secrets.py"),
+    "security": (
+        "node/test_accounts.py",
+        "node/test_local_attacker.py",
+        "node/test_secrets.py",
+        "relay/test_guarded_node.py::test_another_node_removes_its_rank_through_the_guard",
+    ),
     "the browser": ("api/test_page_in_browser.py",),
     "the event loop": ("node/test_event_loop_guard.py::test_the_event_loop_uses_no_file_in_the_life_of_a_node",),
     "the real vllm-ascend": (
