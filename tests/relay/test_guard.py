@@ -42,7 +42,12 @@ def bearer(key):
 
 
 def group(*keys, model="m", next_keys=(), generation="1"):
-    return {"models": [model], "keys": list(keys), "next_keys": list(next_keys), "generation": generation}
+    return {
+        "models": [model],
+        "keys": list(keys),
+        "next_keys": list(filter(None, next_keys or keys)),
+        "generation": generation,
+    }
 
 
 def create_rules(groups=None, **changes):
@@ -119,11 +124,13 @@ async def test_a_wrong_key_reaches_nothing(entry):
     assert entry.received == []
 
 
-async def test_a_request_is_refused_before_its_body_arrives(entry):
-    reader, writer = await asyncio.open_connection("127.0.0.1", entry.relay.settings.port)
-    with contextlib.closing(writer):
-        writer.write(b"POST /v1/messages HTTP/1.1\r\nHost: x\r\nx-api-key: \xff\r\nContent-Length: 9999\r\n\r\n")
-        assert b" 401 " in await asyncio.wait_for(reader.readline(), scale(20))
+async def test_only_a_client_with_the_key_is_asked_for_its_body(entry):
+    head = b"POST /v1/messages HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 9999\r\n"
+    for key, status in ((b"\xff", b" 401 "), (b"old", b" 100 ")):
+        reader, writer = await asyncio.open_connection("127.0.0.1", entry.relay.settings.port)
+        with contextlib.closing(writer):
+            writer.write(head + b"x-api-key: %s\r\n\r\n" % key)
+            assert status in await asyncio.wait_for(reader.readline(), scale(20))
 
 
 async def test_health_and_a_preflight_need_no_key_and_get_none(entry):
@@ -172,6 +179,19 @@ async def test_a_key_opens_only_its_own_groups(entry):
     assert [await entry.send(path, bearer("other")) for path in CLIENT_PATHS] == [401] * len(CLIENT_PATHS)
     assert await entry.send("/invocations", bearer("other"), model=None) == 200
     assert entry.list_keys() == {("small", "Bearer other")}
+
+
+async def test_a_key_does_not_open_a_replica_that_keeps_another_one(entry):
+    await entry.publish({"blue": group("old"), "green": group("other")})
+    for number in range(20):
+        assert await entry.send("/v1/completions", bearer("old"), prompt=str(number)) == 200
+    assert entry.list_keys() == {("blue", "Bearer old")}
+
+
+async def test_a_running_rank_keeps_its_key_after_an_edit_of_the_script(entry):
+    await entry.publish({"blue": group("new")})
+    assert await entry.send(CHAT, bearer("new")) == 200
+    assert entry.list_keys() == {("v1", "Bearer old")}
 
 
 async def test_during_a_rollout_both_keys_reach_both_replicas(entry):

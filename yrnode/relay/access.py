@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from yrnode.relay.key_ring import KeyRing, ModelNames, find_secret
+from yrnode.relay.key_ring import KeyRing, find_secret
 from yrnode.relay.messages import NODE_HEADER
 
 Headers = list[tuple[str, str]]
@@ -21,10 +21,10 @@ class Access:
 
     ring: KeyRing = field(default_factory=KeyRing)
     offered_keys: tuple[str, ...] = field(default=(), repr=False)
-    models: Collection[ModelNames] = ()
-    """The models that its keys have opened on arrival."""
+    groups: Collection[str] = ()
+    """The groups that its keys have opened on arrival."""
     is_restricted: bool = False
-    """It may reach no other model."""
+    """It may reach no other group."""
 
     def may_use(self, group: str) -> bool:
         return not self.is_restricted or self._opens(group)
@@ -67,9 +67,8 @@ class Access:
     def _opens(self, group: str) -> bool:
         if group not in self.ring.groups:
             return False
-        names = frozenset(self.ring.groups[group]["models"])
-        # A rollout may have given the model a further name while the request has waited.
-        return names in self.models or names in self.ring.find_models(self.offered_keys)
+        # A rollout may have added the group while the request has waited.
+        return group in self.groups or group in self.ring.find_groups(self.offered_keys)
 
 
 def _omit(headers: Headers, *names: str) -> Headers:

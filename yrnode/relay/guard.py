@@ -38,20 +38,20 @@ class EntryGuard:
         """Return the rights of the request, or raise RelayError."""
         rules = await self._wait_for_rules()
         keys = _read_keys(request)
-        models = self._ring.find_models(keys)
+        groups = self._ring.find_groups(keys)
         if rules is None or not rules["is_guarded"]:
-            return Access(self._ring, keys, models)
+            return Access(self._ring, keys, groups)
         kind = classify_path(request.rel_url.raw_path, rules["health_path"], rules["further_paths"])
         if _needs_no_key(request, kind) or (kind is PathKind.ADMINISTRATION and self._is_from_node(request, rules)):
             return Access()
-        if not models:
+        if not groups:
             problem = "the API key is wrong" if keys else "the request has no API key"
             raise RelayError(401, "invalid_api_key", f"{problem}; send it as Authorization: Bearer KEY, or x-api-key")
         if kind is PathKind.ADMINISTRATION:
             raise RelayError(403, "path_closed", "only the nodes of the cluster may administer the router")
         if kind is PathKind.CLOSED:
             raise RelayError(403, "path_closed", "this path is closed; correct it, or add it to router.paths")
-        return Access(self._ring, keys, models, is_restricted=True)
+        return Access(self._ring, keys, groups, is_restricted=True)
 
     async def _wait_for_rules(self) -> AccessRules | None:
         if self._rules is None and self._awaits_rules:
@@ -64,7 +64,7 @@ class EntryGuard:
     def _is_from_node(self, request: web.BaseRequest, rules: AccessRules) -> bool:
         if find_secret([request.headers.get(NODE_HEADER, "")], self._node_secrets):
             return True
-        return request.remote in rules["node_addresses"] and bool(self._ring.find_models(_read_keys(request)))
+        return request.remote in rules["node_addresses"] and bool(self._ring.find_groups(_read_keys(request)))
 
 
 def _read_keys(request: web.BaseRequest) -> tuple[str, ...]:

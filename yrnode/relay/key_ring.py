@@ -20,8 +20,6 @@ from yrnode.relay.messages import NO_KEY, AccessRules, GroupKeys
 
 CHANGE_WINDOW_S = 10.0
 """A rank or a router with the previous key may still get requests for a moment after its rollout has begun."""
-ModelNames = frozenset[str]
-"""All names of one model."""
 
 
 class KeyRing:
@@ -42,13 +40,14 @@ class KeyRing:
     def has_just_changed(self) -> bool:
         return time.monotonic() - self._changed_at < CHANGE_WINDOW_S
 
-    def find_models(self, offered: Collection[str]) -> set[ModelNames]:
-        """Find the models that a client with these keys may use."""
-        return {
-            frozenset(group["models"])
+    def find_groups(self, offered: Collection[str]) -> set[str]:
+        """Find the groups that have one of these keys, and their replicas that differ only until a rollout."""
+        opened = [
+            (group["models"], group["next_keys"])
             for group in self.groups.values()
             if NO_KEY in group["keys"] or find_secret(offered, (*group["keys"], *group["next_keys"]))
-        }
+        ]
+        return {name for name, group in self.groups.items() if (group["models"], group["next_keys"]) in opened}
 
     def list_keys(self, groups: Iterable[str]) -> list[set[str]]:
         """List the accepted keys of each group that needs one."""
@@ -74,5 +73,4 @@ def _keep_running_keys(known: GroupKeys, reported: GroupKeys) -> GroupKeys:
         return known if known["generation"] else reported
     if known["generation"] != reported["generation"]:
         return reported
-    added = [key for key in reported["keys"] if key not in (NO_KEY, *known["keys"])]
-    return {**reported, "keys": known["keys"] + added}
+    return {**reported, "keys": known["keys"]}

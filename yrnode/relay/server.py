@@ -52,7 +52,7 @@ class RelayServer:
     async def run(self, control_socket: str) -> None:
         """Until SIGTERM, and then until the last request has ended."""
         app = web.Application()
-        app.router.add_route("*", "/{path:.*}", self._handle_request)
+        app.router.add_route("*", "/{path:.*}", self._handle_request, expect_handler=_postpone_continue)
         app.on_response_prepare.append(self._close_if_leaving)
         runner = web.AppRunner(
             app, access_log=None, handler_cancellation=True, auto_decompress=False, max_field_size=MAX_HEADER_BYTES
@@ -103,6 +103,7 @@ class RelayServer:
     async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
         """`sizes` gets what has been added to the held bytes."""
         settings = self._context.settings
+        _send_continue(request)
         body = bytearray()
         while max(len(body), request.content_length or 0) <= settings.max_body:
             if request.content.at_eof():
@@ -140,6 +141,16 @@ class RelayServer:
         if self._peak >= max(MIN_PEAK, 10 * self._active):
             self._peak = 0
             asyncio.get_running_loop().call_later(2 * ROUTER_IDLE_S + 1, _trim_heap)
+
+
+async def _postpone_continue(_: web.Request) -> None:
+    """aiohttp would ask a client for its body before the guard has admitted the request."""
+
+
+def _send_continue(request: web.Request) -> None:
+    is_expected = request.headers.get("Expect", "").lower() == "100-continue"
+    if is_expected and request.version == aiohttp.HttpVersion11 and request.transport is not None:
+        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 def _trim_heap() -> None:

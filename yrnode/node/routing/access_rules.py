@@ -15,19 +15,22 @@ from yrnode.relay.messages import NO_KEY, AccessRules, GroupKeys
 
 
 def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | None:
-    """`cluster`: with the revisions that run. Return None if the keys are unknown because a script has failed."""
+    """`cluster`: with the revisions that run. Return None if the guard lacks its keys because a script has failed."""
     router = cluster.router
     own = snapshot.revisions.of_router
-    if router is None or own is None or not own.api_keys:
+    if router is None or own is None:
+        return None
+    is_guarded = router.guard is not False and not own.is_entry_open
+    if is_guarded and not own.api_keys:
         return None
     groups = {name: _describe_group(name, cluster, own, snapshot) for name in list_router_groups(cluster)}
     sends_own_key = router.is_sample_proxy or (router.kind == "vllm-router" and bool(router.prefill))
     is_accepted = all({NO_KEY, *own.api_keys.get(name, ())[:1]} & set(groups[name]["keys"]) for name in groups)
     has_earlier_nodes = bool(list_awaited_nodes(FOURTH_VERSION, snapshot)) and not cluster.has_one_node
     return {
-        "is_guarded": router.guard is not False and not own.is_entry_open,
+        "is_guarded": is_guarded,
         "groups": {name: groups[name] for name in list_roles(cluster)[-1]},
-        "has_outdated_router": sends_own_key and not is_accepted,
+        "has_outdated_router": sends_own_key and bool(own.api_keys) and not is_accepted,
         "health_path": get_router_health(router).partition("?")[0],
         "further_paths": list(router.paths),
         "node_secrets": [node.secret for node in snapshot.cluster.nodes.values() if node.secret],
