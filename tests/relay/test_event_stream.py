@@ -5,6 +5,7 @@ import json
 from itertools import pairwise
 from types import SimpleNamespace
 
+import aiohttp
 import pytest
 from aiohttp.test_utils import make_mocked_request
 from hypothesis import given
@@ -41,12 +42,15 @@ class RecordingClient(RelayClient):
     def ask_rank(self, words, fails_at=None):
         return answer_request(self.request.path, json.loads(self.build_body()), words, fails_at)
 
-    async def read(self, stream, splits=()):
+    async def read(self, stream, splits=(), breaks_off=False):
         """Return whether the relay takes the stream for complete."""
         pieces = (stream[start:end] for start, end in pairwise(sorted({0, *splits, len(stream)})))
 
         async def readany():
-            return next(pieces, b"")
+            piece = next(pieces, b"")
+            if breaks_off and not piece:
+                raise aiohttp.ClientPayloadError
+            return piece
 
         self.reader = EventStreamReader(self, lambda: None)
         return await self.reader.copy(SimpleNamespace(headers={}, content=SimpleNamespace(readany=readany)))
@@ -101,6 +105,12 @@ async def test_a_rank_that_ignores_the_ticket_adds_nothing(path):
     received = client.received
     assert not await client.read(answer_request(path, dict(BODY), "abc"))
     assert (client.reader.is_replay_ignored, client.received) == (True, received)
+
+
+async def test_a_break_after_the_last_event_loses_nothing():
+    client = RecordingClient(CHAT, sends_tickets=False)
+    assert await client.read(client.ask_rank("ab"), breaks_off=True)
+    client.assert_has_answer("ab")
 
 
 async def test_held_events_pass_when_a_rank_withdraws_its_marks():

@@ -75,6 +75,10 @@ class EventStreamReader:
                     await self._client.write(self._release(count))
                 if self._is_steady and (fast_path := fast_path or FastPath.attach(self._client, upstream)):
                     fast_path.passed_bytes = read_bytes
+        except aiohttp.ClientError:
+            # The connection may break between the last event and the end of the body.
+            if not self._is_complete:
+                raise
         finally:
             if fast_path:
                 fast_path.detach()
