@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import hashlib
 from collections import Counter
 
 import pytest
@@ -238,6 +239,17 @@ async def test_an_engine_that_was_dead_already_makes_no_suspect():
 
     async with relay_before_ranks(rank, groups=("blue",)) as relay:
         assert (await relay.stream()).parts == WHOLE
+
+
+async def test_a_refusal_has_the_id_of_its_line_in_the_log(capfd):
+    async with relay_before(count_up) as relay, relay.http.post(f"{relay.url}/v1/completions", data="{") as answer:
+        assert f"request {answer.headers['X-Request-Id']} of client 127.0.0.1 refused: 400" in capfd.readouterr().out
+
+
+async def test_a_blocked_request_does_not_pass_as_a_test():
+    async with relay_before(count_up) as relay:
+        await relay.publish(refused=[hashlib.sha256(b'{"prompt": "a"}').hexdigest()[:32]])
+        assert (await post(relay, "a", "?probe=yrnode")).status == 422
 
 
 async def test_the_log_is_bounded_for_each_code(monkeypatch, capsys):

@@ -13,6 +13,7 @@ from yrnode.relay.rank_answers import RankAnswers, list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_budget import MAX_BURST, RetryBudget
 from yrnode.relay.retry_policy import RetryHistory, decide_retry
+from yrnode.relay.state_updates import StateUpdates
 
 BLUE = Target("http://blue", "blue")
 GREEN = Target("http://green", "green")
@@ -75,6 +76,8 @@ def test_the_outcome_of_an_error(status, body, behind_router, direct):
         ("ROUTER_ERROR", "UNKNOWN", {}, "POSSIBLE_FAULT"),
         ("REPLAY_REJECTED", "SERVING", {}, "INCOMPATIBLE_RANK"),
         ("REPLAY_REJECTED", "IMPAIRED", {}, "POSSIBLE_FAULT"),
+        ("REPLAY_REJECTED", "SERVING", {"lacks_replica": True}, "POSSIBLE_FAULT"),
+        ("IDLE_TIMEOUT", "SERVING", {"has_progressed": True}, "HANG"),
         ("ROUTER_TIMEOUT", "IMPAIRED", {}, "TIMEOUT"),
         ("IDLE_TIMEOUT", "UNKNOWN", {}, "TIMEOUT"),
         ("GATEWAY_TIMEOUT", "SERVING", {"removal": "lost"}, "INTERRUPTION"),
@@ -161,6 +164,17 @@ def test_retry_after(header, seconds):
 
 def test_retry_after_as_a_date():
     assert [parse_retry_after(formatdate(time.time() + ahead, usegmt=True)) for ahead in (-5, 9999)] == [0, 60]
+
+
+@pytest.mark.parametrize(
+    ("model", "has_fault", "health"),
+    [("a", False, "SERVING"), ("a", True, "IMPAIRED"), ("b", False, "DOWN"), ("", False, "IMPAIRED")],
+)
+def test_the_outage_of_one_model_does_not_explain_the_errors_of_another(model, has_fault, health):
+    updates = StateUpdates()
+    models = {"blue": ["a"], "green": ["b"]}
+    updates.update({"groups": ["blue"], "models": models, "is_complete": False, "has_fault": has_fault})
+    assert (updates.get_health(model).name, updates.lacks_replica(model)) == (health, model == "b")
 
 
 def test_behind_a_router_every_possible_rank_must_have_answered():

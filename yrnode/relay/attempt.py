@@ -63,7 +63,9 @@ class RelayAttempt:
 
     @property
     def possible_ranks(self) -> list[str]:
-        return list_possible_ranks(self.target, self.stream.group, self.state) if self.target else []
+        if self.target is None:
+            return []
+        return list_possible_ranks(self.target, self.stream.group, self.state, self._client.demand.model)
 
     @property
     def retry_after_s(self) -> float:

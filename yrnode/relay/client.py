@@ -15,6 +15,7 @@ from yrnode.relay.demand import read_demand
 from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.rank import marks
+from yrnode.relay.request_log import is_test_request
 
 EVENT_STREAM = "text/event-stream"
 _INFERENCE = (
@@ -30,13 +31,11 @@ class RelayClient:
             raise RelayError(400, "reserved_argument", f"{marks.ARGUMENTS}.{marks.TICKET} is reserved; remove it")
         self.api = marks.find_api(request.path)
         is_background = self.api == marks.RESPONSES and fields.get("background")
-        is_test = request.query.get("probe") == "yrnode"
         self.request = request
         self.access = access
         self.demand = read_demand(request.method, request.rel_url.raw_path, fields, body)
-        self.may_repeat = (
-            request.method == "POST" and request.path.endswith(_INFERENCE) and not (is_background or is_test)
-        )
+        self.is_inference = request.method == "POST" and request.path.endswith(_INFERENCE)
+        self.may_repeat = self.is_inference and not (is_background or is_test_request(request))
         self.is_stream = fields.get("stream") is True
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
         self.response = web.StreamResponse(headers={"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache"})

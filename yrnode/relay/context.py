@@ -13,13 +13,14 @@ import aiohttp
 from aiohttp import web
 
 from yrnode.relay.balancer import Balancer
+from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
 from yrnode.relay.keep_alive import KeepAlive
 from yrnode.relay.messages import BlockedRequest, RelayReport, RelaySettings
 from yrnode.relay.permits import Permits
-from yrnode.relay.quarantine import Quarantine
+from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
-from yrnode.relay.request_log import RequestLog, is_test_request
+from yrnode.relay.request_log import RequestLog, get_request_id, is_test_request
 from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.state_updates import StateUpdates
 from yrnode.relay.tls import RenewableContext
@@ -60,6 +61,15 @@ class RelayContext:
         self._background.add(task)
         task.add_done_callback(self._background.discard)
         return task
+
+    def refuse_if_blocked(self, client: RelayClient) -> None:
+        """Raise RelayError if this relay or another one has found that the request is deadly."""
+        state = self.updates.state
+        is_blocked_here = self.quarantine.get_state(client.fingerprint) is QuarantineState.BLOCKED
+        if is_blocked_here or (state and client.fingerprint in state["refused"]):
+            name = get_request_id(client.request, client.fingerprint)
+            message = f"request {name} is refused: it has crashed the engine repeatedly"
+            raise RelayError(422, "deadly_request", message)
 
     def record_refusal(self, request: web.Request, error: RelayError) -> None:
         """Count and log a request that is refused on arrival."""

@@ -24,11 +24,10 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.diagnosis import START_S, AttemptDiagnosis
 from yrnode.relay.errors import RelayError
 from yrnode.relay.failure_cause import ClusterHealth, FailureCause, find_failure_cause
-from yrnode.relay.outcome import AttemptOutcome
+from yrnode.relay.outcome import TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.request_log import get_request_id
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry
 from yrnode.relay.waiting import RequestWait
 
@@ -69,7 +68,7 @@ class RelayDelivery:
                 self._leave_queues()
 
     async def _repeat_attempts(self) -> web.StreamResponse:
-        self._refuse_if_blocked()
+        self._context.refuse_if_blocked(self._client)
         if self._quarantine_state is not QuarantineState.CLEAR:
             self._wait.check_admission()
             await self._await_next_attempt()
@@ -113,7 +112,7 @@ class RelayDelivery:
         if decision is RetryDecision.PASS_ON:
             return attempt.error
         if decision is RetryDecision.REFUSE:
-            raise self._explain_refusal(cause, outcome)
+            raise self._explain_refusal(outcome)
         if decision is RetryDecision.REPLAY or (cause is FailureCause.OUTAGE and diagnosis.reached_rank):
             self._was_interrupted = True
         if decision is RetryDecision.RETRY:
@@ -132,7 +131,7 @@ class RelayDelivery:
         task = self._context.run_in_background(work)
         if self._client.can_continue:
             await self._wait.wait_for(asyncio.shield(task))
-            self._refuse_if_blocked()
+            self._context.refuse_if_blocked(self._client)
         self._dying_group = diagnosis.find_dying_group()
         return diagnosis
 
@@ -161,7 +160,7 @@ class RelayDelivery:
         permits = self._context.permits
         while True:
             await self._context.updates.wait_until(self._may_send, math.inf)
-            self._refuse_if_blocked()
+            self._context.refuse_if_blocked(self._client)
             state = self._quarantine_state
             if state.is_suspected:
                 await permits.acquire_for_suspect(self._permit, self._client.fingerprint)
@@ -177,21 +176,13 @@ class RelayDelivery:
         state = self._quarantine_state
         if state is QuarantineState.HELD:
             return False
-        if state.is_suspected and self._context.updates.health is ClusterHealth.DOWN:
+        if state.is_suspected and self._context.updates.get_health(self._client.demand.model) is ClusterHealth.DOWN:
             # Some routers would give a suspect to a rank that still starts.
             return False
         return self._backoff.is_open(self._choose_target(), time.monotonic())
 
-    def _refuse_if_blocked(self) -> None:
-        client = self._client
-        state = self._context.updates.state
-        if self._quarantine_state is QuarantineState.BLOCKED or (state and client.fingerprint in state["refused"]):
-            name = get_request_id(client.request, client.fingerprint)
-            message = f"request {name} is refused: it has crashed the engine repeatedly"
-            raise RelayError(422, "deadly_request", message)
-
-    def _explain_refusal(self, cause: FailureCause, outcome: AttemptOutcome) -> RelayError:
-        if cause is FailureCause.TIMEOUT:
+    def _explain_refusal(self, outcome: AttemptOutcome) -> RelayError:
+        if outcome in TIMEOUTS:
             return RelayError(504, "answer_timeout", outcome.value)
         if not self._client.can_continue:
             return RelayError(502, "stream_lost", "the answer broke off, and this request cannot be resumed")

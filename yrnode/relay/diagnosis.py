@@ -73,11 +73,12 @@ class AttemptDiagnosis:
         """Return what is known by now."""
         return AttemptFailure(
             self._outcome,
-            ClusterHealth.DOWN if self._began_in_outage else self._context.updates.health,
+            ClusterHealth.DOWN if self._began_in_outage else self._health,
             self._find_removal_cause(),
             reached_rank=self.reached_rank,
             has_progressed=self._attempt.stream.events > 0,
             rank_answers=self._rank_answers(),
+            lacks_replica=self._context.updates.lacks_replica(self._client.demand.model),
         )
 
     def find_dying_group(self) -> str:
@@ -102,6 +103,10 @@ class AttemptDiagnosis:
         )
 
     @property
+    def _health(self) -> ClusterHealth:
+        return self._context.updates.get_health(self._client.demand.model)
+
+    @property
     def _began_in_outage(self) -> bool:
         state = self._attempt.state
         return state is not None and not state["groups"] and not self.reached_rank
@@ -110,9 +115,9 @@ class AttemptDiagnosis:
     def _expects_sign(self) -> bool:
         if self._outcome in _NOT_TAKEN or self._outcome is AttemptOutcome.IDLE_TIMEOUT:
             return False
-        if self._context.updates.health is ClusterHealth.UNKNOWN:
+        if self._health is ClusterHealth.UNKNOWN:
             return self._outcome is AttemptOutcome.RANK_ERROR
-        return not (self._began_in_outage and self._context.updates.health is ClusterHealth.DOWN)
+        return not (self._began_in_outage and self._health is ClusterHealth.DOWN)
 
     def _is_early(self, was_interrupted: bool) -> bool:
         """Return whether the attempt has failed before it has shown that the request is harmless."""

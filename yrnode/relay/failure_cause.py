@@ -15,8 +15,8 @@ from yrnode.relay.outcome import ERRORS, TIMEOUTS, AttemptOutcome
 
 class ClusterHealth(Enum):
     SERVING = auto()  # every request should get an answer
-    IMPAIRED = auto()  # a group in the router has a fault, or one of several models does not serve
-    DOWN = auto()  # no group serves
+    IMPAIRED = auto()  # the router or a group in it has a fault
+    DOWN = auto()  # no group serves the request's model
     UNKNOWN = auto()  # the daemon is away
 
 
@@ -47,6 +47,8 @@ class AttemptFailure:
     """The client has received new events."""
     rank_answers: bool = False
     """Since the failure, the rank has answered another request or a test."""
+    lacks_replica: bool = False
+    """A group of the request's model does not serve."""
 
 
 def find_failure_cause(failure: AttemptFailure) -> FailureCause:
@@ -57,6 +59,9 @@ def find_failure_cause(failure: AttemptFailure) -> FailureCause:
         return FailureCause.OVERLOAD
     if failure.removal is not None:
         return _classify_removal(failure.removal)
+    if outcome is AttemptOutcome.IDLE_TIMEOUT and failure.has_progressed:
+        # Another rank can continue the stream without generating any token again.
+        return FailureCause.HANG
     if outcome in TIMEOUTS:
         return FailureCause.TIMEOUT
     if outcome in ERRORS and failure.rank_answers:
@@ -84,7 +89,8 @@ def _classify_by_health(failure: AttemptFailure) -> FailureCause:
     if failure.health is ClusterHealth.IMPAIRED and not failure.rank_answers:
         return FailureCause.POSSIBLE_FAULT
     if failure.outcome is AttemptOutcome.REPLAY_REJECTED:
-        return FailureCause.INCOMPATIBLE_RANK
+        # During an upgrade, only the replica that is away may be able to continue the stream.
+        return FailureCause.POSSIBLE_FAULT if failure.lacks_replica else FailureCause.INCOMPATIBLE_RANK
     if failure.outcome is AttemptOutcome.RANK_ERROR:
         # The daemon tests a rank that gives errors, and has found no fault.
         return FailureCause.BAD_REQUEST

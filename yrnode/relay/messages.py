@@ -125,6 +125,8 @@ class RelayClusterState(RelayRoutes):
     """The groups in the router. Empty unless it can answer."""
     is_complete: bool
     """Every request should get an answer."""
+    has_fault: bool
+    """The router or a group in it has a fault. A daemon of 0.3.0 does not send this."""
     has_substitute: bool
     """The router of another node serves."""
     refused: list[str]

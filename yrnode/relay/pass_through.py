@@ -18,6 +18,7 @@ from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, open_upstream
 
 async def pass_through(context: RelayContext, client: RelayClient) -> web.StreamResponse:
     try:
+        context.refuse_if_blocked(client)
         await _send_to_reachable_target(context, client)
     except RelayError as e:
         context.log.record_request(client.request, "lost" if e.status == 502 else "refused", e.status, e.code)
@@ -45,7 +46,7 @@ async def _send_to_reachable_target(context: RelayContext, client: RelayClient) 
 async def _copy_answer(context: RelayContext, client: RelayClient, target: Target) -> None:
     sent_at = time.monotonic()
     async with open_upstream(context.http, client, target) as upstream:
-        if upstream.status == 200 and client.request.method == "POST" and is_test_request(client.request):
+        if upstream.status == 200 and client.is_inference and is_test_request(client.request):
             context.answers.record_answer(list_possible_ranks(target, "", context.updates.state), sent_at)
         client.take_headers(upstream.status, upstream.headers)
         client.response.content_length = upstream.content_length

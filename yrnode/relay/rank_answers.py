@@ -7,9 +7,12 @@ from collections.abc import Sequence
 
 from yrnode.relay.messages import RelayClusterState
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.state_updates import list_serving_groups
 
 
-def list_possible_ranks(target: Target, marked_group: str, state: RelayClusterState | None) -> list[str]:
+def list_possible_ranks(
+    target: Target, marked_group: str, state: RelayClusterState | None, model: str = ""
+) -> list[str]:
     """List the ranks of which one has had an attempt. The list is empty if they are not known.
 
     Behind a router, only the marks of a stream narrow them down. Where the daemon lists no ranks, as for a custom
@@ -19,7 +22,7 @@ def list_possible_ranks(target: Target, marked_group: str, state: RelayClusterSt
         return [target.url]
     if state is None or state.get("has_stages"):
         return []
-    groups = [marked_group] if marked_group else state["groups"]
+    groups = [marked_group] if marked_group else list_serving_groups(state, model)
     return [backend["url"] for backend in state.get("backends", ()) if backend["group"] in groups] or groups
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import secrets
 import time
 from collections import Counter
 
@@ -15,12 +16,19 @@ BURST_LINES = 2048
 LINES_PER_S = 5.0
 SUMMARY_PERIOD_S = 1.0
 MAX_ID_LENGTH = 64
+_LOGGED_ID = web.RequestKey("logged_id", str)
 
 
 def get_request_id(request: web.BaseRequest, fingerprint: str = "") -> str:
-    """Return the client's own ID in a form that is safe to print, or else the fingerprint of the body."""
-    name = request.headers.get("X-Request-Id") or fingerprint or "-"
+    """Return the client's own ID in a form that is safe to print, else the fingerprint of the body, else a new ID."""
+    name = request.headers.get("X-Request-Id") or fingerprint or secrets.token_hex(8)
     return re.sub(r"[^\w.:-]", "_", name[:MAX_ID_LENGTH], flags=re.ASCII)
+
+
+async def add_logged_id(request: web.Request, response: web.StreamResponse) -> None:
+    """Give the client the ID under which the log has its request."""
+    if _LOGGED_ID in request:
+        response.headers["X-Request-Id"] = request[_LOGGED_ID]
 
 
 def is_test_request(request: web.BaseRequest) -> bool:
@@ -43,7 +51,8 @@ class RequestLog:
         self, request: web.BaseRequest, end: str, status: int, code: str, fingerprint: str = "", detail: str = ""
     ) -> None:
         """`end` is "lost" or "refused". The message of an error is never logged, because it may quote the request."""
-        line = f"request {get_request_id(request, fingerprint)} of client {request.remote} {end}: {status} {code}"
+        name = request[_LOGGED_ID] = get_request_id(request, fingerprint)
+        line = f"request {name} of client {request.remote} {end}: {status} {code}"
         self._write(code, f"{line}; {detail}" if detail else line)
 
     def _write(self, code: str, line: str) -> None:

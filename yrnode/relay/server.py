@@ -24,6 +24,7 @@ from yrnode.relay.messages import MAX_MESSAGE_BYTES, RelaySettings
 from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.quarantine import Quarantine
+from yrnode.relay.request_log import add_logged_id
 
 CLIENT_TIMEOUT_S = 60
 """For a client that neither sends its body nor reads its answer."""
@@ -53,6 +54,7 @@ class RelayServer:
         """Until SIGTERM, and then until the last request has ended."""
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", self._handle_request, expect_handler=_postpone_continue)
+        app.on_response_prepare.append(add_logged_id)
         app.on_response_prepare.append(self._close_if_leaving)
         runner = web.AppRunner(
             app, access_log=None, handler_cancellation=True, auto_decompress=False, max_field_size=MAX_HEADER_BYTES

@@ -17,6 +17,15 @@ SILENT_CAUSES = ("hung", "lost")
 """The connections of such a group stay open."""
 
 
+def list_model_groups(state: RelayClusterState, model: str) -> list[str]:
+    return [group for group, names in state.get("models", {}).items() if model in names]
+
+
+def list_serving_groups(state: RelayClusterState, model: str) -> list[str]:
+    """List the serving groups of the model, or all serving groups if its name is not known."""
+    return [group for group in list_model_groups(state, model) or state["groups"] if group in state["groups"]]
+
+
 class StateUpdates:
     def __init__(self) -> None:
         self.on_silence: set[Callable[[RemovedBackend], None]] = set()
@@ -32,14 +41,21 @@ class StateUpdates:
         """The last state, or None while the daemon is away."""
         return self._state if time.monotonic() - self._received_at < STATE_LIFE_S else None
 
-    @property
-    def health(self) -> ClusterHealth:
+    def get_health(self, model: str) -> ClusterHealth:
+        """Return the health for the requests of this model. The outage of another model does not concern them."""
         state = self.state
         if state is None:
             return ClusterHealth.UNKNOWN
         if state["is_complete"]:
             return ClusterHealth.SERVING
-        return ClusterHealth.IMPAIRED if state["groups"] else ClusterHealth.DOWN
+        if not list_serving_groups(state, model):
+            return ClusterHealth.DOWN
+        is_unaffected = list_model_groups(state, model) and not state.get("has_fault", True)
+        return ClusterHealth.SERVING if is_unaffected else ClusterHealth.IMPAIRED
+
+    def lacks_replica(self, model: str) -> bool:
+        state = self.state
+        return state is not None and not set(list_model_groups(state, model)) <= set(state["groups"])
 
     @property
     def router_timeout_s(self) -> float:

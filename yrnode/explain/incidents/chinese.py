@@ -19,6 +19,7 @@ WORDS_ZH = {
     "How do I take a node out?": "如何将节点下线？",
     "A replica is slow or idle": "副本过慢或空闲",
     "The router has a foreign backend": "路由中有未知的后端",
+    "The service is overloaded": "服务过载",
     "A request crashes the engine": "某个请求导致引擎崩溃",
     "Something is dropped or refused": "yrnode 丢弃了数据或操作被拒绝",
     "A node is lost": "节点丢失",

@@ -29,6 +29,7 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
         "departures": dict(_list_removals(snapshot)),
         "groups": groups,
         "is_complete": layout.can_serve_with(groups) and not has_fault,
+        "has_fault": bool(has_fault),
         "has_substitute": bool(list_other_serving_routers(snapshot.node_name, snapshot)),
         "refused": [request.fingerprint for request in list_deadly_requests(snapshot)],
     }
