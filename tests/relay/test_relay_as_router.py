@@ -118,6 +118,12 @@ def test_the_list_of_ranks(blue, green, saved, previous, is_synced, expected):
     assert routes["models"] == {"blue": ["m"], "green": ["m"]}
 
 
+def test_the_key_for_its_test_follows_each_group():
+    node = TwoRevisions({"env.VLLM_API_KEY": "new"}, {**KIND, "env.VLLM_API_KEY": "old"})
+    node.run({"blue": RolloutState(node.new)})
+    assert [node.state.revisions.get_api_key(name) for name in ("blue", "green", "gone")] == ["new", "old", ""]
+
+
 def test_ranks_of_prefill_and_decode_are_never_in_the_list():
     backends = list_backends(load(1, STAGES).cluster)
     snapshot = NodeView({}, cluster_synced=True).create_snapshot(0.0)

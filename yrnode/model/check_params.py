@@ -64,8 +64,8 @@ class ServerParams(EnginesParams, TimingParams):
 
 class RouterTestParams(ServerParams):
     groups: Mapping[str, ServerParams]  # for each group that gives answers
-    follows_names: bool
-    """The router routes by the names that the ranks serve now, also before its own step of a rollout."""
+    follows_groups: bool
+    """The router takes the names and keys that the groups have now, also before its own step of a rollout."""
 
 
 class PromptParams(ServerParams):

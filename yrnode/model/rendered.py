@@ -164,6 +164,11 @@ class RevisionView:
             self.keeps_relay(self.installed.get(target, ""), assigned) and self.rendered[assigned].list_specs(target)
         )
 
+    def get_api_key(self, group: str) -> str:
+        """Return the first key of the revision that the group runs, or an empty string."""
+        running = self.rendered.get(self.assigned.get(group, ""))
+        return next(iter(running.api_keys.get(group, ())), "") if running else ""
+
     def get_layout(self, revision: str, group: str) -> GroupLayout | None:
         return self.rendered[revision].layouts.get(group) if revision in self.rendered else None
 

@@ -199,12 +199,22 @@ async def test_nothing_is_sent_during_a_restart_and_a_new_test_follows_it(servic
     assert len(service.router.requests) == 3
 
 
-@pytest.mark.parametrize(("follows_names", "model"), [(False, "other"), (True, "m")])
-async def test_the_test_asks_for_the_model_that_serves(service: Service, follows_names, model) -> None:
-    service.check.params["follows_names"] = follows_names
+@pytest.mark.parametrize(("follows_groups", "model"), [(False, "other"), (True, "m")])
+async def test_the_test_asks_for_the_model_that_serves(service: Service, follows_groups, model) -> None:
+    service.check.params["follows_groups"] = follows_groups
     service.check.params["groups"] = {"dec": {"url": service.router.url, "model": "other", "key": ""}}
     await service.run(1)
     assert [request["model"] for request in service.router.requests] == [model]
+
+
+async def test_a_relay_is_tested_with_the_key_that_the_group_has_now(service: Service, serve) -> None:
+    async def demand_key(request: web.Request) -> web.Response:
+        return web.json_response(ANSWER, status=200 if request.headers["Authorization"] == "Bearer new" else 401)
+
+    url = await serve(web.route("*", "/{path:.*}", demand_key))
+    service.check.params.update(follows_groups=True, groups={"dec": {"url": url, "model": "m", "key": "old"}})
+    service.check.context.shared[RouterContext] = RouterContext(lambda: [service.route], get_api_key=lambda _: "new")
+    assert [result.status for result in await service.run(1)] == [OK]
 
 
 async def test_each_further_model_is_tested_and_a_failure_names_its_groups(service: Service, serve) -> None:

@@ -50,6 +50,8 @@ class RouterContext:
     """What a request through this node's router can reach, for each model that serves."""
     lacks_group: Callable[[], bool] = lambda: False
     """Whether a group behind the router is not ready."""
+    get_api_key: Callable[[str], str] = lambda _: ""
+    """The key that a group runs with, if it is known."""
 
 
 class RouterCompletionCheck(Check):
@@ -103,9 +105,10 @@ class RouterCompletionCheck(Check):
         if route is None or params is None:
             return
         server = completion.create_server(params)
-        if self.params.get("follows_names") and (ranks := self._ranks.list_servers(route.answering[0])):
+        if self.params.get("follows_groups") and (ranks := self._ranks.list_servers(route.answering[0])):
+            key = self.context.get_shared(RouterContext).get_api_key(route.answering[0])
             # A test for the previous name would wait in vain while the last group with that name is drained.
-            server = replace(server, model=ranks[0].model or server.model)
+            server = replace(server, model=ranks[0].model or server.model, key=key or server.key)
         if server != self._router:
             self._router = server
 

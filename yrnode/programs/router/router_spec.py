@@ -161,7 +161,7 @@ def build_request_checks(host: Host, url: str, gate: CheckSpec) -> tuple[CheckSp
         is_signal=True,
         depends_on=(gate.name,),
         off_reason=find_prompt_hazard(host.cluster) or None,
-        params=RouterTestParams(**next(iter(by_group.values())), groups=by_group, follows_names=layout.is_relay),
+        params=RouterTestParams(**next(iter(by_group.values())), groups=by_group, follows_groups=layout.is_relay),
     )
     if not layout.models:
         return (completion,)
