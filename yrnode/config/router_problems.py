@@ -164,7 +164,8 @@ def _check_models(router: Router, roles: list[dict[frozenset[str], tuple[str, ..
             elif similar is not None and router.is_sample_proxy:
                 yield name, describe_slash_difference(name, similar)
             elif owners and router.is_sample_proxy:
-                yield name, f"{differ}, and {router.kind} serves one model; write the same, or kind: vllm-router"
+                kind = "vllm-router" if router.prefill else "relay"
+                yield name, f"{differ}, and {router.kind} serves one model; write the same, or kind: {kind}"
             elif router.kind == "vllm-router" and len(served) > 1:
                 yield name, f"{name} has several served names, and vllm-router routes each model by one; keep one"
             elif router.kind == "vllm-router" and any(served not in other_role for other_role in roles):

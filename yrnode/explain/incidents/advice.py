@@ -168,8 +168,8 @@ ADVICE = {
     ),
     Reason.IDLE_REPLICA: _watch(
         "副本空闲",
-        "check how the router chooses a replica, as with router.args.policy; nothing restarts",
-        "如持续如此，请检查路由选择副本的策略（如 router.args.policy）；不会因此重启。",
+        "check how the router chooses a replica, as with the policy of vllm-router; nothing restarts",
+        "如持续如此，请检查路由选择副本的策略（如 vllm-router 的 policy）；不会因此重启。",
         _UNEVEN,
     ),
     Reason.OVERLOAD: _watch(
