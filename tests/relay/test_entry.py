@@ -51,6 +51,17 @@ async def test_all_models_are_listed_in_the_form_of_openai(kind):
         ).status == 401
 
 
+@pytest.mark.parametrize("state", [{"has_custom_router": True}, {"has_stages": True}])
+async def test_a_router_that_is_never_bypassed_keeps_its_list(state):
+    async def list_models(_):
+        return web.json_response({"data": [{"id": "big", "max_model_len": 9}]})
+
+    async with relay_before(list_models) as relay:
+        await relay.publish(models={"a": ["big"]}, **state)
+        answer = await (await relay.http.get(f"{relay.url}/v1/models")).json()
+    assert answer["data"] == [{"id": "big", "max_model_len": 9}]
+
+
 async def test_health_follows_the_ranks():
     async def read_statuses():
         return [(await relay.http.get(relay.url + path)).status for path in ("/health", "/version", "/liveness")]

@@ -77,6 +77,8 @@ def test_the_model_selects_the_ranks(models, away, model, expected):
         ("vllm-router", ONE, "/v1/completions", {"logprobs": None}, "router"),
         ("vllm-router", ONE, "/v1/embeddings", BIG, "router"),
         ("vllm-router", ONE, "/v1/responses/1/cancel", {}, "router"),
+        ("vllm-router", ONE, "/v1/responses/input_tokens", BIG, "ab"),
+        ("vllm-router", ONE, f"{CHAT}/batch", BIG, "ab"),
         ("vllm-router", TWO, "/add_worker", {}, "router"),
         ("vllm-router", TWO, "/v1/messages", BIG, "ab"),
         ("vllm-router", TWO, "/v1/messages/count_tokens", BIG, "ab"),

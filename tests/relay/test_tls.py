@@ -11,11 +11,13 @@ import time
 import pytest
 from aiohttp import web
 
+from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs
 from tests.support.relay import open_client, read_stream, relay_before
 from tests.support.relayed_node import FAKE, relayed
 from tests.support.waiting import until
 from yrnode.config.certificates import read_relay_certificate
+from yrnode.programs.known_secrets import find_secret_key, list_file_secrets
 from yrnode.programs.router.relay_certificate import RelayCertificate
 
 
@@ -56,6 +58,18 @@ def fetch_certificate(url):
 def test_bad_files_get_one_line(certs, cert, key, text):
     with pytest.raises(ValueError, match=rf"^router\.relay\.tls.*{text}.*\Z"):
         read_relay_certificate(certs.dir / cert, certs.dir / key)
+
+
+def test_the_path_of_the_key_is_no_secret():
+    router = {"relay": {"tls": {"cert": "/etc/yrnode/entry.crt", "key": "/etc/yrnode/entry.key"}}}
+    assert (find_secret_key({"router": router}), list_file_secrets({"router": router}, "cluster.yaml")) == ("", [])
+    assert find_secret_key({"router": {**router, "env": {"API_KEY": "open-sesame"}}}) == "router.env.API_KEY"
+
+
+def test_other_file_names_keep_the_relay():
+    new, old = ({"router.relay": {"tls": {"cert": f"/{name}.crt", "key": f"/{name}.key"}}} for name in "ab")
+    two = TwoRevisions(new, old)
+    assert two.state.revisions.keeps_relay(two.old, two.new)
 
 
 def test_one_file_may_have_both(certs):

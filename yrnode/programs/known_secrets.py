@@ -17,6 +17,9 @@ from yrnode.model.webhook_secrets import WEBHOOK_URL, find_notify_secrets
 from yrnode.process import instance_record, json_file, process_table
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 
+_FILE_NAME_KEYS = ("etcd.tls", "router.relay.tls")
+"""The values below them are file names, although one is called `key`."""
+
 
 def create_redactor(cluster: Cluster, file: str, specs: Iterable[ComponentSpec]) -> Redactor:
     """`file`: the path of the cluster file."""
@@ -41,16 +44,17 @@ class KnownSecrets:
 
 def find_secret_key(data: Any, key: str = "") -> str:
     """Return the first key of a cluster file's data that has a secret value, or an empty string."""
+    data = _omit_file_names(data, key)
     for name, value in data.items() if isinstance(data, dict) else ():
         path = f"{key}.{name}" if key else str(name)
         if path == "notify":
             if secrets := find_notify_secrets(value):
                 return next(iter(secrets))
-        # The names of groups, nodes and services are arbitrary, and the values below `tls` are file names.
+        # The names of groups, nodes and services are arbitrary.
         elif path in ("groups", "nodes", "services", "etcd") or key in ("groups", "nodes", "services"):
             if found := find_secret_key(value, path):
                 return found
-        elif (path != "etcd.tls" and _has_secret(str(name), value)) or (
+        elif _has_secret(str(name), value) or (
             key.startswith("services.") and any(map(_is_literal_secret, find_service_secrets(value, str(name))))
         ):
             return find_secret_key(value, path) or path
@@ -82,16 +86,25 @@ def _is_literal_secret(value: str) -> bool:
 
 def list_file_secrets(data: Any, file: str) -> list[str]:
     """The secrets in the data of a cluster file, which may be invalid, and in the file with etcd's password."""
-    data = _restore_numbers(data)
+    data = _omit_file_names(_restore_numbers(data))
     etcd = data.get("etcd") if isinstance(data, dict) else None
     if not isinstance(etcd, dict):
         return find_secret_values(data)
-    # The values below `tls` are file names.
-    secrets = find_secret_values({**data, "etcd": {**etcd, "tls": None}})
+    secrets = find_secret_values(data)
     with contextlib.suppress(OSError, KeyError, TypeError):
         path = Path(file).absolute().parent / etcd["auth"]["password_file"]
         secrets.append(path.read_text("utf-8", "replace").strip())
     return secrets
+
+
+def _omit_file_names(data: Any, key: str = "") -> Any:
+    """`key`: where the data are in the cluster file."""
+    if key in _FILE_NAME_KEYS:
+        return None
+    prefix = f"{key}." if key else ""
+    if not isinstance(data, dict) or not any(name.startswith(prefix) for name in _FILE_NAME_KEYS):
+        return data
+    return {name: _omit_file_names(value, f"{prefix}{name}") for name, value in data.items()}
 
 
 def _restore_numbers(data: Any) -> Any:

@@ -44,7 +44,7 @@ def _list_secrets(file: Path, cluster: Cluster) -> Iterator[tuple[Path, str]]:
     data = cluster.model_dump(mode="json")
     etcd = cluster.etcd
     # `tls` and `auth` only have paths of files.
-    if key := find_secret_key({**data, "etcd": {**data["etcd"], "tls": None, "auth": None}}):
+    if key := find_secret_key({**data, "etcd": {**data["etcd"], "auth": None}}):
         yield file, f"a secret in {key}"
     for script in cluster.env_from:
         if number := _find_secret_line(script):
@@ -55,6 +55,8 @@ def _list_secrets(file: Path, cluster: Cluster) -> Iterator[tuple[Path, str]]:
         yield etcd.auth.password_file, "etcd's password"
     if etcd.tls is not None and etcd.tls.key is not None:
         yield etcd.tls.key, "the key of a certificate"
+    if cluster.router is not None and cluster.router.tls is not None:
+        yield cluster.router.tls.key, "the key of a certificate"
 
 
 def _find_secret_line(script: Path) -> int:

@@ -50,9 +50,10 @@ async def answer_itself(context: RelayContext, request: web.Request, access: Acc
 async def _collect_lists(context: RelayContext, request: web.Request, access: Access) -> list[_ModelList]:
     """Ranks know their limits and their loaded adapters. The cluster file adds the models that are away."""
     table = context.balancer.table
-    if table.has_custom_router and context.balancer.router:
+    has_one_model = len({names[0] for names in table.models.values()}) == 1
+    if (table.has_custom_router or (table.has_stages and has_one_model)) and context.balancer.router:
         own = await _request_list(context, request, access, context.balancer.router)
-        if own.cards or own.rejects_key:
+        if own.cards or (own.rejects_key and table.has_custom_router):
             return [own]
     ranks = {rank.group: rank for rank in table.ranks if access.may_use(rank.group)}
     lists = await asyncio.gather(*(_request_list(context, request, access, rank) for rank in ranks.values()))

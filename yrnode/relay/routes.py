@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -11,8 +12,10 @@ from yrnode.relay.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
 
 _COMPLETIONS = ("/v1/chat/completions", "/v1/completions")
-_VLLM_ROUTER_PATHS = (*_COMPLETIONS, "/v1/embeddings", "/generate", "/inference/v1/generate", "/v1/responses/")
-"""On other paths vllm-router drops the key and ignores the model. With the last one, it finds a stored response."""
+_VLLM_ROUTER_PATHS = (*_COMPLETIONS, "/v1/embeddings", "/generate", "/inference/v1/generate")
+"""On other paths vllm-router drops the key and ignores the model."""
+_STORED_RESPONSE = re.compile("GET /v1/responses/[^/]+|POST /v1/responses/[^/]+/cancel")
+"""vllm-router also has routes of its own for these requests."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +54,8 @@ def may_bypass_router(table: RouteTable, demand: Demand) -> bool:
 def can_router_deliver(table: RouteTable, demand: Demand, groups: Sequence[str]) -> bool:
     """Whether the router would pass the request on with its key, and choose among exactly these groups."""
     if table.router_kind == "vllm-router":
-        is_supported = demand.path.startswith(_VLLM_ROUTER_PATHS) and demand.fits_vllm_router
+        is_stored = _STORED_RESPONSE.fullmatch(f"{demand.method} {demand.path}") is not None
+        is_supported = (demand.path in _VLLM_ROUTER_PATHS or is_stored) and demand.fits_vllm_router
     else:
         is_supported = demand.path in _COMPLETIONS
     return is_supported and set(groups) == _predict_router_groups(table, demand.model)

@@ -44,6 +44,9 @@ def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSetting
         return settings
     own = {key: settings.values[f"router.{key}"] for key in ("relay", "node", "port", "user")}
     own["router"] = router.relay_host, router.own_port, router.resumes_streams
+    if router.tls:
+        # Only the daemon reads the files, so other names need no restart.
+        own["relay"] = {**own["relay"], "tls": True}
     if router.is_relay:
         # It gets all other settings from the daemon while it runs.
         return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own})
