@@ -39,6 +39,8 @@ def test_clients_keep_their_address(edits, host, router):
         ({"router.relay": "please"}, "write true, false, or a mapping"),
         ({"router.relay.max_waitng": 1}, "max_waiting"),
         ({"router.relay.tls.cert": "/a.crt"}, "router.relay.tls.key"),
+        ({"router.tls.cert": "/a.crt"}, "write it below router.relay"),
+        ({"router.relay.guard": True}, "write it below router$"),
         ({"router.relay.max_body": "2GB"}, "larger than max_bytes"),
         ({"router.relay.router_port": 6600}, "port 6600"),
         ({**ON, **COMMAND}, "router_port"),

@@ -122,7 +122,7 @@ def test_any_rank_answers_a_get():
 def test_a_key_reaches_only_its_model(kind, model, expected):
     ring = KeyRing()
     ring.groups = {group: {"models": names, "keys": [group], "next_keys": []} for group, names in TWO.items()}
-    access = Access(ring, ("c",), ring.find_models(["c"]), is_restricted=True)
+    access = Access(ring, ("c",), ring.find_groups(["c"]), is_restricted=True)
     assert describe_targets(create_balancer(kind, TWO), {"model": model}, access=access) == expected
 
 

@@ -84,6 +84,14 @@ def _find_intended_key(path: KeyPath) -> KeyPath:
     return (*path[:-1], similar) if similar else ()
 
 
+def _find_router_place(path: KeyPath) -> str:
+    """Find where a key belongs that was written below `router` instead of `router.relay`, or the other way round."""
+    places = (("router",), ("router", "relay"))
+    if path[:-1] not in places:
+        return ""
+    return next((".".join(place) for place in places if path[-1] in _get_fields(place)), "")
+
+
 def _describe_error(path: KeyPath, item: Any) -> str:
     kind = item["type"]
     value = item["input"]
@@ -94,6 +102,8 @@ def _describe_error(path: KeyPath, item: Any) -> str:
         return f"it is missing; write {path[-1]}: …"
     if kind == "extra_forbidden" and path[2:-1] == ("kv_connector",) and str(path[-1]).startswith("kv_"):
         return f"this key is unknown; to pass it to vLLM, write extra: {{{path[-1]}: …}}"
+    if kind == "extra_forbidden" and (place := _find_router_place(path)):
+        return f"this key is unknown here; write it below {place}"
     if kind == "extra_forbidden":
         return f"this key is unknown; {suggest_word(path[-1], _get_fields(path[:-1]))}"
     if kind == "no_value":

@@ -44,7 +44,7 @@ class KnownSecrets:
 
 def find_secret_key(data: Any, key: str = "") -> str:
     """Return the first key of a cluster file's data that has a secret value, or an empty string."""
-    data = _omit_file_names(data, key)
+    data = omit_file_names(data, key)
     for name, value in data.items() if isinstance(data, dict) else ():
         path = f"{key}.{name}" if key else str(name)
         if path == "notify":
@@ -86,7 +86,7 @@ def _is_literal_secret(value: str) -> bool:
 
 def list_file_secrets(data: Any, file: str) -> list[str]:
     """The secrets in the data of a cluster file, which may be invalid, and in the file with etcd's password."""
-    data = _omit_file_names(_restore_numbers(data))
+    data = omit_file_names(_restore_numbers(data))
     etcd = data.get("etcd") if isinstance(data, dict) else None
     if not isinstance(etcd, dict):
         return find_secret_values(data)
@@ -97,14 +97,14 @@ def list_file_secrets(data: Any, file: str) -> list[str]:
     return secrets
 
 
-def _omit_file_names(data: Any, key: str = "") -> Any:
-    """`key`: where the data are in the cluster file."""
+def omit_file_names(data: Any, key: str = "") -> Any:
+    """Return a cluster file's data without the paths of certificates. `key`: where the data are in the file."""
     if key in _FILE_NAME_KEYS:
         return None
     prefix = f"{key}." if key else ""
     if not isinstance(data, dict) or not any(name.startswith(prefix) for name in _FILE_NAME_KEYS):
         return data
-    return {name: _omit_file_names(value, f"{prefix}{name}") for name, value in data.items()}
+    return {name: omit_file_names(value, f"{prefix}{name}") for name, value in data.items()}
 
 
 def _restore_numbers(data: Any) -> Any:

@@ -43,7 +43,7 @@ def check_secret_files(file: str, cluster: Cluster) -> list[Finding]:
 def _list_secrets(file: Path, cluster: Cluster) -> Iterator[tuple[Path, str]]:
     data = cluster.model_dump(mode="json")
     etcd = cluster.etcd
-    # `tls` and `auth` only have paths of files.
+    # `auth` has only the path of the password's file.
     if key := find_secret_key({**data, "etcd": {**data["etcd"], "auth": None}}):
         yield file, f"a secret in {key}"
     for script in cluster.env_from:

@@ -40,7 +40,7 @@ from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.warnings import list_pending_warnings
 from yrnode.programs.health_checks import list_check_versions
-from yrnode.programs.known_secrets import find_secret_comment
+from yrnode.programs.known_secrets import find_secret_comment, omit_file_names
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 
@@ -145,7 +145,8 @@ async def _check_storage(sync: RevisionSync, new: LoadedRevision, file: str) -> 
 
 
 def _is_as_exposed(new: LoadedRevision, current: LoadedRevision, problem: str) -> bool:
-    secrets, known = (set(find_secret_values(each.cluster.model_dump(mode="json"))) for each in (new, current))
+    files = (omit_file_names(each.cluster.model_dump(mode="json")) for each in (new, current))
+    secrets, known = (set(find_secret_values(data)) for data in files)
     is_same = problem == find_storage_problem(current.revision, current.cluster, current.cluster)
     return is_same and secrets <= known and not find_secret_comment(new.revision.text)
 
