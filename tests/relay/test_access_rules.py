@@ -8,6 +8,7 @@ import pytest
 from tests.node.revisions.two_revisions import RENDERER, TwoRevisions, load
 from yrnode.api.config_status import build_config_status
 from yrnode.compat.migration.state_dir import BACKUP_DIR
+from yrnode.config.entry_access import inherit_guard
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import UsageError
@@ -120,6 +121,14 @@ def test_an_entry_that_was_open_stays_so_with_a_warning(is_new, edits, is_guarde
     assert len(list_warnings(current, is_new=is_new)) == warns
 
 
+@pytest.mark.parametrize(
+    ("before", "was_default", "is_default"),
+    [(RELAY, True, True), (RELAY, False, False), ({}, True, False), ({"router": None}, False, True)],
+)
+def test_no_revision_closes_an_open_entry_by_default(before, was_default, is_default):
+    assert inherit_guard([load(1, before).cluster], load(2, RELAY).cluster, was_default=was_default) == is_default
+
+
 def test_the_state_of_a_node_shows_whether_its_cluster_is_new(tmp_path):
     (tmp_path / "first format" / BACKUP_DIR).mkdir(parents=True)
     RevisionFiles(tmp_path / "earlier").save_text(Revision(1, ""))
@@ -160,6 +169,7 @@ def test_a_key_stands_on_no_command_line():
 @pytest.mark.parametrize(
     ("edits", "text"),
     [
+        (RELAY | {"groups.green.args.config": "/missing.yaml"}, "cannot read the config file of green"),
         (NEW, "the entry is open"),
         (RELAY | in_both_groups("args.api-key", ["a", "b"]), "command line of rank/blue/0"),
         (RELAY | {"router.args.api-key": "a"}, "command line of router"),

@@ -15,6 +15,7 @@ from yrnode.cli.control import require_confirmation
 from yrnode.cli.table import print_json, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.config.entry_access import inherit_guard
 from yrnode.config.etcd_access import describe_opening
 from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
@@ -57,9 +58,9 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     revision = renderer.mark_reading(revision, known, file, _choose_latest_reading(local))
     print_warnings(renderer.parse_file(revision, file).warnings)
     old = renderer.parse_placed(current, file)
-    revision = replace(revision, guards_entry=current.guards_entry or old.router is None)
     revision = renderer.mark_replacements(revision, old, file)
     new = renderer.parse_placed(revision, file)
+    revision = replace(revision, guards_entry=inherit_guard([old], new, was_default=current.guards_entry))
     reject_fixed_changes(old, new, file, is_stopped=True)
     changes = [format_config_change(change) for change in diff_clusters(old, new)]
     renderer.render_revision(LoadedRevision(revision, new), LoadedRevision(revision, new))

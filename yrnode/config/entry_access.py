@@ -1,4 +1,18 @@
-"""The words with which `yrnode check` and the status warn of an entry without a guard."""
+"""When an entry stays without a guard, and the words with which `yrnode check` and the status warn of that."""
+
+from collections.abc import Iterable
+
+from yrnode.config.cluster import Cluster
 
 OPEN_ENTRY = "the entry is open: any client can use all paths of the router, also those that add a backend"
 CLOSING = "set router.guard to true, which needs router.relay, and roll it out"
+
+
+def inherit_guard(in_use: Iterable[Cluster], new: Cluster, *, was_default: bool) -> bool:
+    """Return the default of `router.guard` for a new revision. It never locks out the clients of an open entry."""
+    routers = [cluster.router for cluster in in_use if cluster.router is not None]
+    if not routers:
+        return True
+    has_relay = new.router is not None and new.router.relay is not None
+    gets_first_relay = has_relay and all(router.relay is None for router in routers)
+    return was_default and not gets_first_relay

@@ -92,7 +92,7 @@ class Router(Model):
     Always on with `kind: relay`."""
     guard: Annotated[bool | None, AddedIn(FOURTH_VERSION)] = None
     """Whether the relay demands the ranks' API key, and passes only the paths for clients. When left out: true,
-    unless the cluster has had a router before yrnode 0.4.0."""
+    unless the cluster has had a router without a relay, or before yrnode 0.4.0."""
     paths: Annotated[Seq[_FurtherPath], AddedIn(FOURTH_VERSION), Effect.NOW] = ()
     """Further paths that the guard passes with the API key, such as `/metrics`. `*` stands for any text."""
     user: User | None = None

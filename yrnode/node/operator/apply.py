@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.config.entry_access import inherit_guard
 from yrnode.config.etcd_access import describe_opening
 from yrnode.config.fixed_keys import list_changed_keys, list_fixed_changes
 from yrnode.config.newer_settings import find_newer_settings
@@ -217,8 +218,8 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
         raise UsageError(f"{file}: it has {REDACTED} in place of a secret; write the secret there")
     reject_fixed_changes(renderer.parse_placed(current.revision, file), cluster, file)
     edited_in = revision.number if library.has_edited_scripts(cluster) else current.revision.scripts_changed_in
-    had_router = any(loaded.cluster.router for loaded in library.loaded.values())
-    guards_entry = current.revision.guards_entry or not had_router
+    in_use = (loaded.cluster for loaded in library.loaded.values())
+    guards_entry = inherit_guard(in_use, cluster, was_default=current.revision.guards_entry)
     revision = replace(revision, scripts_changed_in=edited_in, guards_entry=guards_entry)
     new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
     try:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from yrnode.config.arguments import merge_rank_args
 from yrnode.config.entry_access import CLOSING, OPEN_ENTRY
-from yrnode.config.layout import list_router_groups
+from yrnode.config.layout import get_head_node, list_router_groups
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.router.client_keys import list_client_keys
 from yrnode.programs.vllm.spec.api_key import API_KEY_FLAG, API_KEY_VARIABLE
+from yrnode.programs.vllm.spec.config_file import find_file_args
 
 NAME = "entry"
 
@@ -21,6 +23,17 @@ def check_entry(context: PreflightContext, *, guards_by_default: bool) -> Iterat
     has_key = any(list_client_keys(cluster, name, context.host.engine_env) for name in list_router_groups(cluster))
     if router.guard is None and (not guards_by_default or (has_key and router.relay is None)):
         yield Finding.warning(NAME, OPEN_ENTRY, advice=f"{CLOSING}; false keeps it open without this warning")
+    if router.relay is not None and router.guard is not False and context.host.node in router.all_nodes:
+        yield from _check_config_files(context)
     if names := [spec.name for spec in context.specs if f"--{API_KEY_FLAG}" in spec.argv]:
         message = f"every user of this host can read the API key in the command line of {', '.join(names)}"
         yield Finding.warning(NAME, message, advice=f"remove {API_KEY_FLAG}, and give the ranks {API_KEY_VARIABLE}")
+
+
+def _check_config_files(context: PreflightContext) -> Iterator[Finding]:
+    cluster = context.host.cluster
+    for name in list_router_groups(cluster):
+        group = cluster.groups[name]
+        if find_file_args(merge_rank_args(group, get_head_node(group), 0)) is None:
+            message = f"this host cannot read the config file of {name}, so its relay cannot demand a key from it"
+            yield Finding.warning(NAME, message, advice="if that file has a key, copy it to this host")
