@@ -21,6 +21,7 @@ from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import guards_by_default
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.programs.base.preflight.finding import PreflightContext
+from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.programs.router.preflight_entry import check_entry
 from yrnode.programs.specs import build_specs
 from yrnode.relay.messages import NO_KEY
@@ -93,6 +94,12 @@ def test_an_address_counts_only_until_all_nodes_are_upgraded():
     assert read_rules(two)["node_addresses"] == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
     two.state.cluster_version = ClusterVersion(FOURTH_VERSION)
     assert read_rules(two)["node_addresses"] == []
+
+
+def test_a_key_that_only_the_relay_has_is_redacted():
+    secrets = KnownSecrets()
+    secrets.add_secrets(load(1).cluster, RENDERER.file, (), ["open-sesame-1"])
+    assert secrets("it got open-sesame-1") == "it got ***"
 
 
 def test_the_credential_of_a_node_is_redacted():

@@ -74,7 +74,8 @@ class RevisionLibrary:
         for revision_id, revision in loaded.items():
             try:
                 rendered[revision_id] = renderer.render_revision(revision, loaded[current], loaded.values())
-                self._secrets.add_secrets(revision.cluster, self.renderer.file, rendered[revision_id].specs)
+                api_keys = (key for keys in rendered[revision_id].api_keys.values() for key in keys)
+                self._secrets.add_secrets(revision.cluster, self.renderer.file, rendered[revision_id].specs, api_keys)
             except (UsageError, ValueError) as e:
                 unavailable[revision_id] = self._secrets(str(e).splitlines()[0])
         usable = {name: found for name, found in loaded.items() if name in rendered or name == current}
