@@ -37,7 +37,7 @@ class KnownSecrets:
         self, cluster: Cluster, file: str, specs: Iterable[ComponentSpec], api_keys: Iterable[str] = ()
     ) -> None:
         """`api_keys`: those that a relay has, also of ranks on other nodes."""
-        self._values.update(find_secret_values({"api-key": list(api_keys)}))
+        self._values |= set(find_secret_values({"api-key": list(api_keys)}))
         self._values |= {*list_file_secrets(cluster.model_dump(mode="json"), file), *list_spec_secrets(specs)}
         # The same texts are redacted again and again.
         self._redact = lru_cache(maxsize=1024)(Redactor(self._values))
