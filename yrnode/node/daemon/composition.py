@@ -315,7 +315,7 @@ def _create_check_context(
 ) -> CheckContext:
     router = RouterContext(
         list_routes=lambda: list_tested_routes(node.state.create_snapshot(time.monotonic())),
-        get_api_key=lambda group: node.state.revisions.get_api_key(group),
+        get_api_key=lambda group: node.state.create_snapshot(time.monotonic()).revisions.get_api_key(group),
         lacks_group=lambda: lacks_group(node.state.create_snapshot(time.monotonic())),
     )
     shared = {
