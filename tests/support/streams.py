@@ -13,7 +13,8 @@ CHAT = "/v1/chat/completions"
 MESSAGES = "/v1/messages"
 RESPONSES = "/v1/responses"
 _RANDOM = re.compile(r'[0-9a-f]{16,}|(?<=": )\d{10}')
-_CACHE_COUNTS = re.compile(r'("(?:cached|cache_write)_tokens": )\d+')
+_VARYING_COUNTS = re.compile(r'("(?:cached|cache_write|reasoning)_tokens": )\d+')
+"""Also in an unbroken stream, vLLM counts fewer tokens of reasoning if it takes several steps at once."""
 _DELTA_TEXTS = ("text", "thinking", "partial_json")
 
 
@@ -27,7 +28,7 @@ def join_events(events):
     """Join the events of messages or responses. Deltas in a row become one, since steps merge on a busy host."""
     joined = Joined(200, events=len(events))
     previous = None
-    for at, event in enumerate(json.loads(_CACHE_COUNTS.sub(r"\g<1>0", number_random_values(json.dumps(events))))):
+    for at, event in enumerate(json.loads(_VARYING_COUNTS.sub(r"\g<1>0", number_random_values(json.dumps(events))))):
         assert event.pop("sequence_number", at) == at
         joined.error = event.get("error") or joined.error
         text = _take_text(event)
