@@ -313,9 +313,12 @@ def _publish_facts(registrar: NodeRegistrar, context: PreflightContext) -> None:
 def _create_check_context(
     node: _Node, http: aiohttp.ClientSession, etcd_monitor: EtcdMonitor, metrics: Metrics
 ) -> CheckContext:
+    def get_api_key(group: str) -> str:
+        return node.state.revisions.get_api_key(group)
+
     router = RouterContext(
         list_routes=lambda: list_tested_routes(node.state.create_snapshot(time.monotonic())),
-        get_api_key=lambda group: node.state.create_snapshot(time.monotonic()).revisions.get_api_key(group),
+        get_api_key=get_api_key,
         lacks_group=lambda: lacks_group(node.state.create_snapshot(time.monotonic())),
     )
     shared = {
