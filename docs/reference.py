@@ -231,12 +231,14 @@ def format_checks() -> str:
 
 
 def list_checks() -> dict[str, CheckSpec]:
-    """Every check, by its name in the cluster file."""
-    components = []
+    """Every check, by its name in the cluster file, as the first example with that name has it."""
+    checks: dict[str, CheckSpec] = {}
     for router in EXAMPLE_ROUTERS:
         cluster = parse_cluster_file(EXAMPLE_CLUSTER + router, "example.yaml", Path("/")).cluster
-        components += specs.build_specs(specs.create_host(cluster, "n0", {}))
-    return {f"{component.kind}.{check.name}": check for component in components for check in component.checks}
+        for component in specs.build_specs(specs.create_host(cluster, "n0", {})):
+            for check in component.checks:
+                checks.setdefault(f"{component.kind}.{check.name}", check)
+    return checks
 
 
 def describe_effect(check: CheckSpec) -> str:
