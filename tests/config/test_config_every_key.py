@@ -29,6 +29,8 @@ GOOD: dict[str, Any] = {
     "node": "n0",
     "argv": ["x"],
     "ca": "ca.pem",
+    "cert": "cert.pem",
+    "key": "key.pem",
     "user": "root",
     "password_file": "/p",
     "receivers": {"flag": {"kind": "json", "url_file": "/u"}},

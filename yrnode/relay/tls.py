@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import ssl
+import tempfile
 from asyncio import sslproto
 from typing import Any
 
 RECORD_BYTES = 1 << 14
+MEMORY_DIR = "/dev/shm"  # noqa: S108  only for a file without a name
 
 
 def shrink_tls_buffers() -> None:
@@ -19,8 +21,9 @@ def shrink_tls_buffers() -> None:
 def load_context(pem: str) -> ssl.SSLContext:
     """Create a server's context from a private key and its certificate chain. Raises OSError, also ssl.SSLError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    # Python loads a key only from a file, and this one is on no disk.
-    with open(os.memfd_create("certificate"), "wb", buffering=0) as file:
+    # Python loads a key only from a file, which should be on no disk.
+    directory = MEMORY_DIR if os.access(MEMORY_DIR, os.W_OK) else None
+    with tempfile.TemporaryFile(buffering=0, dir=directory) as file:
         file.write(pem.encode())
         # Without a passphrase, OpenSSL would ask for one on the terminal.
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
