@@ -97,8 +97,12 @@ def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
 def guards_by_default(state_dir: Path) -> bool:
     """Return the default of `router.guard` for the cluster that has run here. It is true for a new one."""
     files = RevisionFiles(state_dir)
-    newest = next(filter(None, map(files.load_text, files.list_ids())), None)
-    return newest.guards_entry if newest else not _had_first_format(state_dir)
+    try:
+        newest = next(filter(None, map(files.load_text, files.list_ids())), None)
+        return newest.guards_entry if newest else not _had_first_format(state_dir)
+    except PermissionError:
+        # No daemon starts with such a directory, and the host checks name the cause.
+        return True
 
 
 def _had_first_format(state_dir: Path) -> bool:
