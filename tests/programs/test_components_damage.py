@@ -109,7 +109,8 @@ def torn_record(data: Path) -> None:
 
 
 def middle_of_the_log(data: Path) -> None:
-    overwrite(last_log(data), 2000, b"\xff" * 500)
+    """It begins inside a record, because etcd can take a damaged length for the torn end of the log."""
+    overwrite(last_log(data), last_log(data).read_bytes().index(b"\x03k20"), b"\xff" * 500)
 
 
 def no_snapshot_files(data: Path) -> None:
