@@ -153,6 +153,11 @@ def test_commands_and_environments_stay_the_same(files, release):
             if "--disable-retries" in command["argv"]:
                 # Since 0.4.0, a vllm-router behind a relay has no circuit breaker.
                 expected["argv"] = [*expected["argv"], "--disable-circuit-breaker"]
+            if name.startswith("relay "):
+                # Since 0.4.0, a relay waits for the rules of its guard, and may serve TLS.
+                *words, settings = expected["argv"]
+                added = {"awaits_rules": True, "has_tls": False}
+                expected["argv"] = [*words, json.dumps(json.loads(settings) | added)]
             if name.startswith("worker ") and found != expected:
                 # Since 0.4.0, the default timeout of a large worker is 2 s for each GB.
                 argv = expected["argv"] = list(expected["argv"])

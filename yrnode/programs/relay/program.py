@@ -17,8 +17,8 @@ from yrnode.config.router import Router
 from yrnode.model.check_params import RelayParams
 from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
-from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
-from yrnode.model.versions import THIRD_VERSION
+from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
+from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program
@@ -36,9 +36,10 @@ ALLOCATOR = {"PYTHONMALLOC": "malloc"}
 """Python's own allocator would keep most of the memory of a peak."""
 
 
-def build_command(settings: messages.RelaySettings) -> tuple[str, ...]:
+def build_command(settings: messages.RelaySettings, without: tuple[str, ...] = ()) -> tuple[str, ...]:
     """Isolated mode would ignore ALLOCATOR. The relay inherits no other variable of Python."""
-    return sys.executable, "-s", str(Path(messages.__file__).with_name("__main__.py")), json.dumps(asdict(settings))
+    argument = json.dumps({key: value for key, value in asdict(settings).items() if key not in without})
+    return sys.executable, "-s", str(Path(messages.__file__).with_name("__main__.py")), argument
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
@@ -77,7 +78,8 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         account=find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir),
         is_relay=True,
     )
-    return [spec]
+    earlier = EarlierCommand(FOURTH_VERSION, build_command(settings, without=("awaits_rules", "has_tls")), spec.env)
+    return [replace(spec, earlier_commands=(earlier,))]
 
 
 def _build_checks(host: Host, router: Router, params: RelayParams) -> tuple[CheckSpec, ...]:
