@@ -13,6 +13,7 @@ from tests.relay.test_relay import SERVING, WHOLE, count_up, remove
 from tests.support.relay import relay_before
 from tests.support.waiting import until
 from yrnode.relay import request_log
+from yrnode.relay.rank import marks
 from yrnode.relay.retry_budget import MAX_BURST
 
 ENGINE_DEAD = "The server had an error while processing your request."
@@ -261,3 +262,41 @@ async def test_the_log_is_bounded_for_each_code(monkeypatch, capsys):
     codes = [line.split()[-1] for line in capsys.readouterr().out.splitlines()]
     assert codes == ["invalid_api_key"] * 3 + ["stream_lost"]
     await until(lambda: "not logged: 47 invalid_api_key" in capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(
+    ("incident", "keeps_weights", "is_whole"),
+    [("blue/2", True, True), ("blue/2", False, False), ("", True, False)],
+    ids=["a fault", "a fault and new weights", "a planned stop"],
+)
+async def test_a_stream_waits_for_the_replica_that_has_its_weights(incident, keeps_weights, is_whole):
+    seen = []
+
+    async def serve_with(*groups):
+        backends = [{"url": f"{relay.upstream_url}/{group}", "group": group} for group in groups]
+        await relay.publish(groups=groups, backends=backends)
+
+    async def rank(request):
+        group = get_group(request)
+        seen.append(group)
+        if seen == ["blue"]:
+            await relay.publish(
+                departures={"2": {"group": "blue", "cause": "other", "incident": incident}}, groups=[]
+            )
+            await serve_with("green")
+            return await count_up(request, until_token=10)
+        if group == "blue" and keeps_weights:
+            return await count_up(request)
+        if seen.count("green") == 2:
+            await serve_with("blue", "green")
+        stream = marks.format_mark(marks.BEGIN, group.encode()) + marks.format_mark(marks.REFUSE, b"other weights")
+        return web.Response(body=stream, content_type="text/event-stream")
+
+    async with relay_before_ranks(rank) as relay:
+        await serve_with("blue")
+        answer = await relay.stream()
+    assert seen == (["blue", "green", "green", "blue"] if incident else ["blue", "green"])
+    if is_whole:
+        assert answer.parts == WHOLE
+    else:
+        assert answer.error["message"] == "the stream cannot continue: other weights"

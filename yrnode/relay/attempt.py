@@ -131,7 +131,7 @@ class RelayAttempt:
         if await self.stream.copy(upstream):
             self._record_progress()
             return self._client.response
-        if self.stream.is_replay_ignored:
+        if self.stream.is_replay_ignored or self.stream.refusal:
             return AttemptOutcome.REPLAY_REJECTED
         if self.stream.error is not None:
             return self._record_error(self.stream.error)

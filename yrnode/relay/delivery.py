@@ -29,6 +29,7 @@ from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry
+from yrnode.relay.routes import select_groups
 from yrnode.relay.waiting import RequestWait
 
 MAX_PERMIT_S = 60.0
@@ -102,6 +103,9 @@ class RelayDelivery:
         client = self._client
         failed_at = time.monotonic()
         self._last_failure = f"{outcome.value} (group {attempt.group})" if attempt.group else outcome.value
+        if attempt.stream.refusal:
+            self._history.refusing_groups.add(attempt.group)
+            self._require_another_group(attempt.stream.refusal)
         diagnosis = await self._diagnose(attempt, outcome)
         cause = find_failure_cause(diagnosis.describe_failure())
         # The error of a resumed request may quote its ticket.
@@ -122,6 +126,13 @@ class RelayDelivery:
         await self._await_backoff(attempt, failed_at)
         await self._await_next_attempt()
         return None
+
+    def _require_another_group(self, refusal: str) -> None:
+        """End a refused stream, unless another replica may have the model with which it began."""
+        groups = select_groups(self._context.balancer.table, self._client.demand, self._client.access.may_use)
+        others = set(groups) - self._history.refusing_groups
+        if not any(map(self._context.updates.may_keep_model, others)):
+            raise RelayError(502, "stream_lost", f"the stream cannot continue: {refusal}")
 
     async def _diagnose(self, attempt: RelayAttempt, outcome: AttemptOutcome) -> AttemptDiagnosis:
         """The diagnosis takes over the permit. It goes on without the client, which may send a deadly body again."""

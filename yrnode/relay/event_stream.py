@@ -8,7 +8,7 @@ import aiohttp
 from aiohttp import web
 
 from yrnode.relay.client import EVENT_STREAM, RelayClient
-from yrnode.relay.errors import RelayError, parse_error_event
+from yrnode.relay.errors import parse_error_event
 from yrnode.relay.fast_path import FastPath
 from yrnode.relay.rank import marks
 
@@ -29,6 +29,8 @@ class EventStreamReader:
         """The error that has ended the stream, unless it is the request's own."""
         self.is_replay_ignored = False
         """The rank has begun a new answer instead of continuing the old one."""
+        self.refusal = ""
+        """Why the rank cannot continue the stream, such as other weights."""
         self._client = client
         self._earlier_events = client.events
         self._on_proof = on_proof
@@ -85,7 +87,7 @@ class EventStreamReader:
 
     @property
     def _has_failed(self) -> bool:
-        return self.error is not None or self.is_replay_ignored
+        return self.error is not None or self.is_replay_ignored or bool(self.refusal)
 
     @property
     def _is_steady(self) -> bool:
@@ -98,13 +100,13 @@ class EventStreamReader:
         self._rest = blocks.pop()
         safe = 0
         for block in blocks:
+            if self._has_failed:
+                break
             if block.startswith(_STEP_MARK):
                 self._client.steps += b"," + block[_MARK_AT:]
                 safe = len(self._held)
             elif block.startswith(marks.CLOSING_EVENTS):
                 self._read_closing_event(block)
-                if self.error is not None:
-                    break
             elif block.startswith(b":") and self._client.api:
                 self._read_comment(block)
             elif block:
@@ -132,8 +134,8 @@ class EventStreamReader:
         word, _, argument = block[_MARK_AT:].partition(b" ")
         text = argument.decode(errors="replace")
         if word == marks.REFUSE:
-            raise RelayError(502, "stream_lost", f"the stream cannot continue: {text}")
-        if word == marks.END:
+            self.refusal = text
+        elif word == marks.END:
             self._has_end_mark = True
         elif word in (marks.BEGIN, marks.PLAIN):
             self._is_marked = word == marks.BEGIN

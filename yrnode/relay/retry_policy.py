@@ -55,6 +55,8 @@ class RetryHistory:
     failures: Counter[FailureCause] = field(default_factory=Counter)
     was_in_batch: bool = False
     """It was sent together with other suspects."""
+    refusing_groups: set[str] = field(default_factory=set)
+    """These have refused to continue its stream."""
 
     @property
     def retries(self) -> int:

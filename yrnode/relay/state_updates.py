@@ -57,6 +57,14 @@ class StateUpdates:
         state = self.state
         return state is not None and not set(list_model_groups(state, model)) <= set(state["groups"])
 
+    def may_keep_model(self, group: str) -> bool:
+        """Return whether the group serves, or is away because of a fault. A planned stop may bring other weights."""
+        state = self.state
+        if state is None or group in state["groups"]:
+            return True
+        removals = (removal for removal in state["departures"].values() if removal["group"] == group)
+        return any(removal["incident"] or removal["cause"] in SILENT_CAUSES for removal in removals)
+
     @property
     def router_timeout_s(self) -> float:
         """The router's limit for one request, or 0. It stays valid while the daemon is away."""
