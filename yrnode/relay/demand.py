@@ -19,7 +19,7 @@ class Demand:
 
     method: str
     path: str
-    """The path as it is passed on. A router does not decode it before it looks for its route."""
+    """The path as it is passed on. A router does not decode it before it matches its routes."""
     model: str = ""
     """The name of the model, or an empty string if the request has none."""
     conversation: bytes | None = None

@@ -146,7 +146,7 @@ class RelayServer:
 
 
 async def _postpone_continue(_: web.Request) -> None:
-    """aiohttp would ask a client for its body before the guard has admitted the request."""
+    """aiohttp would send 100 Continue before the guard has admitted the request."""
 
 
 def _send_continue(request: web.Request) -> None:

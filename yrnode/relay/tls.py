@@ -25,7 +25,7 @@ def load_context(pem: str) -> ssl.SSLContext:
     directory = MEMORY_DIR if os.access(MEMORY_DIR, os.W_OK) else None
     with tempfile.TemporaryFile(buffering=0, dir=directory) as file:
         file.write(pem.encode())
-        # Without a passphrase, OpenSSL would ask for one on the terminal.
+        # Without a passphrase, OpenSSL would prompt for one on the terminal.
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
     return context
 

@@ -11,7 +11,7 @@ from yrnode.threads import Lane, wait_until_done
 READ_TIMEOUT_S = 0.1
 """A dead mount must not delay the state of the groups, which the relay gets in the same message."""
 SETTLE_S = 2.0
-"""Changed files must stay the same for this long, because a half-written chain can look complete."""
+"""Changed files must stay the same for this long, because a half-written chain can appear complete."""
 
 
 class RelayCertificate:
