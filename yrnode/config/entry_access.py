@@ -1,4 +1,4 @@
-"""When an entry stays without a guard, and the words with which `yrnode check` and the status warn of that."""
+"""When an entry stays without a guard, and the texts with which `yrnode check` and the status warn of that."""
 
 from collections.abc import Iterable
 
