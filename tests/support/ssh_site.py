@@ -23,7 +23,8 @@ ADDRESS = "10.77.0.100"
 MODEL = "/models/demo"
 PACKAGES = f"--packages={VENV}/wheels"
 ROUTER = f"--program=vllm-router={VENV}/router-wheels"
-PROGRAMS = (f"--program=etcd={ETCD}", ROUTER)
+WITH_ETCD = f"--program=etcd={ETCD}"
+PROGRAMS = (WITH_ETCD, ROUTER)
 FAKE_VLLM = f"#!{sys.executable}\nimport runpy\nrunpy.run_module('yrnode.fake_vllm', run_name='__main__')\n"
 _SETUP = f"""
 chmod 711 /root
@@ -144,6 +145,22 @@ class SshSite(contextlib.ExitStack):
 
     def deploy(self, *words, **options):
         return self.run("deploy", "cluster.yaml", "--yes", "--timeout=4m", *words, **options)
+
+    def write_file(self, changes=None):
+        """The cheapest cluster: a replica `on-HOST` on each host, no cache, and the relay as the only router."""
+        nodes = {name: {"address": netns.address(index)} for index, name in enumerate(self.hosts)}
+        groups = {f"on-{name}": {"ranks": {name: 1}, "model": MODEL} for name in nodes}
+        place = {"nodes": list(nodes), "address": ADDRESS} if len(nodes) > 1 else {"node": "npu1"}
+        file = {
+            "cluster": "prod",
+            "nodes": nodes,
+            "etcd": {"tls": "/etc/yrnode/certs", "nodes": list(nodes)[: 3 if len(nodes) >= 3 else 1]},
+            "datasystem": False,
+            "groups": groups,
+            "router": {"kind": "relay", "groups": list(groups), **place},
+        }
+        self.file.write_text(json.dumps(file))
+        self.change(changes or {})
 
     def read_file(self):
         return ClusterFile.parse(self.file.read_text())
