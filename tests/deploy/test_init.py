@@ -14,7 +14,7 @@ from tests.support.ssh_site import PACKAGES, PROGRAMS, VENV
 from yrnode.config.load import load_cluster
 from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.extras.deploy.draft import name_nodes
-from yrnode.extras.deploy.fleet import expand_hosts
+from yrnode.extras.deploy.host_names import expand_hosts
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.on_host.survey import Survey
 from yrnode.extras.deploy.recommendation import (

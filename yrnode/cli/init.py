@@ -20,7 +20,8 @@ from yrnode.cli.table import print_json
 from yrnode.config.fields import NAME_PATTERN
 from yrnode.config.notify import Receiver
 from yrnode.extras.deploy.draft import Draft, draft_file, name_nodes
-from yrnode.extras.deploy.fleet import connect_all, expand_hosts, run_on_all
+from yrnode.extras.deploy.fleet import connect_all, run_on_all
+from yrnode.extras.deploy.host_names import expand_hosts
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.recommendation import Choices
@@ -38,7 +39,12 @@ RECEIVERS = get_args(Receiver.model_fields["kind"].annotation)
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--hosts", help="names for ssh, such as 'npu[1-8]' or a,admin@b (default: this machine)")
+    add(
+        "--hosts",
+        nargs="+",
+        action="extend",
+        help="names for ssh, such as 'npu[1-8]' or a,admin@b (default: this machine)",
+    )
     add("--model", required=True, metavar="DIR", help="the directory of the weights on the hosts")
     add(
         "--address",
@@ -46,7 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="IP",
         help="an unused address for clients, in the hosts' subnet",
     )
-    add("--spare", metavar="HOSTS", help="hosts that only wait to replace a lost one")
+    add("--spare", nargs="+", action="extend", metavar="HOSTS", help="hosts that only wait to replace a lost one")
     add(
         "--notify",
         action="append",
@@ -80,8 +86,8 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError(f"{file} exists; remove it, or name another file with --config")
     if not os.access(file.parent, os.W_OK):
         raise UsageError(f"{file} cannot be created; name another file with --config")
-    hosts = [""] if args.hosts is None else expand_hosts(args.hosts)
-    spares = [] if args.spare is None else expand_hosts(args.spare)
+    hosts = [""] if args.hosts is None else expand_hosts(*args.hosts)
+    spares = [] if args.spare is None else expand_hosts(*args.spare)
     if set(hosts) <= set(spares):
         raise UsageError("--spare has all hosts; leave at least one out")
     targets = list(dict.fromkeys(hosts + spares))

@@ -29,11 +29,19 @@ from yrnode.programs.datasystem.kv_benchmark import MAX_CONCURRENCY, BenchmarkEr
 if TYPE_CHECKING:
     from yrnode.interface.commands import KvCheckJson
 
+DEFAULT_SIZES = "4KB,1MB"
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--from", dest="writer", metavar="NODE", help="the node to write on (default: this node)")
     parser.add_argument("--to", dest="reader", metavar="NODE", help="the node to read on (default: the next node)")
-    parser.add_argument("--sizes", default="4KB,1MB", metavar="SIZE,…", help="sizes of the values (default: 4KB,1MB)")
+    parser.add_argument(
+        "--sizes",
+        nargs="+",
+        action="extend",
+        metavar="SIZE,…",
+        help=f"sizes of the values (default: {DEFAULT_SIZES})",
+    )
     parser.add_argument("--count", type=int, default=32, metavar="N", help="keys for each size (default: 32)")
     parser.add_argument("--concurrency", type=int, default=1, metavar="N", help="parallel calls (default: 1)")
 
@@ -92,8 +100,9 @@ def _validate_node(cluster: Cluster, option: str, name: str) -> str:
 def _create_benchmark(
     args: argparse.Namespace, cluster: Cluster, writer: str, reader: str, log_dir: Path
 ) -> KvBenchmark:
+    words = args.sizes or [DEFAULT_SIZES]
     try:
-        sizes = tuple(parse_size(size.strip()) for size in args.sizes.split(","))
+        sizes = tuple(parse_size(size) for word in words for size in word.split(","))
     except ValueError as e:
         raise UsageError(f"kv-check: --sizes: {e}") from None
     if min(sizes) < 1 or len(set(sizes)) < len(sizes):

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import resource
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, TypeVar
 
-from yrnode.config.cluster import SSH_PATTERN
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host import agent
-from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
+from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.grouping import group_pairs
 
 MAX_PARALLEL = 64
-MAX_HOSTS = 1000
 
 
 class Named(Protocol):
@@ -70,28 +67,3 @@ def connect_all(machines: Sequence[StagedMachine]) -> Iterator[None]:
         yield
     finally:
         run_on_all(machines, lambda machine: machine.connection.close())
-
-
-def expand_hosts(text: str) -> list[str]:
-    """`a,npu[08-10,12]` is a, npu08, npu09, npu10 and npu12."""
-    hosts: list[str] = []
-    ahead = re.split(r"[,\s]+(?![^\[]*\])", text.strip())
-    while ahead:
-        word = ahead.pop(0)
-        if found := re.search(r"\[(\d{1,6}(-\d{1,6})?(,\d{1,6}(-\d{1,6})?)*)\]", word, re.ASCII):
-            ahead[:0] = (word.replace(found[0], number, 1) for number in _expand_numbers(found[1]))
-        elif not re.fullmatch(SSH_PATTERN, word):
-            raise UsageError(f"{word!r} is no host; write names such as npu1,admin@npu2 or 'npu[1-8]'")
-        else:
-            hosts.append(word)
-        if len(hosts) + len(ahead) > MAX_HOSTS:
-            raise UsageError(f"{text!r} has more than {MAX_HOSTS} hosts")
-    return hosts
-
-
-def _expand_numbers(text: str) -> Iterator[str]:
-    for part in text.split(","):
-        first, _, last = part.partition("-")
-        if not (numbers := range(int(first), int(last or first) + 1)):
-            raise UsageError(f"[{part}] has no host; write the lower number first")
-        yield from (str(number).zfill(len(first)) for number in numbers)
