@@ -28,6 +28,8 @@ def test_a_duration_becomes_seconds(text: str, seconds: float) -> None:
     ("text", "size"),
     [
         ("1B", 1),
+        ("2 kb", 2048),
+        ("1Gi", 1024**3),
         ("4KB", 4096),
         ("512000MB", 512000 * 1024 * 1024),
         ("512MiB", 512 * 1024 * 1024),
@@ -65,7 +67,8 @@ def test_an_invalid_duration_is_explained(value: object, message: str) -> None:
     ("value", "message"),
     [
         (512000, "512000 has no unit; write 512000MB, or use KB, GB or TB"),
-        ("512mb", '"512mb" is not a size; write a number with its unit, such as 512MB'),
+        (67108864, "67108864 has no unit; if it counts bytes, write 64MB"),
+        ("512mx", '"512mx" is not a size; write a number with its unit, such as 512MB'),
         ("0.3B", "0.3B is not a whole number of bytes below 1 EB; write a size such as 512MB"),
         ("9999999TB", "9999999TB is not a whole number of bytes below 1 EB; write a size such as 512MB"),
         ({}, "a mapping is not text with a unit; write it like 512MB"),

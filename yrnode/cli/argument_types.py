@@ -5,7 +5,7 @@ import re
 import time
 from datetime import datetime
 
-from yrnode.model.units import parse_duration
+from yrnode.model.units import parse_duration, parse_time_span
 
 MOMENT_HELP = "a time ago, such as 12h or 7d, or a date, such as 2026-03-01 or 2026-03-01T08:00"
 
@@ -33,11 +33,9 @@ def parse_time(text: str) -> float:
 def parse_moment(text: str) -> float:
     """Return wall seconds. A date without a time zone is in that of this host."""
     try:
-        if days := re.fullmatch(r"([0-9]{1,5}(\.[0-9]+)?)d", text):
-            return max(0.0, time.time() - float(days[1]) * 86400)
         if re.match(r"[0-9]{4}-", text):
             return max(0.0, datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp())
-        return time.time() - parse_duration(text)
+        return max(0.0, time.time() - parse_time_span(text))
     except (ValueError, OverflowError, OSError):
         raise argparse.ArgumentTypeError(f"{text!r} is no time; write {MOMENT_HELP}") from None
 

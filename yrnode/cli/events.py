@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from yrnode.cli import broken_pipe
-from yrnode.cli.argument_types import parse_count, parse_time
+from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.names import reject_unknown_name
 from yrnode.compat.deprecated.json_keys import add_deprecated_keys
@@ -31,9 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     names = "only those of a component, a node, an incident, or a group with its members and incidents"
     parser.add_argument("name", nargs="?", metavar="NAME", help=names)
     parser.add_argument("-f", dest="follow", action="store_true", help="continue with new events until Ctrl-C")
-    parser.add_argument(
-        "--since", type=parse_time, metavar="TIME", help="show all events of the last TIME, such as 10m"
-    )
+    parser.add_argument("--since", type=parse_moment, metavar="TIME", help=f"show all events after {MOMENT_HELP}")
     parser.add_argument("--after", type=int, metavar="N", help="show all events after number N")
     parser.add_argument("-n", type=parse_count, metavar="N", help=f"the last N events (default: {_DEFAULT_EVENTS})")
 
@@ -60,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
         if not events and not args.follow:
             raise
         print(f"{e}; these events are from its file", file=sys.stderr)
-    earliest = 0.0 if args.since is None else time.time() - args.since
+    earliest = args.since or 0.0
     shown = [event for event in events if is_selected(event) and event["at"] >= earliest]
     count = _DEFAULT_EVENTS if (args.n, args.after, args.since) == (None, None, None) else args.n
     _print_events(shown if count is None else shown[max(0, len(shown) - count) :], args.output)

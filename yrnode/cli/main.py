@@ -9,7 +9,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from yrnode import __version__
 from yrnode.cli.help import EXAMPLES, explain_name, format_overview, list_keys
@@ -71,6 +71,15 @@ class CommandParser(argparse.ArgumentParser):
     def format_help(self) -> str:
         example = EXAMPLES.get(self.get_default("verb"))
         return super().format_help() + (f"\nexample:\n  {example}\n" if example else "")
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """A name is no optional time: `stop --drain serve` stops the group `serve`."""
+        words = list(args)
+        for at, (word, following) in enumerate(itertools.pairwise(args)):
+            action = self._option_string_actions.get(word)
+            if action and (action.nargs, action.metavar) == ("?", "TIME") and following[:1].isalpha():
+                words[at] = f"{word}={action.const}"
+        return super().parse_known_args(words, namespace)
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{self.prog}: {message}; see {self.prog} --help")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping
 
 from yrnode.compat.deprecated.cluster_file import translate_file_keys
@@ -24,6 +25,7 @@ from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION,
 _FIRST_MAX_BYTES = 255 * 1024
 """Of a text in JSON. With the other fields of its revision, 0.1.0 reads 256 KB."""
 _FIRST_MAX_VALUES = 20_000
+_DAYS = re.compile("[0-9 ][dD]")
 
 
 def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
@@ -86,7 +88,12 @@ def _list_third_version(cluster: Cluster, text: str) -> Iterator[str]:
             yield f"a number or boolean without quotes in {format_key_path(path)}"
 
 
-def _list_fourth_version(cluster: Cluster, _: str) -> Iterator[str]:
+def _list_fourth_version(cluster: Cluster, text: str) -> Iterator[str]:
+    for kind, path, value in list_values(parse_yaml(text.encode(), "", is_stored=True).data):
+        if kind is ValueKind.DURATION and _DAYS.search(str(value)):
+            yield f"days in {format_key_path(path)}"
+        if path == ("router", "relay") and isinstance(value, str):
+            yield "the spelling of router.relay"
     for path, _problem in find_broken_rules(cluster):
         yield f"this value of {format_key_path(path)}"
 

@@ -1,5 +1,6 @@
 """Replace ordinary spellings by the ones that the models accept. yrnode 0.1.0 rejects all of them."""
 
+import contextlib
 import re
 from dataclasses import replace
 from typing import Any
@@ -10,15 +11,6 @@ from yrnode.config.yaml import Document, KeyPath
 from yrnode.model import units
 
 BOOLEAN_WORDS = {**dict.fromkeys(("true", "yes", "on"), True), **dict.fromkeys(("false", "no", "off"), False)}
-_NUMBER = r"[0-9]{1,20}(?:\.[0-9]{1,20})?"
-_SIZE = re.compile(rf"({_NUMBER}) *(?:([KMGT])I?B?|B)", re.IGNORECASE)
-_DURATION_PART = re.compile(rf"({_NUMBER}) *([a-z]+) *", re.IGNORECASE)
-_TIME_UNITS = {
-    **dict.fromkeys(("ms", "msec"), "ms"),
-    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), "s"),
-    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), "m"),
-    **dict.fromkeys(("h", "hr", "hour", "hours"), "h"),
-}
 
 
 def normalize_spellings(document: Document) -> Document:
@@ -48,19 +40,9 @@ def _normalize_text(kind: ValueKind, text: str) -> object:
         return BOOLEAN_WORDS.get(text.lower(), text)
     if kind is ValueKind.INTEGER and re.fullmatch(r"[0-9]{1,20}", text):
         return int(text)
-    if kind is ValueKind.SIZE and not re.match(units.SIZE_PATTERN, text) and (size := _SIZE.fullmatch(text)):
-        return f"{size[1]}{(size[2] or '').upper()}B"
-    if kind is ValueKind.DURATION and not re.match(units.DURATION_PATTERN, text):
-        return _normalize_duration(text)
+    with contextlib.suppress(ValueError):
+        if kind is ValueKind.SIZE and not re.match(units.SIZE_PATTERN, text.strip()):
+            return units.format_size(units.parse_size(text))
+        if kind is ValueKind.DURATION and not re.match(units.DURATION_PATTERN, text.strip()):
+            return units.format_duration(units.parse_duration(text))
     return text
-
-
-def _normalize_duration(text: str) -> str:
-    """`30 s`, `5min` and `1h30m`."""
-    parts = _DURATION_PART.findall(text)
-    if not parts or _DURATION_PART.sub("", text):
-        return text
-    try:
-        return units.format_duration(sum(units.parse_duration(n + _TIME_UNITS[unit.lower()]) for n, unit in parts))
-    except (KeyError, ValueError):
-        return text

@@ -10,13 +10,15 @@ from typing import Any
 from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import Datasystem
 from yrnode.config.fields import Model, ValueKind
+from yrnode.config.relay import Relay
 from yrnode.config.yaml import KeyPath
 
 Convert = Callable[[ValueKind, KeyPath, Any], Any]
 _PLAIN_KINDS = {
     bool: ValueKind.BOOLEAN,
-    # `datasystem: false` stands for the whole mapping.
+    # `datasystem: false` and `relay: true` stand for the whole mapping.
     Datasystem: ValueKind.BOOLEAN,
+    Relay: ValueKind.BOOLEAN,
     int: ValueKind.INTEGER,
     str: ValueKind.TEXT,
     Path: ValueKind.TEXT,

@@ -1,4 +1,4 @@
-"""Durations and sizes with units, as in the cluster file: `30s` is 30.0 seconds, `512MB` is 536870912 bytes.
+"""Durations and sizes with units, for files and options: `30s` is 30.0 seconds, `512MB` is 536870912 bytes.
 
 The datasystem counts shared memory in steps of 1024 * 1024 bytes and calls them MB (`shared_memory_size_mb`).
 So `MB` means the same here, `GB` is 1024 MB, and `MiB` and `GiB` are other spellings.
@@ -10,22 +10,41 @@ from fractions import Fraction
 
 DURATION_PATTERN = r"^[0-9]+(\.[0-9]+)?(ms|s|m|h)$"
 SIZE_PATTERN = r"^[0-9]+(\.[0-9]+)?(B|KB|MB|GB|TB|KiB|MiB|GiB|TiB)$"
+"""These two are the plain spellings, which every version accepts."""
 
 MB = 1024 * 1024
 _MAX_DURATION_S = 366 * 24 * 3600.0
 _MAX_SIZE = 1 << 60
 _SECONDS = {"h": Fraction(3600), "m": Fraction(60), "s": Fraction(1), "ms": Fraction(1, 1000)}
 _BYTES = {"TB": 1 << 40, "GB": 1 << 30, "MB": MB, "KB": 1 << 10, "B": 1}
+_TIME_UNITS = {
+    **dict.fromkeys(("ms", "msec"), _SECONDS["ms"]),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), _SECONDS["s"]),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), _SECONDS["m"]),
+    **dict.fromkeys(("h", "hr", "hour", "hours"), _SECONDS["h"]),
+    **dict.fromkeys(("d", "day", "days"), 24 * _SECONDS["h"]),
+}
+_NUMBER = re.compile(r"[0-9]{1,100}(?:\.[0-9]+)?")
+_DURATION_PART = re.compile(rf"({_NUMBER.pattern}) *({'|'.join(_TIME_UNITS)})(?![a-z]) *")
+_SIZE = re.compile(rf"({_NUMBER.pattern}) *(?:([KMGT])I?B?|B)")
 
 
 def parse_duration(value: object) -> float:
-    """`"30s"` → 30.0 seconds. Raise ValueError with the correct spelling."""
-    text = _read_text(value, DURATION_PATTERN, "30s", "a duration", "s for seconds, or use ms, m or h")
-    number = text.rstrip("hms")
-    seconds = float(Fraction(number) * _SECONDS[text[len(number) :]])
+    """Like `parse_time_span`, for a setting, which may be a year at most."""
+    seconds = parse_time_span(value)
     if seconds > _MAX_DURATION_S:
-        raise ValueError(f"{text} is longer than a year; write a shorter duration")
+        raise ValueError(f"{value} is longer than a year; write a shorter duration")
     return seconds
+
+
+def parse_time_span(value: object) -> float:
+    """Convert `30s`, `5 min`, `1h30m` or `7d` to seconds. Raise ValueError with the correct spelling."""
+    text = _read_text(value, "30s")
+    if _NUMBER.fullmatch(text):
+        raise ValueError(f"{text} has no unit; write {text}s for seconds, or use ms, m or h")
+    if not re.fullmatch(f"(?:{_DURATION_PART.pattern}){{1,100}}", text.lower()):
+        raise ValueError(f'"{text}" is not a duration; write a number with its unit, such as 30s')
+    return sum(float(Fraction(number) * _TIME_UNITS[unit]) for number, unit in _DURATION_PART.findall(text.lower()))
 
 
 def format_duration(seconds: float) -> str:
@@ -48,10 +67,17 @@ def format_time_span(seconds: float) -> str:
 
 
 def parse_size(value: object) -> int:
-    """`"512MB"` → bytes. Raise ValueError with the correct spelling."""
-    text = _read_text(value, SIZE_PATTERN, "512MB", "a size", "MB, or use KB, GB or TB")
-    number = text.rstrip("BKMGTi")
-    size = Fraction(number) * _BYTES[text[len(number) :].replace("i", "")]
+    """Convert `512MB`, `500 gb` or `2Gi` to bytes. Raise ValueError with the correct spelling."""
+    text = _read_text(value, "512MB")
+    if _NUMBER.fullmatch(text):
+        if text.isdecimal() and int(text) >= MB:
+            raise ValueError(f"{text} has no unit; if it counts bytes, write {format_size(int(text))}")
+        raise ValueError(f"{text} has no unit; write {text}MB, or use KB, GB or TB")
+    found = _SIZE.fullmatch(text.upper())
+    if not found:
+        raise ValueError(f'"{text}" is not a size; write a number with its unit, such as 512MB')
+    number, prefix = found.groups("")
+    size = Fraction(number) * _BYTES[f"{prefix}B"]
     if size.denominator != 1 or size > _MAX_SIZE:
         raise ValueError(f"{text} is not a whole number of bytes below 1 EB; write a size such as 512MB")
     return int(size)
@@ -62,17 +88,10 @@ def format_size(size: int) -> str:
     return next((f"{size // factor}{unit}" for unit, factor in _BYTES.items() if size and size % factor == 0), "0B")
 
 
-def _read_text(value: object, pattern: str, example: str, kind: str, units: str) -> str:
-    """Return the value as text that matches the pattern. `units`: the usual unit for a number without one, and
-    others."""
+def _read_text(value: object, example: str) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise ValueError(f"{_describe_value(value)} is not text with a unit; write it like {example}")
-    text = str(getattr(value, "text", value)).strip()
-    if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
-        raise ValueError(f"{text} has no unit; write {text}{units}")
-    if not re.fullmatch(pattern, text):
-        raise ValueError(f'"{text}" is not {kind}; write a number with its unit, such as {example}')
-    return text
+    return str(getattr(value, "text", value)).strip()
 
 
 def _describe_value(value: object) -> str:

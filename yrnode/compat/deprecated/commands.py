@@ -70,9 +70,9 @@ def _parse_seconds(text: str) -> float:
 
 def _parse_number_or_time(text: str) -> int | float:
     """A time always has a unit, and is a float."""
-    from yrnode.cli.argument_types import parse_time
+    from yrnode.cli.argument_types import parse_moment
 
     try:
         return int(text)
     except ValueError:
-        return parse_time(text)
+        return parse_moment(text)
