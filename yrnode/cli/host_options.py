@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.cli.changes import print_progress
+from yrnode.config.deploy import IMAGE_NAME, PROGRAMS, PYTHON_PATH, normalize_options
 from yrnode.model.errors import UsageError
 
 if TYPE_CHECKING:
     from yrnode.config.load import ClusterFile
     from yrnode.extras.deploy.machine import Supplies
     from yrnode.extras.deploy.site import Site
-
-PROGRAMS = ("etcd", "vllm-router", "keepalived", "nft")
 
 
 def add_host_options(parser: argparse.ArgumentParser, title: str = "what the hosts get") -> None:
@@ -65,13 +63,37 @@ def read_supplies(args: argparse.Namespace) -> Supplies:
             raise UsageError(f"--program {name}: {path} is no file or directory")
     if args.packages and not args.packages.is_dir():
         raise UsageError(f"--packages {args.packages}: no such directory")
-    if args.image and not re.fullmatch(r"\w[\w./:@-]*", args.image):
+    if args.image and not IMAGE_NAME.fullmatch(args.image):
         raise UsageError(f"--image {args.image!r} is no name of an image")
-    if args.python and not re.fullmatch(r"[\w/][\w./+-]*", args.python):
+    if args.python and not PYTHON_PATH.fullmatch(args.python):
         raise UsageError(f"--python {args.python!r}: write a path without spaces or special characters")
     if args.container_option and not args.image:
         raise UsageError("--container-option needs --image")
     return Supplies(Bundles(args.packages, dict(args.program)), args.python, args.image, args.container_option)
+
+
+def _read_container_options(args: argparse.Namespace) -> tuple[str, ...]:
+    try:
+        return normalize_options(args.container_option)
+    except ValueError as e:
+        raise UsageError(f"--container-option: {e}") from None
+
+
+def build_deploy_keys(args: argparse.Namespace, directory: Path) -> dict[str, object]:
+    """Return the options as the keys below `deploy`, for a cluster file in `directory`."""
+
+    def format_path(path: Path) -> str:
+        relative = os.path.relpath(path, directory)
+        return os.path.abspath(path) if relative.startswith("..") else f"./{relative}"
+
+    keys = {
+        "image": args.image,
+        "container_options": list(_read_container_options(args)),
+        "programs": {name: format_path(path) for name, path in args.program},
+        "packages": args.packages and format_path(args.packages),
+        "python": args.python,
+    }
+    return {key: value for key, value in keys.items() if value}
 
 
 def open_hosts(file: ClusterFile, args: argparse.Namespace) -> AbstractContextManager[Site]:

@@ -9,6 +9,7 @@ from pydantic import AfterValidator, Field
 
 from yrnode.config.datasystem import Datasystem, DatasystemOrBoolean
 from yrnode.config.declarations import AddedIn
+from yrnode.config.deploy import Deploy
 from yrnode.config.etcd import Etcd
 from yrnode.config.fields import Address, Argv, Env, FilePath, Model, Name, Port, PositiveDuration, Seq, require
 from yrnode.config.group import Group
@@ -167,6 +168,8 @@ class Cluster(Model):
     """The name of the cluster. It is part of the keys in etcd."""
     nodes: dict[Name, Node] = Field(min_length=1)
     """The machines, by name."""
+    deploy: Annotated[Deploy, AddedIn(FOURTH_VERSION), Effect.NOW] = Deploy()
+    """The image, the container's options and the programs that `yrnode deploy` gives the hosts."""
     bin: Programs = Programs()
     """Programs to run."""
     env_from: Seq[FilePath] = ()
