@@ -49,7 +49,9 @@ NOTICES = {
     "withdrawn": ("{target} keeps revision {running}: its rollout was withdrawn", _ROLLOUT),
     "no-revision": ("this node has no revision yet, and starts nothing but etcd; wait, or apply a file", _APPLY),
     "requested": ("{target} still runs revision {running}; its rollout has begun and continues by itself",),
+    "other-image": ("the image on {nodes} is not {image}; run yrnode deploy on the machine that you deploy from",),
     "pending": (_PENDING, _ROLLOUT),
+    "fenced": ("{target} keeps revision {running} while {node} is fenced",),
     "etcd-members": ("the workers of {target} have an outdated list of etcd's members until a rollout", _ROLLOUT),
     "flags-checking": (f"{_PENDING}; vLLM on {{node}} is checking its flags", _ROLLOUT),
     "flags-accepted": (f"{_PENDING}; vLLM on {{node}} accepts its flags", _ROLLOUT),
@@ -94,6 +96,7 @@ def list_config_notices(
     # Nodes of a target with the same text share a notice.
     found = (
         *_list_node_notices(config),
+        _describe_images(config),
         *_list_spare_notices(config["spares"]),
         *(_describe_target(target, config) for target in config["targets"]),
         _create_notice("router-breaker", {}, [], earlier_routers) if earlier_routers else None,
@@ -140,6 +143,15 @@ def _list_node_notices(config: ConfigJson) -> Iterator[NoticeJson]:
             yield _create_notice(kind, values, [], nodes)
 
 
+def _describe_images(config: ConfigJson) -> NoticeJson | None:
+    """If the file names no image, the nodes are compared with the most frequent one."""
+    by_image = group_pairs((image, node) for node, image in config["images"].items())
+    expected = config["image"] or max(by_image, key=lambda image: len(by_image[image]), default="")
+    odd_nodes = [node for node, image in config["images"].items() if image != expected]
+    details = [f"{_name_nodes(nodes)}: {image}" for image, nodes in by_image.items()]
+    return _create_notice("other-image", {"image": expected}, details, odd_nodes) if odd_nodes else None
+
+
 def _list_spare_notices(spares: SparesJson) -> Iterator[NoticeJson]:
     for node, lost in spares["lost"].items():
         values = {"spare": lost["spare"], "time": format_time_span(max(1, lost["due_in_s"] or 0))}
@@ -174,6 +186,9 @@ def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | Non
         values["failed_on"] = target["failed_on"]
     elif is_stopped and not has_wrong_flags:
         kind = "stopped"
+    elif target["fenced_nodes"]:
+        kind = "fenced"
+        values["node"] = target["fenced_nodes"][0]
     elif target["withdrawn"] and not has_wrong_flags:
         kind = "withdrawn"
         reason = target["withdrawn"]
@@ -190,7 +205,7 @@ def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | Non
     rejection = target["rejection"] if _ROLLOUT in NOTICES[kind] else ""
     notice = _create_notice(kind, values, [*filter(None, (reason, rejection)), *changes])
     # A second rollout at the same time could stop the last replica.
-    must_wait = any(other["progress"] == "requested" for other in config["targets"])
+    must_wait = any(other["progress"] == "requested" and not other["fenced_nodes"] for other in config["targets"])
     if rejection or must_wait:
         notice["commands"] = [command for command in notice["commands"] if command != rollout]
     if notice["omitted"]:

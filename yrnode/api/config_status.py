@@ -52,6 +52,8 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         "rejected": {node: check.problem for node, check in checks.items() if check.problem},
         "unapplied_files": sorted(node for node, report in reports.items() if report.has_unapplied_file),
         "unused_nodes": sorted(reports.keys() - _list_used_nodes(snapshot)) if revisions.current else [],
+        "image": revisions.current_image,
+        "images": {node: report.image for node, report in sorted(reports.items()) if report.image},
         "replicas": list(next(iter(snapshot.router_layout.replica_sets), ())),
         "replica_sets": [list(names) for names in snapshot.router_layout.replica_sets],
         "notes": list_unapplied_notes(snapshot),
@@ -119,6 +121,7 @@ def _build_target(
         "withdrawn": request.rollout.withdrawn if request and request.rollout and status.is_pending else "",
         "failed_on": twin.label if twin else "",
         "rejection": _find_rejection(status, snapshot),
+        "fenced_nodes": list(status.fenced_nodes),
     }
 
 

@@ -119,5 +119,6 @@ def _format_answers(result: AppliedFileJson, targets: list[TargetJson]) -> list[
         )
     if rejected:
         return [title, *lines, "Nothing was restarted. Correct that on the node, or apply a corrected file."]
-    pending = " ".join(dict.fromkeys(target["name"] for target in targets if target["pending"]))
+    due = (target for target in targets if target["pending"] and not target.get("fenced_nodes"))
+    pending = " ".join(dict.fromkeys(target["name"] for target in due))
     return [f"{title} Next: yrnode rollout {pending}" if pending else title, *lines]

@@ -101,6 +101,7 @@ def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
             has_returned=target["returned"] is not None,
             changes=tuple(ConfigChange(c["key"], c["old_value"], c["new_value"]) for c in target["changes"]),
             needed_by=tuple(target.get("needed_by", ())),
+            fenced_nodes=tuple(target.get("fenced_nodes", ())),
         )
         for target in config["targets"]
     ]
@@ -122,11 +123,15 @@ class Rollout:
         if unknown := [name for name in args.targets if name not in known]:
             raise UsageError(f"rollout: there is no target {unknown[0]!r}; there are: {', '.join(known)}")
         self._print(*self._config["notes"])
-        targets, skipped = self._select_targets(self._config if args.dry_run else self._wait_for_earlier_rollout())
-        steps = self._plan_steps(targets)
+        config = self._config if args.dry_run else self._wait_for_earlier_rollout()
+        order = self._select_targets(config)
+        skipped = [*order.returned, *order.held]
+        targets = {_name_target(target): target for target in config["targets"]}
+        self._print(*dict.fromkeys(map(_describe_left_out, order.left_out)))
+        steps = self._plan_steps([targets[step.label] for step in order.steps])
         if steps:
             self._print(f"rollout of revision {number}:", *(line for step in steps for line in _format_step(*step)))
-        elif not skipped:
+        elif not skipped and not order.left_out:
             self._print(f"nothing to roll out: no process differs from revision {number}")
         if steps and not args.dry_run:
             require_confirmation(args, "rollout", "Continue?")
@@ -137,7 +142,13 @@ class Rollout:
                     self._drain_removed_groups()
                 except (CommandFailed, UsageError) as e:
                     self._print(f"not waiting for the requests of removed groups: {e}")
-        return {"revision": number, "changed": bool(steps), "steps": [plan for _, plan in steps], "skipped": skipped}
+        return {
+            "revision": number,
+            "changed": bool(steps),
+            "steps": [plan for _, plan in steps],
+            "skipped": skipped,
+            "left_out": {status.label: list(status.fenced_nodes) for status in order.left_out},
+        }
 
     def _print(self, *lines: str) -> None:
         print_progress(self._args, *lines)
@@ -181,12 +192,13 @@ class Rollout:
             self._print_once(f"waiting until {busy[0].label} {goal}")
         return config
 
-    def _select_targets(self, config: ConfigJson) -> tuple[list[TargetJson], list[str]]:
-        """Return those to roll out, and the names of the skipped ones."""
+    def _select_targets(self, config: ConfigJson) -> rollout_order.RolloutOrder:
         statuses = _parse_statuses(config)
-        targets = {_name_target(target): target for target in config["targets"]}
         if names := self._args.targets:
-            return [targets[step.label] for step in rollout_order.order_named_targets(statuses, names)], []
+            named = rollout_order.order_named_targets(statuses, names)
+            # If all of them need a fenced node, the command fails with the rejection of the first.
+            steps = [status for status in named if not status.fenced_nodes] or named
+            return rollout_order.RolloutOrder(steps, [], [], [status for status in named if status not in steps])
         order = rollout_order.order_pending_targets(statuses, _list_replicas(config))
         returns = {target["name"]: found for target in config["targets"] if (found := target["returned"])}
         for name in order.returned:
@@ -195,7 +207,7 @@ class Rollout:
                 f"  to try again: yrnode rollout {name}",
             )
         self._print(*(f"skipping {name} too; to roll it out anyway: yrnode rollout {name}" for name in order.held))
-        return [targets[step.label] for step in order.steps], [*order.returned, *order.held]
+        return order
 
     def _plan_steps(self, targets: list[TargetJson]) -> list[tuple[TargetJson, RolloutPlanJson]]:
         """All targets are checked before the first one restarts."""
@@ -227,8 +239,10 @@ class Rollout:
         report_saved("rollout", plan)
         verb = "stopping" if target["removed"] else "restarting"
         for status in self._poll_status(name):
-            found = [t for t in status["config"]["targets"] if _name_target(t) in (name, *plan["joined"])]
-            own = next((t for t in found if _name_target(t) == name), None)
+            targets = status["config"]["targets"]
+            own = next((t for t in targets if _name_target(t) == name), None)
+            joined = [t for t in targets if t["name"] in plan["joined"] and not t.get("fenced_nodes")]
+            found = [t for t in targets if t is own or t in joined]
             is_only_router = _parse_tier(target) is Tier.ROUTER and not target["node"]
             if own is None and (target["removed"] or is_only_router):
                 self._print(f"{name}: removed")
@@ -295,6 +309,13 @@ class Rollout:
             raise CommandFailed(
                 f"rollout {name}: it has failed with revision {target['revision']}{cause}; see yrnode status"
             )
+
+
+def _describe_left_out(status: TargetStatus) -> str:
+    is_automatic = status.tier is not Tier.ETCD and (status.node or status.progress is not RolloutProgress.READY)
+    outlook = "it takes the revision" if is_automatic else "roll it out"
+    name = status.name if status.tier is Tier.ETCD else status.label
+    return f"leaving out {name}: node {status.fenced_nodes[0]} is fenced; {outlook} when the node has returned"
 
 
 def _format_step(target: TargetJson, plan: RolloutPlanJson) -> Iterator[str]:

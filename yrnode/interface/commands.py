@@ -127,6 +127,7 @@ class RolloutJson(TypedDict):
     changed: Annotated[bool, Doc("a target has restarted, or would")]
     steps: Annotated[list[RolloutPlanJson], Doc("the plan for each target, in order")]
     skipped: Annotated[list[str], Doc("targets that were left out because this revision has failed")]
+    left_out: Annotated[dict[str, list[str]], Doc("by target that was left out, the fenced nodes that it needs")]
 
 
 _Rollout = Annotated[RolloutJson, Doc("the result of `--rollout`")]

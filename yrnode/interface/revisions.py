@@ -50,6 +50,7 @@ class TargetJson(TypedDict):
     withdrawn: Annotated[str, Doc("why its rollout was withdrawn")]
     failed_on: Annotated[str, Doc("a replica, or this target on another node, on which the same change has failed")]
     rejection: Annotated[str, Doc("why its rollout would be rejected now")]
+    fenced_nodes: Annotated[list[str], Doc("the fenced nodes that it needs; a rollout then goes on without it")]
 
 
 class NoticeJson(TypedDict):
@@ -72,6 +73,8 @@ class ConfigJson(TypedDict):
     rejected: Annotated[dict[str, str], Doc("by node, why it rejects the revision")]
     unapplied_files: Annotated[list[str], Doc("nodes whose cluster file was edited, but not applied")]
     unused_nodes: Annotated[list[str], Doc("nodes that are present, but have no part in the cluster")]
+    image: Annotated[str, Doc("the image that the current revision names")]
+    images: Annotated[dict[str, str], Doc("by present node, the image of the container that `deploy` has created")]
     replicas: Annotated[list[str], Doc("groups that can serve in place of each other: the first of `replica_sets`")]
     replica_sets: Annotated[list[list[str]], Doc("such groups for each role and model behind the router")]
     notes: Annotated[list[str], Doc("remarks on files that were not applied")]

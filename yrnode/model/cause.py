@@ -63,6 +63,7 @@ class Reason(OpenEnum):
     NODE_CONFLICT = "node-conflict"  # the address or the name of a node is missing or used twice
     NODES_DIFFER = "nodes-differ"  # in their protocol versions, or in the formats that they can read
     REVISION_BLOCKED = "revision-blocked"  # a start waits, because a node cannot run the revision now
+    WRONG_IMAGE = "wrong-image"  # a node has returned with another image than the current revision has
     ETCD_UNAVAILABLE = "etcd-unavailable"  # this node cannot read the shared state
     ETCD_MEMBERS_LOST = "etcd-members-lost"  # the machines of so many members are silent that etcd has no quorum
     ETCD_MOVED = "etcd-moved"  # a node outside of this node's `etcd.nodes` runs a later etcd than it uses
@@ -93,6 +94,7 @@ class Reason(OpenEnum):
 REASON_SUBSTITUTES = {
     Reason.ETCD_MEMBERS_LOST: Reason.ETCD_UNAVAILABLE,
     Reason.ETCD_MOVED: Reason.ETCD_UNAVAILABLE,
+    Reason.WRONG_IMAGE: Reason.REVISION_BLOCKED,
     Reason.NOT_ANSWERING: Reason.CHECK_WARNING,
     Reason.ASLEEP: Reason.CHECK_WARNING,
     Reason.SERVICE_FAILED: Reason.CHECK_WARNING,

@@ -9,7 +9,7 @@ from functools import cached_property
 from yrnode.model.layout import RELAY, ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.replacement import Replacement, Replacements, SpareSettings
-from yrnode.model.revision import ConfigChange, RevisionCheck, RolloutState
+from yrnode.model.revision import ConfigChange, RevisionCheck, RolloutState, name_revision
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.model.spec import CheckLimits, ComponentSpec
 
@@ -66,6 +66,8 @@ class RenderedRevision:
     spares: SpareSettings = field(default_factory=SpareSettings)
     replacements: tuple[Replacement, ...] = ()
     """Those that apply to it. All other fields have their result."""
+    image: str = ""
+    """The image of the nodes' containers, if the file names one."""
 
     @cached_property
     def needed_by(self) -> Mapping[str, tuple[str, ...]]:
@@ -108,6 +110,12 @@ class RevisionView:
     """By component and check: the limits that act."""
     replacements: Replacements = field(default_factory=Replacements)
     """Those with which the revisions are rendered."""
+    own_image: str = ""
+    """The image of this node's container, if `yrnode deploy` has created that."""
+
+    @property
+    def current_image(self) -> str:
+        return self.rendered[self.current].image if self.current in self.rendered else ""
 
     @property
     def spares(self) -> SpareSettings:
@@ -174,6 +182,12 @@ class RevisionView:
 
     def describe_unavailable(self, revision: str) -> str:
         return self.unavailable.get(revision, "not loaded yet")
+
+    def describe_wrong_image(self, image: str) -> str:
+        """Return how a node's image differs from the current one. Empty also if one of them is not known."""
+        if not self.current_image or image in ("", self.current_image):
+            return ""
+        return f"has the image {image}, but {name_revision(self.current)} has {self.current_image}"
 
     def is_outdated(self, target: str) -> bool:
         """Whether its components here have to stop before they get the assigned revision."""

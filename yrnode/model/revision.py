@@ -205,6 +205,7 @@ class RevisionReport:
 
     `current`: empty while it knows only its own file. `has_unapplied_file`: that file equals no revision. `start_s`:
     how long a start typically takes, for the groups whose first node it is. `replacements`: how many it follows.
+    `image`: that of its container, if known.
     """
 
     current: Name = ""
@@ -213,3 +214,7 @@ class RevisionReport:
     components: Mapping[Name, ComponentRollout] = field(default_factory=dict)
     start_s: Mapping[Name, Count] = field(default_factory=dict)
     replacements: Count = 0
+    image: Text = ""
+
+    def __post_init__(self) -> None:
+        truncate_fields(self, "image")

@@ -68,6 +68,8 @@ class TargetStatus:
     changes: tuple[ConfigChange, ...] = ()
     needed_by: tuple[str, ...] = ()
     """The groups that need this service in the current revision."""
+    fenced_nodes: tuple[str, ...] = ()
+    """The fenced nodes that its rollout needs. `yrnode rollout` then goes on without it."""
 
     @property
     def order(self) -> int:

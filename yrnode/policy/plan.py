@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 
-from yrnode.model.action import AcceptRequest, Action, Catch, SaveRecord, WriteRecords
+from yrnode.model.action import AcceptRequest, Action, Catch, SaveRecord, SaveRollout, WriteRecords
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
@@ -13,6 +13,7 @@ from yrnode.policy.components import component
 from yrnode.policy.group import decision
 from yrnode.policy.ranks import engine_recovery
 from yrnode.policy.revisions.component_revision import decide_rollout_actions
+from yrnode.policy.revisions.returning_node import postpone_fence_removal
 from yrnode.policy.revisions.withdrawal import decide_withdrawals
 from yrnode.policy.spares import automatic
 
@@ -23,8 +24,10 @@ def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Actio
     actions: list[Action] = []
     with catch("decision for requests"):
         actions += operator_requests.decide_request_actions(snapshot)
-    if any(isinstance(action, AcceptRequest) for action in actions):
-        # The new request may change all other decisions.
+    with catch("decision for missed rollouts"):
+        actions = list(filter(None, (postpone_fence_removal(action, snapshot) for action in actions)))
+    if any(isinstance(action, AcceptRequest | SaveRollout) for action in actions):
+        # The new request or revision may change all other decisions.
         return actions
     with catch("decision for the version"):
         actions += filter(None, [decide_version_action(snapshot)])

@@ -12,7 +12,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy.cluster import operator_requests
+from yrnode.policy.cluster import fences, operator_requests
 from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.components import etcd_member, services
 from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
@@ -131,6 +131,8 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
             return cause
         if state is ComponentState.STOPPING and cause.reason is Reason.LEFTOVERS:
             return cause
+    if component.spec.group and (missed_image := fences.find_missed_image(snapshot)):
+        return missed_image
     is_waiting = state is ComponentState.STOPPED and snapshot.now - component.since >= REVISION_BLOCKED_AFTER_S
     blocker = find_revision_blocker(component, snapshot) if is_waiting else ""
     if blocker and blocker in describe_start_blockers(component, snapshot):

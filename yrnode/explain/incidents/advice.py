@@ -371,6 +371,12 @@ ADVICE = {
         "需要处理：请在 {node} 上排除该问题，或应用其他修订版本，之后启动将自动继续。",
         _HELD,
     ),
+    Reason.WRONG_IMAGE: _act(
+        "镜像不符",
+        "run yrnode deploy on the machine that you deploy from; it replaces the container of {node}",
+        "需要处理：请在执行部署的机器上运行 yrnode deploy，以替换 {node} 的容器。",
+        _HELD,
+    ),
     Reason.DATA_CORRUPTED: _act(
         "数据损坏",
         "move the damaged data away on {node}, then restart it there",

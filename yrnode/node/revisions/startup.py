@@ -20,6 +20,7 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, parse_cluster_file, read_cluster_file, read_text
 from yrnode.config.local_node import identify_node
+from yrnode.config.own_image import read_own_image
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RevisionView
@@ -178,6 +179,7 @@ def create_library(
         check=check,
         check_limits=saved.check_limits,
         replacements=saved.replacements,
+        own_image=read_own_image(local.renderer.caller_env),
     )
     install_saved_revisions(state, saved.installed, now)
     return library

@@ -15,6 +15,7 @@ from yrnode.model.layout import GroupLayout
 from yrnode.model.revision import RolloutState, get_number, name_revision
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster import operator_requests
+from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.components.cached_blocks import collides
 from yrnode.policy.revisions import trial
 from yrnode.policy.revisions.joined_groups import (
@@ -121,7 +122,9 @@ def _can_run(states: Mapping[str, RolloutState], snapshot: Snapshot) -> bool:
     for name, layout in layouts.items():
         revision = states[name].revision
         others = [theirs for other, theirs in active.items() if other != name]
-        if list_gone_nodes(name, revision, snapshot) or any(map(layout.find_overlap, others)):
+        # A group that waits for a fenced node in both revisions must not keep the others from returning.
+        gone = set(list_gone_nodes(name, revision, snapshot)).difference(list_fenced_members(name, snapshot))
+        if gone or any(map(layout.find_overlap, others)):
             return False
         kinds = (theirs.block_kind for theirs in others if theirs.block_format)
         has_other_blocks = layout.block_format != snapshot.group_layouts[name].block_format

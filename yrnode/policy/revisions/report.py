@@ -43,7 +43,13 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
     }
     current = "" if revisions.is_provisional else revisions.current
     return RevisionReport(
-        current, revisions.check, revisions.has_unapplied_file, components, start_s, revisions.replacements.count
+        current,
+        revisions.check,
+        revisions.has_unapplied_file,
+        components,
+        start_s,
+        revisions.replacements.count,
+        revisions.own_image,
     )
 
 
@@ -74,7 +80,24 @@ def list_target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
             if layout.is_cache and (change := find_outdated_endpoints(record, snapshot)):
                 status = replace(status, is_pending=True, changes=(*status.changes, change))
             statuses.append(status)
+    if snapshot.cluster.fences:
+        statuses = [replace(status, fenced_nodes=_list_fenced_nodes(status, snapshot)) for status in statuses]
     return sorted(statuses, key=lambda status: status.order)
+
+
+def _list_fenced_nodes(status: TargetStatus, snapshot: Snapshot) -> tuple[str, ...]:
+    """Return those that the target needs in the current revision. The cache works without them."""
+    current = snapshot.revisions.rendered.get(snapshot.revisions.current)
+    if current is None or status.tier is Tier.CACHE:
+        return ()
+    if status.tier is Tier.ENGINE:
+        needed = current.layouts[status.name].nodes if status.name in current.layouts else ()
+    elif status.tier is Tier.ETCD:
+        # A member restarts only while all others run.
+        needed = tuple(node for node in current.list_nodes(status.name) if node not in snapshot.cluster.nodes)
+    else:
+        needed = (status.node,) if status.node else current.list_nodes(status.name)
+    return tuple(node for node in needed if node in snapshot.cluster.fences)
 
 
 def _compare_with_current(status: TargetStatus, revisions: RevisionView) -> TargetStatus:

@@ -21,6 +21,8 @@ class RolloutOrder:
     """They have returned from the current settings, and are tried again only by name."""
     held: list[str]
     """A failed rollout has stopped before them. They probably have the same fault, or depend on the failed target."""
+    left_out: list[TargetStatus]
+    """They would be steps, but need a fenced node."""
 
 
 def order_pending_targets(statuses: Sequence[TargetStatus], replicas: Collection[str]) -> RolloutOrder:
@@ -29,8 +31,9 @@ def order_pending_targets(statuses: Sequence[TargetStatus], replicas: Collection
     returned = _list_names(failed)
     pending = [status for status in statuses if status.is_pending and status.name not in returned]
     held = _list_names(status for status in pending if any(_holds(first, status, replicas) for first in failed))
-    steps = [status for status in pending if status.name not in held]
-    return RolloutOrder(sorted(steps, key=_get_position), returned, held)
+    due = sorted((status for status in pending if status.name not in held), key=_get_position)
+    steps = [status for status in due if not status.fenced_nodes]
+    return RolloutOrder(steps, returned, held, [status for status in due if status.fenced_nodes])
 
 
 def order_named_targets(statuses: Sequence[TargetStatus], names: Iterable[str]) -> list[TargetStatus]:
@@ -63,6 +66,8 @@ def _list_changes(status: TargetStatus) -> list[tuple[str, object]]:
 
 def _is_busy(status: TargetStatus, *, is_needed: bool) -> bool:
     """`is_needed`: it has to serve while another group restarts."""
+    if status.fenced_nodes:
+        return False
     if status.progress is not RolloutProgress.STARTING:
         return status.progress is RolloutProgress.REQUESTED
     if status.tier is Tier.SERVICE and not status.needed_by:

@@ -14,6 +14,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS, find_requested_rollouts, get_group_record, is_paused
 from yrnode.policy.components.routers import list_other_serving_routers
 from yrnode.policy.components.services import describe_unready_services, find_broken_service
@@ -116,7 +117,7 @@ def may_serve(name: str, snapshot: Snapshot) -> bool:
     """Whether no node reports that the group does not serve. Ranks also serve while their daemon is absent."""
     record = get_group_record(name, snapshot)
     reports = snapshot.cluster.phase_reports(name)
-    if record is None or record.state is not GroupState.RUNNING:
+    if record is None or record.state is not GroupState.RUNNING or list_fenced_members(name, snapshot):
         return False
     nodes = record.recovery.list_remaining_nodes(record.nodes)
     return all(reports[node].phase is Phase.READY for node in nodes if node in reports)
@@ -174,12 +175,18 @@ def _find_unready_member(plan: RolloutPlan, snapshot: Snapshot) -> str:
 def _list_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
     """The nodes that start processes from the current revision. For a removal, also those that replace the node."""
     current = snapshot.revisions.rendered[snapshot.revisions.current]
+    fenced = snapshot.cluster.fences
     if plan.target not in current.layouts:
         nodes = current.list_nodes(plan.target)
-        return [plan.member] if plan.member in nodes else list(filter(None, (plan.member, *nodes)))
-    fenced = snapshot.cluster.fences
-    layouts = (current.layouts[name] for name in (plan.target, *plan.joined))
-    return list(dict.fromkeys(node for g in layouts for node in g.nodes if not g.is_cache or node not in fenced))
+        successors = [node for node in nodes if node not in fenced] or nodes
+        return [plan.member] if plan.member in nodes else list(filter(None, (plan.member, *successors)))
+    needed: list[str] = []
+    for name in (plan.target, *plan.joined):
+        layout = current.layouts[name]
+        # A joined group that waits for a fenced node anyway gets the revision for its next start.
+        can_wait = layout.is_cache or (name != plan.target and list_fenced_members(name, snapshot))
+        needed += (node for node in layout.nodes if not (can_wait and node in fenced))
+    return list(dict.fromkeys(needed))
 
 
 def evaluate_checks(

@@ -61,6 +61,8 @@ def find_spare_obstacle(spare: str, snapshot: Snapshot, *, ignores_check: bool =
         return f"it runs {roles[0]} until that is rolled out"
     if not report.current or report.replacements != revisions.replacements.count:
         return "it is still starting, or stopping its components"
+    if problem := revisions.describe_wrong_image(report.image):
+        return f"it {problem}; run yrnode deploy"
     check = revisions.check if spare == snapshot.node_name else report.check
     if check.revision == revisions.current and check.problem and (check.is_unusable or not ignores_check):
         return f"it rejects {name_revision(check.revision)}: {check.problem}"

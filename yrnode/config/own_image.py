@@ -1,0 +1,19 @@
+"""The image of the container in which this yrnode runs. No runtime shows it inside, so `yrnode deploy` passes it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from yrnode.config.paths import INSTALL_DIR
+
+IMAGE_VARIABLE = "YRNODE_IMAGE"
+IMAGE_FILE = INSTALL_DIR / "first-image"
+"""Names the image of a container that yrnode 0.3.0 has created without the variable."""
+
+
+def read_own_image(environ: Mapping[str, str]) -> str:
+    """Return its name, or an empty string if this is no container of `yrnode deploy`."""
+    try:
+        return environ.get(IMAGE_VARIABLE) or IMAGE_FILE.read_text(errors="replace").strip()
+    except OSError:
+        return ""

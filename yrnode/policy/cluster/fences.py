@@ -1,0 +1,37 @@
+"""Find what cannot start because a node is fenced. A node that returns starts its ranks after its fence has ended."""
+
+from __future__ import annotations
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.lifecycle import WITH_PROCESS
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.operator_requests import get_group_record
+
+
+def list_fenced_members(group: str, snapshot: Snapshot) -> list[str]:
+    """Return the fenced nodes because of which the group does not serve. The cache needs none of them."""
+    layout = snapshot.group_layouts.get(group)
+    if layout is None or layout.is_cache:
+        return []
+    record = get_group_record(group, snapshot)
+    vacated = record.recovery.vacated_nodes if record else ()
+    return [node for node in snapshot.cluster.fences if node in layout.node_set and node not in vacated]
+
+
+def is_returning(snapshot: Snapshot) -> bool:
+    """Whether this node is still fenced, and was really off. One that was only cut off keeps its ranks."""
+    if snapshot.node_name not in snapshot.cluster.fences:
+        return False
+    return not any(view.spec.group and view.state in WITH_PROCESS for view in snapshot.components.values())
+
+
+def find_missed_image(snapshot: Snapshot) -> Cause | None:
+    """Return a cause if this node returns with another image than the cluster has by now.
+
+    Any other node heals its ranks with the image that it has, as it must while a new one is rolled out.
+    """
+    revisions = snapshot.revisions
+    problem = revisions.describe_wrong_image(revisions.own_image)
+    if not problem or not is_returning(snapshot):
+        return None
+    return Cause(Reason.WRONG_IMAGE, f"does not start: its node {problem}")
