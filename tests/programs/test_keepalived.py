@@ -9,7 +9,10 @@ import pytest
 from tests.support import netns
 from tests.support.several_routers import ADDRESS, find_programs
 from tests.support.waiting import wait_until
+from yrnode.config.load import parse_cluster_file
+from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight.finding import PreflightContext
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import address_files, keepalived_spec
 from yrnode.programs.router.preflight_keepalived import check_keepalived
 
@@ -32,11 +35,21 @@ def check(create_host, text):
         ("cluster: c", "cluster: c\nrun_dir: '/run/a\"b'", "run_dir"),
         ("nic: lo", "run_dir: '/run/${_PWD}'", "nodes.n0.run_dir"),
         ("nic: lo", "nic: 'e\"0'", "nodes.n0.nic"),
+        ("nic: lo", "nic: 'e*'", "nodes.n0.nic"),
     ],
 )
-def test_a_name_that_the_files_cannot_express_is_reported_with_its_key(create_host, old, new, key):
-    severity, message = check(create_host, FILE.replace(old, new))
-    assert (severity, message.partition(": ")[0]) == ("blocker", key)
+def test_a_name_that_the_files_cannot_express_is_reported_with_its_key(tmp_path, old, new, key):
+    content = FILE.replace(old, new).encode()
+    with pytest.raises(UsageError, match=f"{key}: it has"):
+        parse_cluster_file(content, "file", tmp_path)
+
+    stored = parse_cluster_file(content, "revision", tmp_path, is_stored=True).cluster
+    host = Host(stored, "n0", {}, {}, stored.nodes["n0"].nic)
+    [found] = check_keepalived(PreflightContext(host, ()))
+    assert (found.severity.value, found.message.partition(": ")[0]) == ("blocker", key)
+    [spec] = keepalived_spec.build_specs(host)
+    done = subprocess.run(spec.argv, capture_output=True, text=True, check=False)
+    assert (spec.files, done.returncode, done.stderr.strip()) == ({}, 1, found.message)
 
 
 @pytest.mark.parametrize(

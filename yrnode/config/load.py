@@ -26,6 +26,7 @@ from yrnode.config.paths import find_file
 from yrnode.config.readings import Reading, list_readings
 from yrnode.config.served_models import find_name_differences, find_slash_differences
 from yrnode.config.spellings import normalize_spellings
+from yrnode.config.unquotable_names import find_unquotable_names
 from yrnode.config.validation import find_problems
 from yrnode.config.yaml import Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
 from yrnode.model.errors import UsageError
@@ -169,7 +170,9 @@ def _build_cluster(document: Document, base: Path, reading: str, is_stored: bool
         raise UsageError(*format_validation_errors(error, document)) from None
     if not is_stored and (exceeded := find_exceeded_limit(cluster)):
         raise AboveLimit(document.format_problem(*exceeded))
-    problems = sorted(find_problems(cluster), key=lambda problem: document.line(problem[0]))
+    # Earlier releases have accepted such names, so a revision may have them.
+    unquotable = () if is_stored else find_unquotable_names(cluster)
+    problems = sorted([*find_problems(cluster), *unquotable], key=lambda problem: document.line(problem[0]))
     if problems:
         raise UsageError(*dict.fromkeys(document.format_problem(*problem) for problem in problems))
     return cluster

@@ -31,8 +31,6 @@ _PRIORITY_STEP = 40
 """The next node waits 80 ms longer, so that no two take the address at once."""
 _BIN = os.path.realpath("/bin")
 """keepalived 2.4 disables a script if a directory in its path is a link."""
-_NOT_IN_QUOTES = re.compile(r'["\x00-\x1f]|\$\{_|\$_\w+ ')
-"""Neither program has an escape for these. keepalived replaces its own variables, whose names begin with `_`."""
 
 
 @dataclass(frozen=True)
@@ -167,12 +165,6 @@ def format_repair_script(settings: AddressSettings, nft: tuple[str, ...], rules_
     """The reload of a firewall may remove all tables. The address would then reach no router."""
     find = shlex.join((*nft, "list", "chain", "ip", settings.table, "translate"))
     return f"{find} || {shlex.join((*nft, '--file', str(rules_file)))}\n"
-
-
-def find_unquotable(text: str) -> str:
-    """The first part of a path or an interface's name that the files cannot express, or an empty string."""
-    found = _NOT_IN_QUOTES.search(text)
-    return found[0] if found else ""
 
 
 def format_config_flag(file: Path) -> str:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 
 from yrnode.config.router import Router
+from yrnode.config.unquotable_names import find_unquotable_on_node
+from yrnode.config.yaml import format_key_path
 from yrnode.model.layout import KEEPALIVED, SERVICE
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
@@ -57,6 +60,12 @@ def build_settings(host: Host) -> AddressSettings | None:
     )
 
 
+def describe_unquotable_name(host: Host) -> str:
+    """Return why the files cannot be written, if so. The name is from a stored revision, or from the host itself."""
+    problems = find_unquotable_on_node(host.cluster, host.node, host.nic or "")
+    return next((f"{format_key_path(path)}: {problem}" for path, problem in problems), "")
+
+
 def build_specs(host: Host) -> list[ComponentSpec]:
     settings = build_settings(host)
     if settings is None:
@@ -93,6 +102,9 @@ def build_specs(host: Host) -> list[ComponentSpec]:
             repair_script: format_repair_script(settings, nft, rules),
         },
     )
+    if problem := describe_unquotable_name(host):
+        # Only this service fails, so that the node's ranks keep running.
+        return [replace(spec, argv=("/bin/sh", "-c", 'echo "$0" >&2; exit 1', problem), files={})]
     return [spec]
 
 

@@ -6,13 +6,12 @@ import re
 import tempfile
 from pathlib import Path
 
-from yrnode.model.layout import KEEPALIVED
 from yrnode.process.paths import read_text
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.router import keepalived_spec
-from yrnode.programs.router.address_files import find_unquotable, format_config_flag, format_keepalived_config
+from yrnode.programs.router.address_files import format_config_flag, format_keepalived_config
 
 NAME = "keepalived"
 _UNKNOWN_KEYWORD = re.compile(r"Unknown keyword '(\w+)'")
@@ -23,12 +22,8 @@ def check_keepalived(context: PreflightContext) -> list[Finding]:
     settings = keepalived_spec.build_settings(host)
     if settings is None:
         return []
-    own_key = f"nodes.{host.node}"
-    run_dir_key = f"{own_key}.run_dir" if host.cluster.nodes[host.node].run_dir else "run_dir"
-    for key, text in {run_dir_key: str(host.get_run_dir(KEEPALIVED)), f"{own_key}.nic": settings.nic}.items():
-        if part := find_unquotable(text):
-            message = f"{key}: it has {part!r}, which the files for router.address cannot express"
-            return [Finding.blocker(NAME, message, "", "use a name without it")]
+    if problem := keepalived_spec.describe_unquotable_name(host):
+        return [Finding.blocker(NAME, problem)]
     program = keepalived_spec.list_executables(host)[0]
     with tempfile.TemporaryDirectory(prefix="yrnode-keepalived-") as name:
         directory = Path(name)
