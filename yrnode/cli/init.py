@@ -10,6 +10,7 @@ import shlex
 import socket
 import tempfile
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
 
@@ -24,9 +25,8 @@ from yrnode.extras.deploy.fleet import connect_all, run_on_all
 from yrnode.extras.deploy.host_names import expand_hosts
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
-from yrnode.extras.deploy.recommendation import Choices
-from yrnode.extras.importer.flags import ParsedFlags, format_flag_value
-from yrnode.extras.importer.vllm_flags import normalize_flag
+from yrnode.extras.deploy.recommendation import Choices, name_model
+from yrnode.extras.deploy.serve_line import ServeLine, read_serve_line
 from yrnode.model.errors import UsageError
 from yrnode.model.text import shorten_names
 from yrnode.shipped import find_shipped
@@ -45,7 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="extend",
         help="names for ssh, such as 'npu[1-8]' or a,admin@b (default: this machine)",
     )
-    add("--model", required=True, metavar="DIR", help="the directory of the weights on the hosts")
+    add("--model", metavar="DIR", help="the directory of the weights on the hosts (default: that after --)")
     add(
         "--address",
         type=ipaddress.IPv4Address,
@@ -55,7 +55,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--spare", nargs="+", action="extend", metavar="HOSTS", help="hosts that only wait to replace a lost one")
     add(
         "--notify",
-        action="append",
+        nargs="+",
+        action="extend",
         default=[],
         metavar="KIND=FILE",
         help=f"send messages to the URL in this file; KIND is one of {', '.join(RECEIVERS)}",
@@ -71,7 +72,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--name", help="of the cluster (default: that of the model's directory)")
     add("--example", metavar="NAME", help=f"fill the hosts into an example: {', '.join(_list_examples())}")
-    add("extra", nargs="*", metavar="-- FLAG", help="flags of vllm serve")
+    add("extra", nargs="*", metavar="-- FLAG", help="the flags of the model's guide, or its whole line vllm serve …")
     add_host_options(parser, "as for yrnode deploy")
     parser.epilog = "It writes cluster.yaml in this directory, or the file of --config."
 
@@ -147,20 +148,31 @@ def _read_example(args: argparse.Namespace, hosts: int) -> str:
     return text
 
 
+def _read_line(args: argparse.Namespace) -> ServeLine:
+    """Read the words after `--`, and complete them with the options."""
+    line = read_serve_line(args.extra)
+    if args.model and line.model not in ("", args.model):
+        line = replace(line, notes=[*line.notes, f"--model replaces {line.model}"])
+    # That is vLLM's default, on which the command's other sizes rely.
+    default_tensor = 1 if line.is_sized else 0
+    return replace(
+        line,
+        tensor_parallel=line.tensor_parallel or args.tensor_parallel or default_tensor,
+        data_parallel=line.data_parallel or args.data_parallel or 0,
+    )
+
+
 def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str]) -> Choices:
-    if args.hosts and not os.path.isabs(args.model):
-        raise UsageError(f"--model {args.model}: write the absolute path that it has on the hosts")
-    model = os.path.abspath(args.model)
-    name = args.name or re.sub("[^a-z0-9.]+", "-", Path(model).name.lower()).strip("-.")[:63] or "serving"
+    line = _read_line(args)
+    model = args.model or line.model
+    if not model:
+        raise UsageError("--model is missing; name the directory of the weights on the hosts")
+    if args.hosts and not os.path.isabs(model):
+        raise UsageError(f"--model {model}: write the absolute path that it has on the hosts")
+    model = os.path.abspath(model)
+    name = args.name or re.sub("[^a-z0-9.]+", "-", name_model(model).lower()).strip("-.")[:63] or "serving"
     if not re.fullmatch(NAME_PATTERN, name):
         raise UsageError(f"--name {name!r}: write letters, digits, dots and dashes")
-    flags = ParsedFlags(list(map(normalize_flag, args.extra)))
-    if odd := [*flags.leading, *flags.unexpected, *flags.repeated]:
-        raise UsageError(f"{odd[0]!r} after -- is no flag of vllm serve, or is repeated")
-    tensor = flags.pop_number("tensor-parallel-size", args.tensor_parallel or 0)
-    data = flags.pop_number("data-parallel-size", args.data_parallel or 0)
-    if tensor is None or data is None:
-        raise UsageError("a parallel size after -- is no number")
     receivers = {}
     for kind, _, path in (text.partition("=") for text in args.notify):
         if kind not in RECEIVERS or not os.path.isfile(path):
@@ -169,5 +181,4 @@ def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str]) -
             )
         relative = os.path.relpath(path, file.parent)
         receivers[kind] = os.path.abspath(path) if relative.startswith("..") else f"./{relative}"
-    values = {flag: format_flag_value(value) for flag, value in flags.items()}
-    return Choices(name, model, str(args.address or ""), spares, tensor, data, values, receivers)
+    return Choices(name, model, str(args.address or ""), spares, line, receivers)

@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from yrnode.config.validation import RESERVED_NAMES
 from yrnode.extras.deploy.findings import compare_inspections, merge_findings
-from yrnode.extras.deploy.fleet import run_on_all
+from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node, parse_for_host
 from yrnode.extras.deploy.on_host.survey import Survey, SurveyRequest, survey_host
 from yrnode.extras.deploy.recommendation import (
     Choices,
     choose_addresses,
-    choose_shape,
+    describe_own_connector,
     fill_example,
     write_recommendation,
 )
+from yrnode.extras.deploy.shape import choose_shape
 from yrnode.model.text import sanitize_text
 from yrnode.programs.base.preflight.finding import Finding, Severity
+
+_FLAGS_OF_GUIDE = {
+    ("enable-auto-tool-choice", "tool-call-parser"): "requests with tools get status 400",
+    ("reasoning-parser",): "a model's reasoning stays in the text of its answer",
+    ("trust-remote-code",): "a model that needs its own Python code does not start; add it only if you trust that",
+}
+"""Only the model's guide can name these. Each has the consequence of leaving it out."""
 
 
 @dataclass(frozen=True)
@@ -50,14 +58,38 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
     if example:
         text = fill_example(example, list(nodes.values()), surveys[machines[0].name], choices)
         return Draft(text, ['look through the values that are marked "change"'], _find_blockers(machines, text))
-    shape = choose_shape([survey for name, survey in surveys.items() if name not in choices.spares], choices)
-    notes = [f"tensor_parallel is {shape.tensor_parallel} ({shape.note})"]
+    active = {name: survey for name, survey in surveys.items() if name not in choices.spares}
+    if not choices.line.tensor_parallel and all(survey.missing_weights for survey in active.values()):
+        advice = "the parallel sizes follow from the weights, so complete them, or pass --tensor-parallel"
+        raise HostsFailed((name, f"{survey.missing_weights}; {advice}") for name, survey in active.items())
+    shape = choose_shape(list(active.values()), choices.line)
     write = partial(write_recommendation, nodes, surveys, choices, shape)
+    group = parse_for_host(write(""), "the new cluster file").groups["replica1"]
+    notes = [f"tensor_parallel is {shape.tensor_parallel} ({shape.note})", *choices.line.notes]
+    notes += advise_flags(group.args)
+    if connector := describe_own_connector(choices.line):
+        text = write("" if "yuanrong" in connector else "the connector in args")
+        return Draft(text, notes, _find_blockers(machines, text))
     blockers = _find_blockers(machines, write(""))
     remaining = blockers and _find_blockers(machines, write("a trial"))
     if of_cache := [finding for finding in blockers if finding not in remaining]:
         notes += (f"no external KV cache: {finding.message}" for finding in of_cache)
     return Draft(write(sanitize_text(of_cache[0].message.partition(";")[0]) if of_cache else ""), notes, remaining)
+
+
+def advise_flags(args: Mapping[str, object]) -> Iterator[str]:
+    """Describe what the group's flags of `vllm serve` leave open."""
+    if "config" in args:
+        yield "see that the file of --config has max-model-len and the flags of the model's guide, such as its parsers"
+        return
+    if "max-model-len" not in args:
+        yield "this vLLM has no max-model-len: auto, so write a length, unless the NPUs hold the whole context"
+    elif args["max-model-len"] == "auto":
+        yield "max-model-len is auto: vLLM takes the longest context that fits, and deploy prints it"
+    yield "the flags of the model's guide belong after -- (its whole vllm serve line will do), or in args of the file"
+    for flags, consequence in _FLAGS_OF_GUIDE.items():
+        if missing := [f"--{flag}" for flag in flags if flag not in args and f"no-{flag}" not in args]:
+            yield f"without {' and '.join(missing)}, {consequence}"
 
 
 def _survey_machine(machine: StagedMachine, choices: Choices) -> Survey:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,13 +10,15 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.config.etcd import CERTS_DIR
+from yrnode.config.group import CONFIG_FLAG, Group
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.yaml import KeyPath
 from yrnode.extras.deploy.on_host.survey import Survey
+from yrnode.extras.deploy.serve_line import ServeLine
+from yrnode.extras.deploy.shape import Shape
 from yrnode.extras.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
 
-WEIGHTS_SHARE = 0.75
-"""Of an NPU's memory. The rest is for the KV cache, activations and the driver."""
 MAX_CACHE_GB = 20
 """More needs huge pages."""
 HEADER = "# Written by yrnode init. After an edit, run yrnode deploy again.\n"
@@ -25,27 +26,25 @@ HEADER = "# Written by yrnode init. After an edit, run yrnode deploy again.\n"
 
 @dataclass(frozen=True)
 class Choices:
-    """The operator's flags. `args`: those of `vllm serve`. `receivers`: by kind, the file with its URL."""
+    """The operator's flags. `receivers`: by kind, the file with its URL."""
 
     name: str
     model: str
     address: str = ""
     spares: Sequence[str] = ()
-    tensor_parallel: int = 0
-    data_parallel: int = 0
-    args: Mapping[str, Any] = field(default_factory=dict)
+    line: ServeLine = field(default_factory=ServeLine)
     receivers: Mapping[str, str] = field(default_factory=dict)
 
 
-@dataclass(frozen=True)
-class Shape:
-    """Of one replica. `ranks`: on each of its `hosts`."""
+def name_model(directory: str) -> str:
+    """A snapshot in the cache of Hugging Face is named by a hash, and its repository `models--OWNER--NAME`."""
+    path = Path(directory)
+    return path.parents[1].name.split("--", 2)[-1] if path.parent.name == "snapshots" else path.name
 
-    hosts: int
-    ranks: int
-    tensor_parallel: int
-    nodes_per_rank: int
-    note: str
+
+def describe_own_connector(line: ServeLine) -> str:
+    """Return the operator's flags for a KV connector as one text, which is empty without them."""
+    return " ".join(str(value) for flag, value in line.args.items() if flag.startswith(KV_TRANSFER_KEY))
 
 
 def choose_addresses(surveys: Mapping[str, Survey], reached: Mapping[str, str], shared: str) -> dict[str, str]:
@@ -66,36 +65,6 @@ def choose_addresses(surveys: Mapping[str, Survey], reached: Mapping[str, str], 
         raise UsageError(f"--address {shared} is in no subnet that all hosts have; write an unused address of theirs")
     own = {name: [str(interface.ip) for interface in survey.interfaces] for name, survey in surveys.items()}
     return {name: min(own[name], key=reached[name].__ne__, default="127.0.0.1") for name in surveys}
-
-
-def choose_shape(surveys: Sequence[Survey], choices: Choices) -> Shape:
-    """`surveys`: of the hosts that are no spares. The smallest one decides."""
-    npus = min(survey.npus for survey in surveys)
-    npu_bytes = min(survey.npu_bytes for survey in surveys)
-    weights = max(survey.weights_bytes for survey in surveys)
-    tensor, data = choices.tensor_parallel, choices.data_parallel
-    if npu_bytes:
-        estimate = f"{weights / 2**30:.0f} GB of weights, {npu_bytes / 2**30:.0f} GB on each NPU"
-        needed = 2 ** math.ceil(math.log2(max(1, weights / (npu_bytes * WEIGHTS_SHARE))))
-    else:
-        estimate = "npu-smi has reported no NPU memory on a host"
-        needed = npus or 1
-    note = "NPUs of one rank" if tensor else f"estimate: {estimate}"
-    # Experts are spread over all ranks of a replica.
-    if needed > npus > 0 and surveys[0].has_experts:
-        tensor = tensor or npus
-        data = data or math.ceil(needed / tensor)
-    tensor = tensor or needed
-    npus = npus or tensor * (data or 1)
-    nodes_per_rank = math.ceil(tensor / npus)
-    fitting = max(1, npus // tensor)
-    data = data or fitting
-    ranks = max(count for count in range(1, fitting + 1) if data % count == 0)
-    hosts = data // ranks * nodes_per_rank
-    if hosts > len(surveys):
-        need = f"a replica needs {hosts} hosts with {npus} NPUs ({estimate})"
-        raise UsageError(f"{need}; name more hosts, or pass --tensor-parallel and --data-parallel")
-    return Shape(hosts, ranks, tensor, nodes_per_rank, note)
 
 
 def write_recommendation(
@@ -129,7 +98,9 @@ def write_recommendation(
             {
                 "nodes": active[:3],
                 "address": choices.address,
+                "port": choices.line.port,
                 "kind": "relay",
+                "relay": _drop_empty({"tls": choices.line.tls}),
                 "groups": list(replicas),
             }
         ),
@@ -151,7 +122,10 @@ def write_recommendation(
     )
     for name, hosts in list(replicas.items())[1:]:
         ranks = ", ".join(f"{format_value(host)}: {shape.ranks}" for host in hosts)
-        text += f"  {name}: {{<<: *replica, ranks: {{{ranks}}}}}\n"
+        own = f"ranks: {{{ranks}}}"
+        if devices := _assign_devices(hosts, choices.line, shape):
+            own += f", devices: {format_value(devices)}"
+        text += f"  {name}: {{<<: *replica, {own}}}\n"
     return HEADER + text
 
 
@@ -159,11 +133,18 @@ def _build_group(
     hosts: Sequence[str], survey: Survey, choices: Choices, shape: Shape, *, has_cache: bool
 ) -> dict[str, Any]:
     has_several_ranks = shape.hosts * shape.ranks > shape.nodes_per_rank
-    args = {
-        "served-model-name": Path(choices.model).name,
+    line = choices.line
+    args: dict[str, object] = {
+        "served-model-name": name_model(choices.model),
+        # A flag would override the length in vLLM's own file.
+        "max-model-len": "auto" if survey.has_auto_length and CONFIG_FLAG not in line.args else None,
         "quantization": "ascend" if survey.is_quantized else None,
-        "enable-expert-parallel": True if survey.has_experts and shape.tensor_parallel > 1 else None,
     }
+    if survey.has_experts and shape.tensor_parallel > 1 and not line.is_sized:
+        args["enable-expert-parallel"] = True
+    default_port = Group.model_fields["port"].default
+    is_port_taken = default_port <= line.port < default_port + shape.ranks
+    needs_store = has_cache and not describe_own_connector(line)
     group = {
         "ranks": dict.fromkeys(hosts, shape.ranks),
         "tensor_parallel": shape.tensor_parallel,
@@ -171,10 +152,18 @@ def _build_group(
         # vLLM rejects a server for each rank of a model without experts.
         "mode": "headless" if has_several_ranks and not survey.has_experts else None,
         "model": choices.model,
-        "args": {**_drop_empty({k: v for k, v in args.items() if f"no-{k}" not in choices.args}), **choices.args},
-        "kv_connector": {"ascend_store": {"backend": "yuanrong"}} if has_cache else None,
+        "devices": _assign_devices(hosts, line, shape),
+        "port": line.port + 1 if is_port_taken else None,
+        "rpc_port": line.rpc_port,
+        "args": {**_drop_empty({k: v for k, v in args.items() if f"no-{k}" not in line.args}), **line.args},
+        "env": line.env,
+        "kv_connector": {"ascend_store": {"backend": "yuanrong"}} if needs_store else None,
     }
     return _drop_empty(group)
+
+
+def _assign_devices(hosts: Sequence[str], line: ServeLine, shape: Shape) -> dict[str, list[int]]:
+    return {host: list(line.devices[: shape.npus]) for host in hosts if line.devices}
 
 
 def _drop_empty(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -206,6 +206,11 @@ def _parse_size(text: str) -> int:
     return int(float(match[1]) * SIZE_SUFFIXES[match[2]])
 
 
+def _parse_length(text: str) -> int:
+    """With `auto`, the model's whole context fits."""
+    return VllmOptions.max_model_len if text.lower() in ("auto", "-1") else _parse_size(text)
+
+
 def _parse_mapping(text: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
@@ -230,6 +235,8 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         default = getattr(VllmOptions, name)
         if kind is bool:
             parser.add_argument(*flags, action=switch, default=default)
+        elif name == "max_model_len":
+            parser.add_argument(*flags, type=_parse_length, default=default)
         elif kind == tuple[str, ...]:
             parser.add_argument(*flags, nargs="+", default=default)
         else:

@@ -6,6 +6,7 @@ from typing import Any
 
 from yrnode.config.fields import to_json, to_text
 from yrnode.config.load import read_content
+from yrnode.config.vllm_switches import WITH_SEVERAL_VALUES, is_switch
 from yrnode.config.yaml import parse_yaml
 from yrnode.extras.importer.flags import FlagValue, ParsedFlags, get_flag_words
 from yrnode.extras.importer.model.import_notes import ImportNotes
@@ -108,9 +109,12 @@ def _pop_late_model(flags: ParsedFlags) -> str:
             flags.unexpected.remove(word)
             return word
     for name, value in flags.items():
-        if isinstance(value, tuple) and len(value) == 2 and name != "served-model-name":
+        if isinstance(value, tuple) and len(value) == 2 and name not in WITH_SEVERAL_VALUES:
             flags[name] = value[0]
             return value[1]
+        if isinstance(value, str) and is_switch(name) and "/" in value:
+            flags[name] = True
+            return value
     return ""
 
 

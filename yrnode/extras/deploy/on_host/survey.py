@@ -5,7 +5,9 @@ from __future__ import annotations
 import getpass
 import ipaddress
 import os
+import shutil
 import socket
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,14 +18,16 @@ from yrnode.config.paths import PROGRAMS_DIR
 from yrnode.config.programs import search_path
 from yrnode.extras.deploy.on_host.environment import read_environment
 from yrnode.model.errors import UsageError
+from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.base.spec.inherited_variables import IMAGE_VARIABLES
 from yrnode.programs.vllm.preflight import model_files, npus
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
-from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
+from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
+from yrnode.programs.vllm.spec.vllm_python import read_installed_sources
 
 TOOL_TIMEOUT_S = 30.0
-_EXPERT_KEYS = ("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
+_MAX_MESSAGE_LENGTH = 400
 
 
 @dataclass(frozen=True)
@@ -49,29 +53,57 @@ class Survey:
     weights_bytes: int
     has_experts: bool
     is_quantized: bool
+    missing_weights: str = ""
+    """Why the size of the weights is not known."""
+    has_auto_length: bool = False
+    """Whether its vLLM takes `--max-model-len auto`."""
 
 
 def survey_host(request: SurveyRequest) -> Survey:
     model = request.model
     if not (config := model_files.load_model_config(model)):
-        raise UsageError(f"{model} has no config.json that can be read; copy the model there, or correct --model")
+        snapshot = min(model.glob("snapshots/*/config.json"), default=None)
+        advice = f"write --model {snapshot.parent}" if snapshot else "correct the model's files there, or --model"
+        raise UsageError(f"{model_files.describe_unreadable_config(model)}; {advice}")
     env = read_environment(None, request.is_in_image)
-    tool = npus.find_driver_tool(env, npus.TOOL)
-    devices = parse_npu_info(run_command([tool, "info"], None, TOOL_TIMEOUT_S).output) if tool else {}
-    # A directory may have the same weights in two formats.
-    sizes = (sum(file.stat().st_size for file in model.glob(pattern)) for pattern in model_files.WEIGHTS)
+    devices = _read_devices(env)
+    programs = {} if request.is_in_image else _find_login_programs(request.user, env["PATH"])
     return Survey(
         interfaces=_list_interfaces(),
         memory_bytes=psutil.virtual_memory().total,
         npus=len(devices) or len(list(Path("/dev").glob("davinci[0-9]*"))),
         npu_bytes=min((device.total_mb << 20 for device in devices.values()), default=0),
-        programs={} if request.is_in_image else _find_login_programs(request.user, env["PATH"]),
+        programs=programs,
         scripts=list(filter(os.path.exists, CANN_SCRIPTS)),
         env={name: env[name] for name in IMAGE_VARIABLES if name in env},
-        weights_bytes=max(sizes),
-        has_experts=any(part.get(key) for part in (config, config.get("text_config") or {}) for key in _EXPERT_KEYS),
+        weights_bytes=model_files.measure_weights(model),
+        has_experts=model_files.has_experts(config),
         is_quantized=(model / "quant_model_description.json").exists(),
+        missing_weights=model_files.describe_missing_weights(model),
+        has_auto_length=_has_auto_length(programs.get("vllm", "vllm"), env),
     )
+
+
+def _read_devices(env: Mapping[str, str]) -> dict[int, NpuDevice]:
+    """Raises UsageError if the tool fails, because guessed sizes would stay in the file."""
+    tool = npus.find_driver_tool(env, npus.TOOL)
+    if tool is None:
+        return {}
+    result = run_command([tool, "info"], None, TOOL_TIMEOUT_S)
+    has_table = "|" in result.output
+    if has_table and not result.error:
+        return parse_npu_info(result.output)
+    printed = "" if has_table else " ".join(f"{result.output} {result.stderr}".split())
+    message = shorten_text(printed or result.error or "no output", _MAX_MESSAGE_LENGTH)
+    advice = "if another container has the NPUs, stop it; otherwise check the driver"
+    raise UsageError(f"{npus.TOOL} info fails: {message}; {advice}")
+
+
+def _has_auto_length(program: str, env: Mapping[str, str]) -> bool:
+    """All supported releases have it, so only the source of an older one counts against it."""
+    script = shutil.which(program, path=env["PATH"]) or program
+    sources = read_installed_sources(script, env, "vllm/engine/arg_utils.py")
+    return all("human_readable_int_or_auto" in source for source in sources)
 
 
 def _list_interfaces() -> list[ipaddress.IPv4Interface]:

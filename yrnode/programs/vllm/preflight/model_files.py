@@ -13,8 +13,8 @@ from typing import Any
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.group import Group
 from yrnode.config.layout import list_node_groups
-from yrnode.model.json_text import parse_object
-from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.model.json_text import parse_json, parse_object
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
 
 GLM5 = "glm_moe_dsa"
 """`model_type` of GLM-5."""
@@ -30,6 +30,7 @@ _GIT_LFS_POINTER = b"version https://git-lfs"
 _DIGEST_LENGTH = 12
 _DIGEST_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".json", ".model", ".jinja", ".py", ".tiktoken")
 _MAX_NAMED_FILES = 3
+_EXPERT_KEYS = ("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
 _LENGTH = re.compile(r"^(\d+(?:\.\d+)?)([kKmMgG]?)$")
 _LENGTH_UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
@@ -73,7 +74,7 @@ def evaluate_model_files(name: str, group: Group, node: str, path: Path) -> list
     config = load_model_config(path) if has_own_config else {}
     found = []
     if has_own_config and not config and not (path / "params.json").exists():
-        message = f"{path} has no config.json that can be read"
+        message = describe_unreadable_config(path)
         found.append(Finding.start_blocker(title, message, "config.json", _download_again(path)))
     found += [*_check_files(title, path, args), *_check_length(title, config, args)]
     model_type = config.get("model_type", "unknown type")
@@ -90,6 +91,24 @@ def load_model_config(path: Path) -> Mapping[str, Any]:
         return parse_object((path / "config.json").read_bytes())
     except OSError:
         return {}
+
+
+def describe_unreadable_config(path: Path) -> str:
+    try:
+        parse_json((path / "config.json").read_bytes())
+        reason = "it has no settings"
+    except OSError as e:
+        reason = e.strerror or str(e)
+    except ValueError as e:
+        reason = f"invalid JSON: {e}"
+    return f"{path} has no config.json that can be read ({reason})"
+
+
+def has_experts(config: Mapping[str, Any]) -> bool:
+    """A model with several parts has them in a nested config, such as `text_config` or `llm_config`."""
+    if any(config.get(key) not in (None, 0, 1) for key in _EXPERT_KEYS):
+        return True
+    return any(has_experts(part) for part in config.values() if isinstance(part, Mapping))
 
 
 def is_glm5(config: Mapping[str, Any]) -> bool:
@@ -141,6 +160,32 @@ def _check_weights(
         yield Finding.start_blocker(title, message, needed, _download_again(path))
     elif not missing and not any(sizes.get(file.name) for pattern in WEIGHTS for file in path.glob(pattern)):
         yield Finding.start_blocker(title, f"{path} has no weights", "weights", _download_again(path))
+
+
+def describe_missing_weights(path: Path) -> str:
+    """Return why `measure_weights` would count too little, or an empty string."""
+    sizes = list_model_files(path)
+    indexes = read_weight_indexes(path)
+    if not indexes and (files := _list_unindexed_weights(path)):
+        indexes = {"": files}
+    findings = _check_weights("", path, sizes, indexes)
+    return next((finding.message for finding in findings if finding.severity is Severity.BLOCKER), "")
+
+
+def measure_weights(path: Path) -> int:
+    """Return the bytes that vLLM loads, or 0 if files are missing. A directory may have the weights twice."""
+    sizes = list_model_files(path)
+    lists = [files for files in read_weight_indexes(path).values() if files] or [_list_unindexed_weights(path)]
+    complete = (files for files in lists if not any(_find_problem(path, file, sizes) for file in files))
+    return max((sum((path / file).stat().st_size for file in files) for files in complete), default=0)
+
+
+def _list_unindexed_weights(path: Path) -> set[str]:
+    """Like vLLM, take the first format that is there. Mistral's consolidated files repeat the others."""
+    for pattern in WEIGHTS:
+        if files := {file.name for file in path.glob(pattern)}:
+            return {name for name in files if not name.startswith("consolidated")} or files
+    return set()
 
 
 def read_weight_indexes(path: Path) -> dict[str, set[str] | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -62,11 +62,11 @@ def find_module(spec: ComponentSpec) -> str:
         return ""
 
 
-def read_installed_sources(spec: ComponentSpec, file: str) -> list[str]:
+def read_installed_sources(program: str, env: Mapping[str, str], file: str) -> list[str]:
     """A file of each vLLM in the environment of its script. Empty for a wrapper, or another vLLM in PYTHONPATH."""
-    paths = (Path(path) for path in spec.env.get("PYTHONPATH", "").split(":") if path)
+    paths = (Path(path) for path in env.get("PYTHONPATH", "").split(":") if path)
     try:
-        script = Path(spec.argv[0]).resolve()
+        script = Path(program).resolve()
         if script.name != "vllm" or not _script_contains(script, "vllm.entrypoints"):
             return []
         if any((path / "vllm").exists() for path in paths):

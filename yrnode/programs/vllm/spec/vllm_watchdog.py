@@ -43,5 +43,5 @@ def choose_watchdog_arguments(spec: ComponentSpec) -> tuple[str, ...]:
 
 def _has_watchdog(spec: ComponentSpec) -> bool:
     """False if in doubt, as for a wrapper script, or another vLLM in PYTHONPATH."""
-    sources = read_installed_sources(spec, "vllm/engine/arg_utils.py")
+    sources = read_installed_sources(spec.argv[0], spec.env, "vllm/engine/arg_utils.py")
     return bool(sources) and all(f'"{FLAG}"' in source for source in sources)

@@ -1,0 +1,164 @@
+"""Read the words after `--` of `yrnode init`: flags of `vllm serve`, or a whole command from a model's guide."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from yrnode.config.doubtful_values import is_broken_json
+from yrnode.config.layout import EXECUTOR_FLAG, PARALLEL_FLAGS
+from yrnode.config.layout_flags import GROUP_KEYS
+from yrnode.config.ports import LAST_PORT
+from yrnode.extras.importer.addresses import NIC_VARIABLES
+from yrnode.extras.importer.flags import ParsedFlags, format_flag, format_flag_value, parse_number
+from yrnode.extras.importer.kv_connectors import find_role
+from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
+from yrnode.extras.importer.model.started_process import StartedProcess, find_serve_arguments
+from yrnode.extras.importer.vllm import DEVICES, parse_devices
+from yrnode.extras.importer.vllm_flags import parse_serve_flags
+from yrnode.model.errors import UsageError
+
+DECODE_CONTEXT_FLAG = "decode-context-parallel-size"
+_ASSIGNMENT = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
+_LAUNCHERS = ("env", "exec", "nohup")
+_PLACEMENT_FLAGS = (*GROUP_KEYS, "data-parallel-address", "data-parallel-external-lb", "master-addr", "uds")
+_PLACEMENT_VARIABLES = (*NIC_VARIABLES, "HCCL_IF_IP", "VLLM_HOST_IP")
+"""These flags and variables describe one server of the guide, and would be wrong on the other hosts."""
+_OPTIONS_OF_INIT = ("hosts", "address", "spare", "notify", "name", "image", "program", "packages", "container-option")
+
+
+@dataclass(frozen=True)
+class ServeLine:
+    """What the operator's words demand. A number is 0 if they do not have it."""
+
+    model: str = ""
+    args: Mapping[str, Any] = field(default_factory=dict)
+    """The flags that have no key in the cluster file."""
+    env: Mapping[str, str] = field(default_factory=dict)
+    tensor_parallel: int = 0
+    data_parallel: int = 0
+    ranks_per_host: int = 0
+    hosts_per_replica: int = 0
+    is_sized: bool = False
+    """Whether it is a whole command with parallel sizes, which no estimate may override."""
+    devices: Sequence[int] = ()
+    port: int = 0
+    rpc_port: int = 0
+    tls: Mapping[str, str] = field(default_factory=dict)
+    notes: Sequence[str] = ()
+
+
+def read_serve_line(words: Sequence[str]) -> ServeLine:
+    """Raises UsageError."""
+    words = _split_words(words)
+    start = next((at for at in range(len(words)) if find_serve_arguments(words[at:]) is not None), None)
+    is_whole = start is not None
+    env = _read_assignments(words[: start or 0])
+    flags = _parse_flags(words[start:] if is_whole else ("vllm", "serve", *words))
+    model = flags.pop_text("model")
+    if model and not is_whole and "/" not in model:
+        raise UsageError(f"{model!r} belongs to no option of init, and to no flag of vllm serve")
+    devices = parse_devices(env)
+    if env.pop(DEVICES, None) is not None and not devices:
+        raise UsageError(f"{DEVICES}: write the numbers of NPUs, such as 0,1")
+    is_sized = is_whole and any(name.endswith("-parallel-size") for name in flags)
+    for name in flags.keys() & {*PARALLEL_FLAGS, DECODE_CONTEXT_FLAG}:
+        flags[name] = str(_pop_count(flags, name))
+    tensor = _pop_count(flags, "tensor-parallel-size")
+    data = _pop_count(flags, "data-parallel-size")
+    ranks = _pop_count(flags, "data-parallel-size-local", lowest=0)
+    hosts = _pop_count(flags, "nnodes")
+    port = _pop_count(flags, "port")
+    rpc_port = _pop_count(flags, "data-parallel-rpc-port")
+    tls = _pop_certificate(flags)
+    notes = _remove_placement(flags, env)
+    notes += (f"{name} is given twice; as in vLLM, the last value counts" for name in flags.repeated)
+    return ServeLine(
+        model=model,
+        args={name: format_flag_value(value) for name, value in flags.items()},
+        env=env,
+        tensor_parallel=tensor,
+        data_parallel=data,
+        ranks_per_host=ranks,
+        hosts_per_replica=hosts,
+        is_sized=is_sized,
+        devices=devices,
+        port=port,
+        rpc_port=rpc_port,
+        tls=tls,
+        notes=notes,
+    )
+
+
+def _split_words(words: Sequence[str]) -> tuple[str, ...]:
+    """The command may be in quotes. If its lines were joined, each backslash has left a space."""
+    if len(words) == 1 and not re.match(r"--[^\s=]+=", words[0]):
+        try:
+            words = shlex.split(words[0].replace("\\\n", " "))
+        except ValueError as e:
+            raise UsageError(f"the command after -- cannot be read: {str(e).lower()}") from None
+    return tuple(word[1:] if word.startswith(" -") else word for word in words if word != " ")
+
+
+def _read_assignments(words: Sequence[str]) -> dict[str, str]:
+    env = {}
+    for word in words:
+        if found := _ASSIGNMENT.fullmatch(word):
+            env[found[1]] = found[2]
+        elif word not in _LAUNCHERS:
+            raise UsageError(f"{word!r} before vllm serve is no variable; remove it, or use yrnode import")
+    return env
+
+
+def _parse_flags(argv: tuple[str, ...]) -> ParsedFlags:
+    notes = ImportNotes()
+    flags = parse_serve_flags(StartedProcess(ALL_SCRIPTS, argv), notes)
+    for note in notes.not_read:
+        raise UsageError(f"{note.text!r} after --: {note.reason}")
+    unclear = {note.text for note in notes.unresolved}
+    for name, value in flags.items():
+        if name in _OPTIONS_OF_INIT:
+            raise UsageError(f"--{name} is an option of init; write it before --")
+        if f"--{name}" in unclear:
+            raise UsageError(f"--{name} after -- is an abbreviation; write the whole flag")
+        if isinstance(value, str) and is_broken_json(value):
+            raise UsageError(f"--{name}: its value is no JSON; correct it, and put it in single quotes")
+    if find_role(flags) != "both":
+        raise UsageError("--kv-transfer-config is for prefill or decode alone; use --example, or yrnode import")
+    return flags
+
+
+def _pop_count(flags: ParsedFlags, name: str, lowest: int = 1) -> int:
+    """Remove a flag with a size or a port, and return its value, or 0 if it is missing."""
+    if name not in flags:
+        return 0
+    value = flags.pop(name)
+    number = parse_number(value)
+    if number is None or not lowest <= number <= LAST_PORT:
+        raise UsageError(f"{format_flag(name, value)}: write one number from {lowest} to {LAST_PORT}")
+    return number
+
+
+def _pop_certificate(flags: ParsedFlags) -> dict[str, str]:
+    """It is meant for the clients, which connect to the relay."""
+    cert = flags.pop_text("ssl-certfile")
+    key = flags.pop_text("ssl-keyfile")
+    if other := next((name for name in flags if "ssl-" in name), None):
+        raise UsageError(f"--{other}: clients connect to the relay, which takes only a certificate and its key")
+    return {"cert": cert, "key": key or cert} if cert else {}
+
+
+def _remove_placement(flags: ParsedFlags, env: dict[str, str]) -> list[str]:
+    """Remove what yrnode sets for each rank, and return notes about it."""
+    notes = []
+    if host := flags.pop_text("host"):
+        notes.append(f"--host {host} is left out: the cluster listens on the hosts' network, at the URL of deploy")
+    with_ray = [name for name in (EXECUTOR_FLAG, "data-parallel-backend") if flags.get(name) == "ray"]
+    removed = [f"--{name}" for name in (*_PLACEMENT_FLAGS, *with_ray) if flags.pop(name, None) is not None]
+    removed += (name for name in _PLACEMENT_VARIABLES if env.pop(name, None) is not None)
+    if removed:
+        notes.append(f"left out, because yrnode places the ranks itself: {', '.join(removed)}")
+    return notes
