@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,6 +16,7 @@ from yrnode.config.load import read_file_to_run
 from yrnode.extras.deploy import steps
 from yrnode.extras.deploy.fleet import format_by_node
 from yrnode.extras.deploy.plan import Plan, build_plan
+from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site, open_site
 from yrnode.model.errors import SeveralFailures
 from yrnode.programs.base.preflight.finding import Finding, Severity
@@ -39,15 +39,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     report = partial(print_progress, args)
-    with open_site(read_file_to_run(args.file or args.config), read_supplies(args), report) as site:
-        findings = site.check_hosts(site.nodes)
-        for found in site.compare_hosts():
-            if found.severity is Severity.WARNING:
-                findings.append(found)
-            elif found.severity is Severity.BLOCKER and args.allow_differences:
-                findings.append(found.as_warning(""))
-            elif found.severity is Severity.BLOCKER:
-                findings.append(replace(found, advice="make them equal, or pass --allow-differences"))
+    with open_site(read_file_to_run(args.file or args.config), read_supplies(args), report, needs_all=False) as site:
+        findings = check_site(site, allows_differences=args.allow_differences)
         _reject_blockers(findings, "nothing was changed")
         plan = build_plan(site, is_unattended=args.yes)
         warnings = [*site.file.warnings, *(finding.line for finding in findings), *plan.warnings]
@@ -55,7 +48,13 @@ def run(args: argparse.Namespace) -> int:
             *(f"warning: {line}" for line in warnings),
             *(_format_plan(site, plan) if plan.has_work else ["the hosts have this file and this yrnode"]),
         )
-        result: DeploymentJson = {"steps": plan.steps, "changes": plan.changes, "warnings": warnings, "endpoints": []}
+        result: DeploymentJson = {
+            "steps": plan.steps,
+            "changes": plan.changes,
+            "warnings": warnings,
+            "left_out": site.left_out,
+            "endpoints": [],
+        }
         if not args.dry_run:
             if plan.has_work:
                 require_confirmation(args, "deploy", "Deploy?")
@@ -70,6 +69,8 @@ def run(args: argparse.Namespace) -> int:
             status = steps.wait_until_serving(site, args.timeout)
             result["endpoints"] = status["traffic"]["endpoints"]
             report(status["service"]["headline"])
+            if site.left_out:
+                report(f"left out: {', '.join(site.left_out)}")
             report(*(f"for clients: model {', '.join(e['models'])} at {e['url']}" for e in result["endpoints"]))
     print_json(args, result)
     return 0

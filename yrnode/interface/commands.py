@@ -60,6 +60,7 @@ class DeploymentJson(TypedDict):
     steps: Annotated[dict[str, list[str]], Doc("by node, what the plan does there")]
     changes: Annotated[list[ChangeEffectJson], Doc("how the file differs from the running revision")]
     warnings: Annotated[list[str], Doc("of the checks and of the plan")]
+    left_out: Annotated[dict[str, str], Doc("by fenced or replaced node, why the deployment goes on without it")]
     endpoints: Annotated[list[EndpointJson], Doc("for clients; empty after a dry run")]
 
 

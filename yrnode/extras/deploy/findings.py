@@ -69,14 +69,24 @@ def _advise(finding: Finding, machine: StagedMachine) -> Finding:
     return replace(finding, message=finding.message.replace(f"{machine.stage}/files", ""), advice=advice)
 
 
-def compare_inspections(hosts: Mapping[str, Inspection]) -> list[Finding]:
+def collect_facts(hosts: Mapping[str, Inspection]) -> dict[str, dict[str, str]]:
+    """Return by node what must be equal on all of them."""
     facts = {name: dict(host.facts) for name, host in hosts.items()}
     files = sorted({(model, file) for host in hosts.values() for model in host.models for file in host.models[model]})
     for name, host in hosts.items():
         facts[name] |= {f"{m}/{file}": host.models[m].get(file, "missing") for m, file in files if m in host.models}
+    return facts
+
+
+def compare_facts(facts: Mapping[str, Mapping[str, str]]) -> list[Finding]:
+    """Return a blocker for each difference. `facts`: by node."""
     shown = []
     for name, lines in group_pairs(find_odd_nodes(facts)).items():
         more = [f"{len(lines) - MAX_DIFFERENCES} more differences"] if lines[MAX_DIFFERENCES:] else []
         shown += [(name, line) for line in lines[:MAX_DIFFERENCES] + more]
-    found = [Finding.blocker(node_differences.NAME, line) for line in format_by_node(shown)]
+    return [Finding.blocker(node_differences.NAME, line) for line in format_by_node(shown)]
+
+
+def compare_inspections(hosts: Mapping[str, Inspection]) -> list[Finding]:
+    found = compare_facts(collect_facts(hosts))
     return found or [Finding.ok(node_differences.NAME, f"{len(hosts)} hosts checked and compared, no differences")]

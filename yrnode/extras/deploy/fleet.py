@@ -28,7 +28,8 @@ class HostsFailed(SeveralFailures):
     """`problems`: pairs of a node and a cause."""
 
     def __init__(self, problems: Iterable[tuple[str, str]]) -> None:
-        super().__init__(*format_by_node(problems))
+        self.problems = list(problems)
+        super().__init__(*format_by_node(self.problems))
 
 
 def format_by_node(pairs: Iterable[tuple[str, str]]) -> list[str]:
@@ -52,18 +53,37 @@ def run_on_all(hosts: Sequence[H], work: Callable[[H], T]) -> dict[str, T]:
 
 
 @contextlib.contextmanager
-def connect_all(machines: Sequence[StagedMachine]) -> Iterator[None]:
+def connect_all(machines: Sequence[StagedMachine], *, needs_all: bool = True) -> Iterator[dict[str, str]]:
+    """Yield by node why it is not connected. With `needs_all`, that raises HostsFailed instead."""
+    failures: dict[str, str] = {}
+    with_question: set[str] = set()
+
+    def connect(machine: StagedMachine) -> None:
+        if not machine.connection.open():
+            with_question.add(machine.name)
+
+    def record(failed: HostsFailed) -> None:
+        if needs_all:
+            raise failed from None
+        failures.update(failed.problems)
+
+    def run_on_others(work: Callable[[StagedMachine], object]) -> None:
+        try:
+            run_on_all([machine for machine in machines if machine.name not in failures], work)
+        except HostsFailed as e:
+            record(e)
+
     # Each connection takes three descriptors.
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     try:
-        is_open = run_on_all(machines, lambda machine: machine.connection.open())
+        run_on_others(connect)
         # One at a time, and in the thread that gets Ctrl-C.
-        for machine in (machine for machine in machines if not is_open[machine.name]):
+        for machine in (machine for machine in machines if machine.name in with_question):
             try:
                 machine.connection.open_interactively()
             except CommandFailed as e:
-                raise HostsFailed([(machine.name, str(e))]) from None
-        run_on_all(machines, lambda machine: machine.connection.call(agent.open_stage, machine.stage))
-        yield
+                record(HostsFailed([(machine.name, str(e))]))
+        run_on_others(lambda machine: machine.connection.call(agent.open_stage, machine.stage))
+        yield failures
     finally:
         run_on_all(machines, lambda machine: machine.connection.close())

@@ -106,6 +106,13 @@ class DeployedNode:
         if self.is_running:
             self.wait_for_daemon()
 
+    def inspect_unchanged(self) -> Inspection | None:
+        """Check the host with the revision, the files and the container that it has now."""
+        if (revision := self.inspection.revision) is None:
+            return None
+        request = InspectionRequest(revision.text, self.name, {}, {}, bool(self.machine.container), is_quick=True)
+        return self.machine.call(inspect_node, request)
+
     def read_version(self) -> str:
         """Of the daemon, or else of the installed command. Empty if there is none."""
         if self.status:

@@ -74,16 +74,9 @@ def build_plan(site: Site, *, is_unattended: bool) -> Plan:
 
 
 def list_pending_targets(status: StatusJson | None) -> list[str]:
-    return list(dict.fromkeys(t["name"] for t in status["config"]["targets"] if t["pending"])) if status else []
-
-
-def list_troubles(status: StatusJson | None) -> list[str]:
-    """Why a node is not healthy. A spare is never ready."""
-    if status is None:
-        return ["yrnode does not answer"]
-    if blocker := status["config"]["blocker"]:
-        return [blocker]
-    return status["reasons"] if status["components"] else []
+    """Without those that need a fenced node."""
+    targets = status["config"]["targets"] if status else ()
+    return list(dict.fromkeys(t["name"] for t in targets if t["pending"] and not t.get("fenced_nodes")))
 
 
 def _find_problems(
@@ -117,6 +110,7 @@ def _list_steps(node: DeployedNode, version: str) -> Iterator[str]:
 
 
 def _list_warnings(site: Site, versions: dict[str, str]) -> Iterator[str]:
+    yield from (f"{name} is left out, because {reason}" for name, reason in site.left_out.items())
     if site.certificates.creates_authority:
         yield f"this creates a CA in {site.certificates.ca_dir}; keep a backup, because later deployments need it"
     if bare := [n.name for n in site.nodes if not (n.is_running or n.has_systemd or n.machine.container)]:

@@ -8,8 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
+from yrnode.extras.deploy.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
 from yrnode.extras.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
-from yrnode.extras.deploy.plan import Plan, list_pending_targets, list_troubles
+from yrnode.extras.deploy.plan import Plan, list_pending_targets
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
@@ -51,6 +52,7 @@ def run_nodes(site: Site, plan: Plan, timeout_s: float) -> None:
     run_on_all(site.nodes, lambda node: node.write_files(CLUSTER_FILE))
     _start_nodes(site, [node for node in site.nodes if node not in plan.members])
     _wait_for_etcd(site.nodes)
+    _wait_for_returned_nodes(site, timeout_s)
 
 
 def _start_nodes(site: Site, nodes: Sequence[DeployedNode]) -> bool:
@@ -93,7 +95,35 @@ def _apply_file(site: Site, node: DeployedNode, plan: Plan) -> None:
         if line.startswith(("revision ", "  rejected ")):
             site.report(line.partition(" Next:")[0])
 
-    node.run_yrnode("apply", node.machine.put(site.file.path.name, site.file.text.encode()), "--yes", on_line=report)
+    file = node.machine.put(site.file.path.name, site.file.text.encode())
+    try:
+        node.run_yrnode("apply", file, "--yes", on_line=report)
+    except CommandFailed:
+        # The revision is the current one although a node rejects it.
+        config = node.wait_for_daemon()["config"]
+        is_stored = config["revision"] != plan.replaced
+        if not (is_stored and config["rejected"] and config["rejected"].keys() <= _list_sick_nodes(site)):
+            raise
+
+
+def _list_sick_nodes(site: Site) -> set[str]:
+    """Their daemons may reject any revision, for a fault that the plan has named."""
+    return {*site.left_out, *(n.name for n in site.nodes if any(f.blocks_start for f in n.inspection.findings))}
+
+
+def _wait_for_returned_nodes(site: Site, timeout_s: float) -> None:
+    """A rollout would leave them out until their fences have ended."""
+    first = site.nodes[0]
+
+    def list_awaited(status: StatusJson | None) -> list[str]:
+        fenced = list_fenced_nodes(status) if status else ()
+        return [node.name for node in site.nodes if node.name in fenced]
+
+    if awaited := ", ".join(list_awaited(first.status)):
+        site.report(f"{awaited}: waiting for the end of the fence")
+        first.wait_for_status(
+            lambda s: not list_awaited(s), timeout_s, lambda: f"{awaited}: still fenced; see yrnode status"
+        )
 
 
 def _wait_for_etcd(nodes: Sequence[DeployedNode]) -> None:
@@ -107,16 +137,33 @@ def _wait_for_etcd(nodes: Sequence[DeployedNode]) -> None:
 
 def roll_out(site: Site, node: DeployedNode, timeout_s: float, confirm: Callable[[], None] | None) -> None:
     """If anything is pending. `confirm`: is called after the plan of the rollout is shown."""
-    if not list_pending_targets(node.read_status()):
+    status = node.read_status()
+    pending = list_pending_targets(status)
+    rejections = _find_rejected_targets(site, status) if status else {}
+    for name, rejection in rejections.items():
+        site.report(f"leaving out {name}: {rejection}; correct that, and deploy again")
+    others = [name for name in pending if name not in rejections]
+    if not others:
         return
+    command = ("rollout", *others) if rejections else ("rollout",)
     if confirm:
-        node.run_yrnode("rollout", "--dry-run", on_line=site.report)
+        node.run_yrnode(*command, "--dry-run", on_line=site.report)
         confirm()
-    node.run_yrnode("rollout", "--yes", f"--timeout={timeout_s:.0f}s", on_line=site.report)
+    node.run_yrnode(*command, "--yes", f"--timeout={timeout_s:.0f}s", on_line=site.report)
     status = node.read_status()
     for target in status["config"]["targets"] if status else ():
         if target["pending"] and target["returned"]:
             raise CommandFailed(f"{target['name']} has failed with this file, and runs an earlier one; correct it")
+
+
+def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
+    """Return those that a sick host could not start again, with the reason. They go on with their revision."""
+    targets = status["config"]["targets"]
+    if any(target["returned"] for target in targets):
+        # A rollout that names its targets would try the failed revision again.
+        return {}
+    beginnings = tuple(f"node {name} rejects " for name in _list_sick_nodes(site))
+    return {t["name"]: t["rejection"] for t in targets if t.get("rejection", "").startswith(beginnings)}
 
 
 def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:
@@ -133,10 +180,9 @@ def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:
                 shown.add((name, text))
                 site.report(f"{name}: {text}")
         first = statuses[site.nodes[0].name]
-        is_serving = not troubles and first["service"]["state"] == "serving"
-        if is_serving and (final := site.nodes[0].read_status("?traffic=1")):
+        if not troubles and is_serving(first) and (final := site.nodes[0].read_status("?traffic=1")):
             return final
-        if reason := _find_need_for_action(first):
+        if reason := find_need_for_action(first):
             raise CommandFailed(f"{reason}; see yrnode status on a node")
         if time.monotonic() > deadline:
             troubles = troubles or {site.nodes[0].name: first["service"]["headline"]}
@@ -144,15 +190,3 @@ def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:
                 (name, f"after {format_time_span(timeout_s)}: {text}") for name, text in troubles.items()
             )
         time.sleep(POLL_PERIOD_S)
-
-
-def _find_need_for_action(status: StatusJson) -> str:
-    for incident in status["incidents"]:
-        if incident["advice"]["action_needed"]:
-            details = (culprit["detail"] for culprit in incident["culprits"][:1])
-            return "; ".join(filter(None, (incident["cause"], *details, incident["advice"]["text"])))
-    if any(group["state"] == "stopped" for group in status["cluster_groups"].values()) and status["service"][
-        "state"
-    ] in ("reduced", "stopped"):
-        return status["service"]["headline"]
-    return ""

@@ -186,4 +186,5 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         error=loaded.error,
         spares=build_spare_settings(cluster),
+        image=cluster.deploy.image or "",
     )

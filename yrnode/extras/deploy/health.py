@@ -1,0 +1,95 @@
+"""Read from a daemon's status whether a deployment can go on. It does not wait for what needs a fenced node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from yrnode.model.layout import CACHE_GROUP, ROUTER
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import StatusJson
+
+
+def list_fenced_nodes(status: StatusJson) -> list[str]:
+    """With those that have returned, and still wait for their revision or their image."""
+    fenced = [name for name, peer in status["peers"].items() if peer["fenced"]]
+    # Only the targets show the fence of the node itself, and only since version 0.4.0.
+    fenced += (node for target in status["config"]["targets"] for node in target.get("fenced_nodes", ()))
+    return list(dict.fromkeys(fenced))
+
+
+def find_dispensable_nodes(status: StatusJson) -> dict[str, str]:
+    """Return the nodes without which a deployment can go on, each with the reason."""
+    found = {}
+    # A daemon of version 0.1.0 has no spares.
+    if spares := status["config"].get("spares"):
+        for name in spares["nodes"]:
+            if name in spares["successors"]:
+                found[name] = f"replaced by {spares['successors'][name]}"
+            elif is_absent(name, status):
+                found[name] = "an absent spare"
+    return found | dict.fromkeys(list_fenced_nodes(status), "fenced")
+
+
+def is_absent(node: str, status: StatusJson) -> bool:
+    return node in status["nodes"] and status["nodes"][node]["state"] == "absent"
+
+
+def list_fenced_groups(status: StatusJson) -> set[str]:
+    """Return the serving groups that have a fenced node."""
+    nodes = status["nodes"].keys() & list_fenced_nodes(status)
+    return {group for node in nodes for group in status["nodes"][node]["phases"]} - {CACHE_GROUP}
+
+
+def list_troubles(status: StatusJson | None) -> list[str]:
+    """Why a node is not healthy. A spare is never ready."""
+    if status is None:
+        return ["yrnode does not answer"]
+    if blocker := status["config"]["blocker"]:
+        return [blocker]
+    if not status["components"]:
+        return []
+    groups = list_fenced_groups(status)
+    waiting = groups | {name for name, component in status["components"].items() if component["group"] in groups}
+    return [reason for reason in status["reasons"] if reason.partition(" ")[0] not in waiting]
+
+
+def is_serving(status: StatusJson) -> bool:
+    """Whether requests are answered, and only the groups and routers of fenced nodes are missing."""
+    service = status["service"]
+    if not service["parts"].keys() <= _list_fenced_parts(status):
+        return False
+    if service["state"] in ("serving", "reduced"):
+        return True
+    # Without a router, the headline needs every group.
+    groups = (group for name, group in status["cluster_groups"].items() if name != CACHE_GROUP)
+    return not status["routers"] and any(group["state"] == "ready" for group in groups)
+
+
+def _list_fenced_parts(status: StatusJson) -> set[str]:
+    return list_fenced_groups(status) | {f"{ROUTER} on {node}" for node in list_fenced_nodes(status)}
+
+
+def find_need_for_action(status: StatusJson) -> str:
+    """Return why the cluster will not serve without an operator, or an empty string."""
+    service = status["service"]
+    fenced = list_fenced_nodes(status)
+    for incident in status["incidents"]:
+        if incident["advice"]["action_needed"] and incident["advice"]["values"].get("node") not in fenced:
+            details = (culprit["detail"] for culprit in incident["culprits"][:1])
+            return "; ".join(filter(None, (incident["cause"], *details, incident["advice"]["text"])))
+    stopped = {name for name, group in status["cluster_groups"].items() if group["state"] == "stopped"}
+    if stopped - list_fenced_groups(status) and service["state"] in ("reduced", "stopped"):
+        return service["headline"]
+    return f"{service['headline']}; {fenced[0]} is fenced" if fenced and _needs_fenced_node(status) else ""
+
+
+def _needs_fenced_node(status: StatusJson) -> bool:
+    """Whether fenced nodes have all routers, or all groups that could answer some requests."""
+    groups = list_fenced_groups(status)
+    if not status["routers"]:
+        return status["cluster_groups"].keys() - {CACHE_GROUP} <= groups
+    if status["routers"].keys() <= set(list_fenced_nodes(status)):
+        return True
+    replaceable = {name for names in status["config"]["replica_sets"] if set(names) - groups for name in names}
+    return status["service"]["state"] != "reduced" and bool(status["service"]["parts"].keys() & groups - replaceable)

@@ -1,0 +1,94 @@
+"""Check the hosts for a deployment, so that one sick host does not block the others.
+
+A fenced or replaced host with a blocker is left out. On a host that serves, only what the change causes blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from yrnode.explain.status.node_differences import find_odd_nodes
+from yrnode.extras.deploy.findings import collect_facts, compare_facts, merge_findings
+from yrnode.extras.deploy.fleet import run_on_all
+from yrnode.extras.deploy.health import list_troubles
+from yrnode.extras.deploy.node import DeployedNode
+from yrnode.extras.deploy.on_host.inspection import Inspection
+from yrnode.extras.deploy.shell import ProgramFailed
+from yrnode.extras.deploy.site import Site
+from yrnode.programs import node_differences
+from yrnode.programs.base.preflight.finding import Finding, Severity, apply_warn_only
+
+NOT_CAUSED = "only a warning, because the cluster already serves with it"
+Facts = Mapping[str, Mapping[str, str]]
+"""By node and name."""
+
+
+def check_site(site: Site, *, allows_differences: bool) -> list[Finding]:
+    """Return the blockers and warnings of the hosts that remain in the site. Raises HostsFailed."""
+    site.run_or_leave_out(site.inspect_host)
+    site.leave_out({node.name: found[0].line for node in site.nodes if (found := _list_blockers(node))})
+    if not allows_differences and node_differences.NAME not in site.cluster.warn_only:
+        site.leave_out(dict(find_odd_nodes(_collect_facts(site))))
+    facts = _collect_facts(site)
+    do_differ = any(find_odd_nodes(facts))
+    suspects = [node for node in site.nodes if (do_differ or _list_blockers(node)) and _is_serving(node)]
+    before = {name: found for name, found in run_on_all(suspects, _inspect_unchanged).items() if found}
+    findings = merge_findings((node.machine, _reduce_findings(node, before.get(node.name))) for node in site.nodes)
+    old, new = _split_facts(facts, collect_facts(before))
+    findings += (found.as_warning(NOT_CAUSED) for found in compare_facts(old))
+    for found in apply_warn_only(compare_facts(new), site.cluster):
+        if found.severity is Severity.WARNING:
+            findings.append(found)
+        elif allows_differences:
+            findings.append(found.as_warning(""))
+        else:
+            findings.append(replace(found, advice="make them equal, or pass --allow-differences"))
+    return findings
+
+
+def _list_blockers(node: DeployedNode) -> list[Finding]:
+    return [finding for finding in node.inspection.findings if finding.severity is Severity.BLOCKER]
+
+
+def _collect_facts(site: Site) -> Facts:
+    return collect_facts({node.name: node.inspection for node in site.nodes})
+
+
+def _is_serving(node: DeployedNode) -> bool:
+    """Whether the node or its cluster serves."""
+    if node.status is None:
+        return False
+    return node.status["service"]["state"] in ("serving", "reduced") or not list_troubles(node.status)
+
+
+def _inspect_unchanged(node: DeployedNode) -> Inspection | None:
+    try:
+        return node.inspect_unchanged()
+    except ProgramFailed:
+        # The running revision may be one that this version no longer accepts as a file.
+        return None
+
+
+def _reduce_findings(node: DeployedNode, before: Inspection | None) -> list[Finding]:
+    """Make warnings of the blockers that the host also has without the change."""
+    known = {(finding.name, finding.message) for finding in before.findings} if before else set()
+    old = [finding for finding in _list_blockers(node) if (finding.name, finding.message) in known]
+    return [finding.as_warning(NOT_CAUSED) if finding in old else finding for finding in node.inspection.findings]
+
+
+def _split_facts(facts: Facts, before: Facts) -> tuple[Facts, Facts]:
+    """Return the facts in which the change brings no new difference, and the others.
+
+    `before`: of the serving hosts. A further host may equal any of them.
+    """
+    changed = set()
+    for node, values in facts.items():
+        compared = [before[node]] if node in before else before.values()
+        changed |= {name for name, value in values.items() if all(old.get(name) != value for old in compared)}
+    names = {name for values in facts.values() for name in values}
+    return _select_facts(facts, names - changed), _select_facts(facts, changed)
+
+
+def _select_facts(facts: Facts, names: Collection[str]) -> Facts:
+    return {node: {name: values[name] for name in values if name in names} for node, values in facts.items()}
