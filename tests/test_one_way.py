@@ -15,6 +15,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.extras.deploy.machine",  # in isolated mode
     "yrnode.extras.deploy.wheels",  # in isolated mode
     "yrnode.extras.fake_vllm.faults",  # in isolated mode
+    "yrnode.extras.deploy.on_host.agent",
     "yrnode.extras.demo.stack",
     "yrnode.config.programs",
     "yrnode.extras.collect.sources",

@@ -66,6 +66,8 @@ class RunningNode:
     def cli(self, *words: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [str(self.program), *words, *self._which],
+            # Its address may be in another namespace, and the command would use ssh before the node's first start.
+            env={**os.environ, "YRNODE_NODE": self.name} if self.name else None,
             capture_output=True,
             text=True,
             timeout=scale(timeout),

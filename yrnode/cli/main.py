@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import Any, NoReturn
 
 from yrnode import __version__
+from yrnode.cli.away import find_distant_cluster
 from yrnode.cli.help import EXAMPLES, explain_name, format_overview, list_keys
 from yrnode.compat.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, SeveralFailures, UsageError
@@ -128,6 +129,10 @@ def _run_command(argv: list[str]) -> int:
     except SystemExit as e:  # after --help
         return int(e.code or 0)
     try:
+        if file := find_distant_cluster(args):
+            from yrnode.cli.on_node import run_on_node
+
+            return run_on_node(args, argv, file)
         return int(args.run(args))
     except UsageError as e:
         raise _summarize_error(e, args) from None
@@ -157,7 +162,8 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     options = parser.add_argument_group(COMMON_OPTIONS_TITLE)
     file = "the cluster file (default: YRNODE_CONFIG, or /etc/yrnode/cluster.yaml)"
     options.add_argument("--config", metavar="FILE", help=file)
-    options.add_argument("--node", metavar="NAME", help="this host's node (default: YRNODE_NODE, or by address)")
+    node = "this host's node (default: YRNODE_NODE, or by address); on another machine, the node to run on"
+    options.add_argument("--node", metavar="NAME", help=node)
     options.add_argument("-o", dest="output", choices=("text", "json"), default="text", help="output format")
     options.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 

@@ -28,12 +28,16 @@ _logins = threading.Semaphore(8)
 
 
 class AgentConnection:
-    """`target`: for ssh, or empty for this machine. `python`: is tried first. Each failure is a CommandFailed."""
+    """`target`: for ssh, or empty for this machine. `python`: is tried first. Each failure is a CommandFailed.
 
-    def __init__(self, target: str, python: str, *, as_root: bool = True) -> None:
+    `outlasts_interrupt`: Ctrl-C does not end ssh, so that it can be passed on.
+    """
+
+    def __init__(self, target: str, python: str, *, as_root: bool = True, outlasts_interrupt: bool = False) -> None:
         self._target = target
         self._python = python
         self._as_root = as_root
+        self._outlasts_interrupt = outlasts_interrupt
         self._process: subprocess.Popen[bytes] | None = None
         self._is_closed = False
         self.user = ""
@@ -64,6 +68,9 @@ class AgentConnection:
         argv = ["sh", "-c", source.with_name("bootstrap.sh").read_text(), "sh", "root" if self._as_root else "user"]
         if self._target:
             argv = ["ssh", *_SSH_OPTIONS, *options, "--", self._target, shlex.join(argv)]
+        if self._outlasts_interrupt:
+            # In a session of its own, ssh could not ask for a password.
+            argv = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", *argv]
         if self._is_closed:
             raise CommandFailed("cancelled")
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115  open as long as the process
@@ -81,6 +88,16 @@ class AgentConnection:
         """Call a function of the agent. `data` is its last argument."""
         request = json.dumps([function.__name__, arguments, len(data)], default=str)
         return self._exchange(f"{request}\n".encode(), data, on_line)
+
+    def hand_over(self, script: Path) -> tuple[int, int]:
+        """Let a script continue in the agent's place. Return the descriptors of its stdout and its stdin.
+
+        The script must read before it writes, or its output could end up in the buffer of the agent's replies.
+        """
+        self.call(agent.hand_over, script.read_text())
+        process = cast("subprocess.Popen[bytes]", self._process)
+        requests, replies = cast("tuple[IO[bytes], IO[bytes]]", (process.stdin, process.stdout))
+        return replies.fileno(), requests.fileno()
 
     def _exchange(self, request: bytes, data: bytes = b"", on_line: Callable[[str], None] | None = None) -> Any:
         process = cast("subprocess.Popen[bytes]", self._process)
@@ -107,6 +124,12 @@ class AgentConnection:
         if "IDENTIFICATION HAS CHANGED" in errors:
             return "its host key differs from that in known_hosts; find out why before you replace the entry"
         return f"{reason}; try: ssh {shlex.quote(self._target)}" if code == _EXIT_SSH else reason
+
+    def abort(self) -> None:
+        """Close it without waiting for the host, which may be dead."""
+        if self._process:
+            self._process.terminate()
+        self.close()
 
     def close(self) -> None:
         """Wait until the agent has removed its temporary files."""

@@ -82,11 +82,6 @@ class Container:
         if image:
             self.host.query(self.runtime, command, NAME)
 
-    def build_command_script(self) -> bytes:
-        """`yrnode` for the host."""
-        command = f'exec {self.runtime} exec -i${{t:-}} {NAME} {INSTALLED_COMMAND} "$@"'
-        return f"#!/bin/sh\nt=\n[ -t 0 ] && [ -t 1 ] && t=t\n{command}\n".encode()
-
     def _list_options(self, files: Iterable[Path], directories: Iterable[Path]) -> list[str]:
         config_dir = Path(DEFAULT_FILE).parent
         # The image has its own CANN.

@@ -16,6 +16,7 @@ from yrnode.config.paths import CONTROL_SOCKET, INSTALL_DIR, INSTALLED_COMMAND
 from yrnode.extras.deploy import container
 from yrnode.extras.deploy.bundles import YRNODE
 from yrnode.extras.deploy.files import PUBLIC, File, list_named_files
+from yrnode.extras.deploy.host_command import build_host_command
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node
@@ -207,7 +208,8 @@ class DeployedNode:
         machine = self.machine
         machine.host.run_setup('activate_venv "$1"', machine.homes[YRNODE])
         if machine.container:
-            self._call(agent.write, container.COMMAND_SCRIPT, 0o755, data=machine.container.build_command_script())
+            script = build_host_command(machine.container.runtime, container.NAME, self._call(agent.get_python))
+            self._call(agent.write, container.COMMAND_SCRIPT, 0o755, data=script)
         self._call(agent.link, COMMAND, container.COMMAND_SCRIPT if machine.container else INSTALLED_COMMAND)
         if self.has_systemd:
             self._call(

@@ -14,6 +14,7 @@ import os
 import select
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -52,6 +53,24 @@ def find(*patterns: str) -> list[str]:
 
 def which(name: str) -> str | None:
     return shutil.which(name)
+
+
+def get_python() -> str:
+    return sys.executable
+
+
+def has_address(address: str) -> bool:
+    with contextlib.suppress(OSError), socket.socket() as probe:
+        probe.bind((address, 0))
+        return True
+    return False
+
+
+def hand_over(source: str) -> None:
+    """Run a script that has stdin and stdout from now on."""
+    _reply(result=None)
+    exec(source, {"__name__": "__main__"})  # noqa: S102  it has the same origin as this file
+    sys.exit()
 
 
 def read_link(path: str) -> str:
