@@ -15,6 +15,7 @@ from yrnode.cli.table import print_json
 from yrnode.config.load import read_file_to_run
 from yrnode.extras.deploy import steps
 from yrnode.extras.deploy.fleet import format_by_node
+from yrnode.extras.deploy.lengths import report_lengths
 from yrnode.extras.deploy.plan import Plan, build_plan
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site, open_site
@@ -54,6 +55,7 @@ def run(args: argparse.Namespace) -> int:
             "warnings": warnings,
             "left_out": site.left_out,
             "endpoints": [],
+            "max_model_len": {},
         }
         if not args.dry_run:
             if plan.has_work:
@@ -71,6 +73,7 @@ def run(args: argparse.Namespace) -> int:
             report(status["service"]["headline"])
             if site.left_out:
                 report(f"left out: {', '.join(site.left_out)}")
+            result["max_model_len"] = report_lengths(site)
             report(*(f"for clients: model {', '.join(e['models'])} at {e['url']}" for e in result["endpoints"]))
     print_json(args, result)
     return 0

@@ -62,6 +62,7 @@ class DeploymentJson(TypedDict):
     warnings: Annotated[list[str], Doc("of the checks and of the plan")]
     left_out: Annotated[dict[str, str], Doc("by fenced or replaced node, why the deployment goes on without it")]
     endpoints: Annotated[list[EndpointJson], Doc("for clients; empty after a dry run")]
+    max_model_len: Annotated[dict[str, int], Doc("by serving group, the most tokens of one request")]
 
 
 class AdditionsJson(TypedDict):
