@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, get_args
 
 from yrnode.cli.argument_types import parse_count
 from yrnode.cli.changes import print_progress
-from yrnode.cli.host_options import add_host_options, format_host_options, read_supplies
+from yrnode.cli.host_options import add_host_options, build_deploy_keys, read_supplies
 from yrnode.cli.table import print_json
 from yrnode.config.fields import NAME_PATTERN
 from yrnode.config.notify import Receiver
@@ -26,7 +26,7 @@ from yrnode.extras.deploy.host_names import expand_hosts
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.recommendation import Choices, name_model
-from yrnode.extras.deploy.serve_line import ServeLine, read_serve_line
+from yrnode.extras.deploy.serve_line import ServeLine, list_named_paths, read_serve_line
 from yrnode.model.errors import UsageError
 from yrnode.model.text import shorten_names
 from yrnode.shipped import find_shipped
@@ -73,7 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--name", help="of the cluster (default: that of the model's directory)")
     add("--example", metavar="NAME", help=f"fill the hosts into an example: {', '.join(_list_examples())}")
     add("extra", nargs="*", metavar="-- FLAG", help="the flags of the model's guide, or its whole line vllm serve …")
-    add_host_options(parser, "as for yrnode deploy")
+    add_host_options(parser, "what the hosts get; the file has it under deploy")
     parser.epilog = "It writes cluster.yaml in this directory, or the file of --config."
 
 
@@ -112,7 +112,7 @@ def run(args: argparse.Namespace) -> int:
         f"wrote {file}: cluster {cluster.cluster}, groups {shorten_names(list(cluster.groups))}{spare_nodes}",
         *(f"  {note}" for note in draft.notes),
         *(f"to correct first: {line}" for line in result["blockers"]),
-        f"next: {shlex.join(['yrnode', 'deploy', str(file), *format_host_options(args)])}",
+        f"next: {shlex.join(['yrnode', 'deploy', str(file)])}",
     )
     print_json(args, result)
     return 0
@@ -129,8 +129,19 @@ def _draft_on_hosts(args: argparse.Namespace, nodes: dict[str, str], choices: Ch
         if not needs_copy:
             machines[0].stage = Path(scratch, "yrnode/stage")
         with connect_all(machines):
-            run_on_all(machines if needs_copy else [], lambda machine: machine.prepare([Path(choices.model)]))
+            mounts = _choose_mounts(machines, choices) if args.image else []
+            if mounts:
+                choices = replace(choices, deploy={**choices.deploy, "mounts": mounts})
+            files = [Path(path) for path in (choices.model, *mounts)]
+            run_on_all(machines if needs_copy else [], lambda machine: machine.prepare(files))
             return draft_file(machines, choices, example)
+
+
+def _choose_mounts(machines: Sequence[StagedMachine], choices: Choices) -> list[str]:
+    """Choose those for the paths in vLLM's flags. A path that no host has may be in the image."""
+    paths = [path for path in list_named_paths(choices.line) if not Path(path).is_relative_to(choices.model)]
+    existing = run_on_all(machines if paths else [], lambda machine: machine.host.list_existing(*paths))
+    return sorted({path for found in existing.values() for path in found})
 
 
 def _read_example(args: argparse.Namespace, hosts: int) -> str:
@@ -181,4 +192,6 @@ def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str]) -
             )
         relative = os.path.relpath(path, file.parent)
         receivers[kind] = os.path.abspath(path) if relative.startswith("..") else f"./{relative}"
-    return Choices(name, model, str(args.address or ""), spares, line, receivers)
+    return Choices(
+        name, model, str(args.address or ""), spares, line, receivers, build_deploy_keys(args, file.parent)
+    )

@@ -80,7 +80,7 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
 def advise_flags(args: Mapping[str, object]) -> Iterator[str]:
     """Describe what the group's flags of `vllm serve` leave open."""
     if "config" in args:
-        yield "see that the file of --config has max-model-len and the flags of the model's guide, such as its parsers"
+        yield "see that the file of --config has max-model-len and the parsers of the model's guide"
         return
     if "max-model-len" not in args:
         yield "this vLLM has no max-model-len: auto, so write a length, unless the NPUs hold the whole context"

@@ -34,6 +34,8 @@ class Choices:
     spares: Sequence[str] = ()
     line: ServeLine = field(default_factory=ServeLine)
     receivers: Mapping[str, str] = field(default_factory=dict)
+    deploy: Mapping[str, object] = field(default_factory=dict)
+    """That part of the cluster file."""
 
 
 def name_model(directory: str) -> str:
@@ -86,6 +88,7 @@ def write_recommendation(
         "cluster": choices.name,
         "nodes": nodes,
         "spares": [name for name in nodes if name not in active],
+        "deploy": choices.deploy,
         "bin": first.programs,
         "env_from": first.scripts,
         "env": first.env,
@@ -107,6 +110,7 @@ def write_recommendation(
         "groups": {"replica1": _build_group(replicas["replica1"], first, choices, shape, has_cache=not no_cache)},
     }
     comments: dict[KeyPath, str] = {
+        ("deploy", "image"): "after a change, yrnode deploy replaces one replica at a time",
         ("spares",): "each can take the roles of a lost node",
         ("etcd", "nodes"): "one of three may fail" if len(active) >= 3 else "with three machines, name three",
         ("etcd", "tls"): "yrnode deploy creates the certificates",
@@ -192,4 +196,6 @@ def fill_example(text: str, nodes: Sequence[Mapping[str, str]], survey: Survey, 
     text = re.sub(r"(?m)^cluster: .*$", lambda _: f"cluster: {format_value(choices.name)}", text)
     text = re.sub(r"(?m)^env_from: .*$", lambda _: f"env_from: {format_value(survey.scripts)}", text)
     text = re.sub(r"(?m)^( +model: (?:&model )?)/.*$", lambda found: found[1] + format_value(choices.model), text)
+    if choices.deploy:
+        text += write_yaml({"deploy": choices.deploy}, {})
     return text + (f"bin: {format_value(survey.programs)}\n" if survey.programs and "\nbin:" not in text else "")

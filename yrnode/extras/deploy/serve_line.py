@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,6 +12,7 @@ from yrnode.config.doubtful_values import is_broken_json
 from yrnode.config.layout import EXECUTOR_FLAG, PARALLEL_FLAGS
 from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.ports import LAST_PORT
+from yrnode.config.vllm_arguments import parse_flags
 from yrnode.extras.importer.addresses import NIC_VARIABLES
 from yrnode.extras.importer.flags import ParsedFlags, format_flag, format_flag_value, parse_number
 from yrnode.extras.importer.kv_connectors import find_role
@@ -27,6 +28,10 @@ _LAUNCHERS = ("env", "exec", "nohup")
 _PLACEMENT_FLAGS = (*GROUP_KEYS, "data-parallel-address", "data-parallel-external-lb", "master-addr", "uds")
 _PLACEMENT_VARIABLES = (*NIC_VARIABLES, "HCCL_IF_IP", "VLLM_HOST_IP")
 """These flags and variables describe one server of the guide, and would be wrong on the other hosts."""
+_FLAGS_WITH_PATHS = (
+    *("config", "chat-template", "tokenizer", "hf-config-path", "generation-config", "speculative-config"),
+    *("tool-parser-plugin", "reasoning-parser-plugin", "lora-modules"),
+)
 _OPTIONS_OF_INIT = ("hosts", "address", "spare", "notify", "name", "image", "program", "packages", "container-option")
 
 
@@ -91,6 +96,20 @@ def read_serve_line(words: Sequence[str]) -> ServeLine:
         tls=tls,
         notes=notes,
     )
+
+
+def list_named_paths(line: ServeLine) -> list[str]:
+    """List the files and directories that its flags make vLLM or the relay read."""
+    flags = parse_flags(line.args)
+    return sorted(set(_find_paths([line.tls, *map(flags.get, _FLAGS_WITH_PATHS)])))
+
+
+def _find_paths(value: object) -> Iterator[str]:
+    if isinstance(value, str) and (found := re.fullmatch(r"(?:[\w.-]+=)?(/[^:]+)", value)):
+        yield found[1]
+    elif isinstance(value, Mapping | list):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _find_paths(item)
 
 
 def _split_words(words: Sequence[str]) -> tuple[str, ...]:

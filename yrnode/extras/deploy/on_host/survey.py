@@ -68,14 +68,16 @@ def survey_host(request: SurveyRequest) -> Survey:
     env = read_environment(None, request.is_in_image)
     devices = _read_devices(env)
     programs = {} if request.is_in_image else _find_login_programs(request.user, env["PATH"])
+    # An image that sets CANN up itself may have the scripts elsewhere in its next release.
+    has_cann = request.is_in_image and env.keys() >= {"ASCEND_HOME_PATH", "ATB_HOME_PATH"}
     return Survey(
         interfaces=_list_interfaces(),
         memory_bytes=psutil.virtual_memory().total,
         npus=len(devices) or len(list(Path("/dev").glob("davinci[0-9]*"))),
         npu_bytes=min((device.total_mb << 20 for device in devices.values()), default=0),
         programs=programs,
-        scripts=list(filter(os.path.exists, CANN_SCRIPTS)),
-        env={name: env[name] for name in IMAGE_VARIABLES if name in env},
+        scripts=[] if has_cann else list(filter(os.path.exists, CANN_SCRIPTS)),
+        env={} if request.is_in_image else {name: env[name] for name in IMAGE_VARIABLES if name in env},
         weights_bytes=model_files.measure_weights(model),
         has_experts=model_files.has_experts(config),
         is_quantized=(model / "quant_model_description.json").exists(),
