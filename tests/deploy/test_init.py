@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 from dataclasses import replace
 from ipaddress import IPv4Interface
 
@@ -11,19 +12,22 @@ from tests.interface.described_json import list_violations
 from tests.support.commands import call_yrnode
 from tests.support.pages import ROOT
 from tests.support.ssh_site import PACKAGES, PROGRAMS, VENV
+from yrnode.config.layout import list_node_devices
 from yrnode.config.load import load_cluster
 from yrnode.explain.status.node_differences import find_odd_nodes
-from yrnode.extras.deploy.draft import name_nodes
+from yrnode.extras.deploy.draft import advise_flags, name_nodes
 from yrnode.extras.deploy.host_names import expand_hosts
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.on_host.survey import Survey
 from yrnode.extras.deploy.recommendation import (
     Choices,
     choose_addresses,
-    choose_shape,
     fill_example,
+    name_model,
     write_recommendation,
 )
+from yrnode.extras.deploy.serve_line import list_named_paths, read_serve_line
+from yrnode.extras.deploy.shape import choose_shape
 from yrnode.model.errors import UsageError
 from yrnode.shipped import SHIPPED
 
@@ -34,10 +38,10 @@ HOST = Survey(
 MODEL = "/models/a b: #'\"$(c)\\1"
 
 
-def recommend(count, host=HOST, no_cache="", **flags):
+def recommend(count, host=HOST, no_cache="", words="", **flags):
     nodes = {f"h{n}": {"address": f"10.0.0.{n + 1}"} for n in range(count)}
-    choices = Choices("prod", MODEL, **flags)
-    shape = choose_shape([host] * (count - len(choices.spares)), choices)
+    choices = Choices("prod", MODEL, line=read_serve_line(shlex.split(words)), **flags)
+    shape = choose_shape([host] * (count - len(choices.spares)), choices.line)
     return parse_for_host(write_recommendation(nodes, dict.fromkeys(nodes, host), choices, shape, no_cache))
 
 
@@ -49,15 +53,25 @@ def recommend(count, host=HOST, no_cache="", **flags):
         (380, True, {}, 8, [1], 5, 0),
         (700, True, {}, 8, [1, 1], 2, 1),
         (700, False, {}, 16, [1, 1], 2, 1),
-        (700, True, {"tensor_parallel": 4}, 4, [2, 2], 2, 1),
-        (700, True, {"tensor_parallel": 4, "data_parallel": 8}, 4, [2] * 4, 1, 1),
-        (16, False, {"tensor_parallel": 2, "data_parallel": 1}, 2, [1], 5, 0),
+        (700, True, {"words": "-tp 4"}, 4, [2, 2], 2, 1),
+        (700, True, {"words": "-tp 4 -dp 8"}, 4, [2] * 4, 1, 1),
+        (16, False, {"words": "-tp 2 -dp 1"}, 2, [1], 5, 0),
+        (16, False, {"words": "-tp 4 -pp 2"}, 4, [1], 5, 0),
+        (16, False, {"words": "-tp 2 -pcp 2 -dcp 2"}, 2, [2], 5, 0),
+        (16, False, {"words": "-dcp 4"}, 4, [2], 5, 0),
+        (140, False, {"words": "-pp 2"}, 2, [2], 5, 0),
+        (700, True, {"words": "-pp 2"}, 8, [1, 1], 2, 1),
+        (700, True, {"words": "-tp 8 -pp 4 --distributed-executor-backend ray"}, 8, [1] * 4, 1, 1),
+        (392, True, {"words": "vllm serve /m -tp 8"}, 8, [1], 5, 0),
+        (16, True, {"words": "-tp 2 -dp 4 -dpl 2 -dpr 2 --headless -dpa 10.9.9.9"}, 2, [2, 2], 2, 1),
+        (16, False, {"words": "-tp 4 -pp 2 --nnodes 2 --node-rank 1 --master-addr a"}, 4, [1, 1], 2, 1),
     ],
 )
 def test_the_replicas_of_five_hosts(gb, has_experts, flags, tensor, ranks, replicas, spares):
     cluster = recommend(5, replace(HOST, weights_bytes=gb * GB, has_experts=has_experts), **flags)
     groups = [(g.model, g.tensor_parallel, list(g.ranks.values())) for g in cluster.groups.values()]
     assert groups == [(MODEL, tensor, ranks)] * replicas
+    assert max(max(list_node_devices(g, node)) for g in cluster.groups.values() for node in g.ranks) < HOST.npus
     assert len(cluster.spares.nodes) == spares
     assert len(cluster.etcd.nodes) == len(cluster.router.nodes) == 3
     assert cluster.router.kind == "relay"
@@ -69,6 +83,62 @@ def test_certificates_and_cache(count):
     assert (bool(cluster.etcd.tls), cluster.datasystem.enabled, len(cluster.groups)) == (count > 1, False, count)
 
 
+GUIDE = """HCCL_BUFFSIZE=200 HCCL_IF_IP=10.9.9.9 ASCEND_RT_VISIBLE_DEVICES=4,5,6,7 nohup vllm serve /m \
+--host 0.0.0.0 --port 6600 -tp 2 --data-parallel-address 10.9.9.9 --data-parallel-rpc-port 13389 --seed 1 --seed 2 \
+--ssl-certfile /tls/a.crt --ssl-keyfile /tls/a.key --speculative-config '{"model": "/models/draft"}'"""
+
+
+@pytest.mark.parametrize("words", [GUIDE, shlex.quote(GUIDE), GUIDE.replace(" --", " \\ --")])
+def test_the_command_of_a_guide(words):
+    cluster = recommend(2, replace(HOST, has_auto_length=True), words=words, deploy={"image": "serving:1"})
+    group = cluster.groups["replica2"]
+    assert (cluster.router.port, str(cluster.router.tls.key), cluster.deploy.image) == (
+        6600,
+        "/tls/a.key",
+        "serving:1",
+    )
+    assert (group.rpc_port, group.devices, group.env) == (13389, {"h1": (4, 5, 6, 7)}, {"HCCL_BUFFSIZE": "200"})
+    assert group.args == {
+        "served-model-name": name_model(MODEL),
+        "max-model-len": "auto",
+        "quantization": "ascend",
+        "seed": "2",
+        "speculative-config": '{"model": "/models/draft"}',
+    }
+    assert list_named_paths(read_serve_line(shlex.split(words))) == ["/models/draft", "/tls/a.crt", "/tls/a.key"]
+
+
+@pytest.mark.parametrize(
+    ("words", "model"),
+    [
+        ("/opt/bin/vllm serve --port 1 /m", "/m"),
+        ("vllm serve --trust-remote-code /m", "/m"),
+        ("python3 -m vllm.entrypoints.openai.api_server --model /m", "/m"),
+        ("--lora-modules a=/a b=/b", ""),
+    ],
+)
+def test_the_model_of_a_command(words, model):
+    assert read_serve_line(words.split()).model == model
+
+
+@pytest.mark.parametrize(
+    ("has_auto", "words", "length"),
+    [(False, "", None), (True, "--max_model_len=8k", "8k"), (True, "--config /v.yml", None)],
+)
+def test_where_the_length_is_not_auto(has_auto, words, length):
+    cluster = recommend(1, replace(HOST, has_auto_length=has_auto), words=words)
+    assert cluster.groups["replica1"].args.get("max-model-len") == length
+
+
+def test_only_missing_flags_are_named():
+    notes = " ".join(advise_flags(recommend(1, words="--tool-call-parser glm47").groups["replica1"].args))
+    assert re.findall(r"--([\w-]+)", notes) == ["enable-auto-tool-choice", "reasoning-parser", "trust-remote-code"]
+
+
+def test_a_snapshot_has_the_name_of_its_repository():
+    assert name_model(f"/hub/models--Qwen--Qwen3-8B/snapshots/{'a' * 40}") == "Qwen3-8B"
+
+
 def test_a_model_that_does_not_fit():
     with pytest.raises(UsageError, match="a replica needs 2 hosts with 8 NPUs"):
         recommend(1, replace(HOST, weights_bytes=700 * GB))
@@ -77,8 +147,9 @@ def test_a_model_that_does_not_fit():
 @pytest.mark.parametrize("file", sorted((ROOT / "config").glob("[gp]*.yaml")), ids=lambda file: file.stem)
 def test_an_example_gets_the_hosts(file):
     nodes = [{"address": f"10.9.0.{n + 1}", "ssh": f"a@h{n}"} for n in range(len(load_cluster(file).nodes))]
-    text = fill_example(file.read_text(), nodes, HOST, Choices("prod", MODEL))
+    text = fill_example(file.read_text(), nodes, HOST, Choices("prod", MODEL, deploy={"image": "serving:1"}))
     cluster = parse_for_host(text)
+    assert cluster.deploy.image == "serving:1"
     assert [node.model_dump(exclude_defaults=True) for node in cluster.nodes.values()] == nodes
     assert {group.model for group in cluster.groups.values()} == {MODEL}
     assert "10.0.0." not in text
@@ -125,6 +196,16 @@ def test_the_host_that_differs_is_named():
         "--name=a/b",
         "-- word",
         "-- -tp x",
+        "-- -pp 0",
+        "-- --port 70000",
+        "-- --port",
+        "-- --image serving",
+        "-- --data-par 2",
+        "-- --additional-config {a:1}",
+        "-- docker run serving vllm serve /m",
+        "-- vllm serve /m /n",
+        "-- --kv-transfer-config.kv_role kv_consumer",
+        "-- --ssl-ca-certs /ca",
     ],
 )
 def test_bad_input(tmp_path, words):

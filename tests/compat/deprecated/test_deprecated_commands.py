@@ -41,7 +41,8 @@ def test_an_old_command_line_equals_the_new_one_and_prints_one_notice(old, new, 
 
 
 @pytest.mark.parametrize("line", ["events --since 3s", "drill kill", "drill kill store-down", "stop -- --why"])
-def test_the_command_lines_of_today_mean_what_they_meant(line, capsys):
+def test_the_command_lines_of_today_mean_what_they_meant(line, capsys, monkeypatch):
+    monkeypatch.setattr("time.time", lambda: 1000.0)
     command, *argv = line.split()
     assert parse(line) == vars(create_parser(command).parse_args(argv))
     assert capsys.readouterr() == ("", "")

@@ -1,0 +1,73 @@
+"""The README's two commands, on two hosts whose containers have the real vllm-ascend."""
+
+import json
+import shlex
+import shutil
+import sysconfig
+import urllib.request
+
+import pytest
+
+from tests.docs.test_docs_first_steps import list_commands
+from tests.support.ascend import RANK_ENV, SOURCE, find_installation
+from tests.support.etcd import ETCD
+from tests.support.images import LIMITS, add_podman, build_image, needs_podman
+from tests.support.node import open_url
+from tests.support.ssh_site import ADDRESS, VENV, SshSite
+from tests.support.waiting import scale
+
+pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1500), pytest.mark.releases("0.35.0rc1"), needs_podman]
+MODEL_NAME = "GLM-5.2-w4a8"
+IMAGE = "vllm-ascend:lab"
+VALUES = {"npu[1-8]": "npu[1-2]", "10.0.0.100": ADDRESS, "$IMAGE": IMAGE}
+TOOL = {"type": "function", "function": {"name": "get_time", "parameters": {"type": "object", "properties": {}}}}
+
+
+def add_lab_host(site, lab):
+    """A copy of the lab would take gigabytes, so podman's own configuration mounts it into each container."""
+    installation = find_installation(lab.release)
+    python = lab.python.resolve().parents[1]
+    host = add_podman(site.add_host(bind=[lab.dir, installation]))
+    host.sh(f"rm /usr/local/bin/vllm /usr/local/bin/etcd; cp -r {lab.get_model()} /models/{MODEL_NAME}")
+    exports = shlex.join(f"{name}={value}" for name, value in (RANK_ENV | lab.quick_env).items())
+    entry_point = json.dumps(["/bin/bash", "-c", f'export {exports} && exec "$@"', "--"])
+    build_image(host, IMAGE, f"ENV PATH={lab.dir}/bin:/usr/bin", f"ENTRYPOINT {entry_point}")
+    libraries = f"/usr/lib/{sysconfig.get_config_var('MULTIARCH')}"
+    volumes = [f"{path}:{path}" for path in (lab.dir, installation, python, SOURCE, libraries)]
+    host.write("/etc/containers/containers.conf.d/lab.conf", f"[containers]\nvolumes = {json.dumps(volumes)}\n")
+    return host
+
+
+def read_commands():
+    """Return the words after `yrnode` of init and of deploy, with the values of the test."""
+    lines = (line for line in list_commands("README.md", blocks_only=True) if line.startswith("yrnode "))
+    return [[VALUES.get(word, word) for word in shlex.split(line)[1:]] for line in lines]
+
+
+def request_json(site, path, body=None):
+    data = body and json.dumps(body).encode()
+    request = urllib.request.Request(f"http://{ADDRESS}:8000/v1/{path}", data, {"Content-Type": "application/json"})
+    with site.desk.entered(), open_url(request, timeout=scale(120)) as answer:
+        return json.load(answer)
+
+
+def test_a_request_with_tools_is_answered(lab):
+    init, deploy = read_commands()
+    with SshSite(VENV / "bin/yrnode") as site:
+        for _ in range(2):
+            add_lab_host(site, lab)
+        shutil.copy(ETCD, site.dir / "etcd")
+        output = site.run(init[0], *(f"--container-option={option}" for option in LIMITS), *init[1:])
+        assert "to correct first" not in output
+        assert output.endswith(f"next: yrnode {shlex.join(deploy)}\n")
+        assert site.read_file()["groups"]["replica1"]["args"]["max-model-len"] == "auto"
+
+        output = site.run(*deploy, "--yes", "--timeout=10m")
+        [model] = request_json(site, "models")["data"]
+        assert output.splitlines()[-2:] == [
+            f"max-model-len: {model['max_model_len']} tokens in replica1, replica2",
+            f"for clients: model {MODEL_NAME} at http://{ADDRESS}:8000/v1",
+        ]
+        chat = {"messages": [{"role": "user", "content": "What time is it?"}], "tools": [TOOL], "tool_choice": "auto"}
+        answer = request_json(site, "chat/completions", {"model": MODEL_NAME, "max_tokens": 4, **chat})
+        assert answer["usage"]["completion_tokens"] == 4
