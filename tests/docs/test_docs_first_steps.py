@@ -221,7 +221,7 @@ def test_the_tutorial_of_the_demo(machine):
 def test_the_tutorial_of_the_first_machine():
     with SshSite(None) as site:
         host = site.add_host("systemd")
-        host.sh(f"mv {MODEL} /models/GLM-5-w4a8; cp {PARTS}/bin/etcd /usr/local/bin; rm -rf /root/.cache/yrnode")
+        host.sh(f"mv {MODEL} /models/GLM-5.2-w4a8; cp {PARTS}/bin/etcd /usr/local/bin; rm -rf /root/.cache/yrnode")
         offline = f"export PIP_NO_INDEX=1 PIP_FIND_LINKS='{VENV}/wheels'"
         confirming = 'yrnode() { verb=$1; shift; command yrnode $verb --yes "$@" >&2; }'
         commands = list_commands("docs/tutorials/first-machine.md", blocks_only=True)

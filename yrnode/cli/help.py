@@ -13,7 +13,7 @@ from yrnode import runbook
 TASKS = {
     "Set up": {
         "demo": "--relay",
-        "init": "--hosts 'npu[1-8]' --model /models/GLM-5-w4a8 --address 10.0.0.100",
+        "init": "--hosts 'npu[1-8]' --model /models/GLM-5.2-w4a8 --address 10.0.0.100 --image vllm-ascend",
         "import": "10.0.0.1/start.sh 10.0.0.2/start.sh",
         "deploy": "cluster.yaml",
         "check": "--all --config cluster.yaml",
