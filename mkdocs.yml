@@ -41,6 +41,7 @@ nav:
   - Reference:
       - reference/commands.md
       - reference/cluster-file.md
+      - reference/init.md
       - reference/ranks.md
       - reference/hosts.md
       - reference/status.md
