@@ -38,6 +38,7 @@ def test_two_commands(site):
     secret = first.sh("cd /etc/yrnode; runuser -u guest -- find . -type f ! -readable | sort")
     assert secret.split() == ["./certs/node.key", "./cluster.yaml"]
     assert "4 of 4 ranks tested" in first.sh("; ".join(ON_A_HOST))
+    assert "cluster.yaml equals revision 1" in site.operate("apply", "--dry-run").stdout
 
 
 def test_a_second_run_changes_nothing(site):

@@ -143,6 +143,17 @@ class SshSite(contextlib.ExitStack):
                 process.kill()
         return output
 
+    def build_command(self, *words):
+        """For the running cluster, as the operator types it in the site's directory."""
+        variables = (f"PATH={self.dir}:/usr/bin:/bin", f"HOME={self.dir}", "YRNODE_CONFIG=cluster.yaml")
+        return [*self.desk.prefix, "env", "-i", *variables, self.program, *words]
+
+    def operate(self, *words, code=0):
+        argv = self.build_command(*words)
+        done = subprocess.run(argv, cwd=self.dir, input="", capture_output=True, text=True, check=False)
+        assert done.returncode == code, (done.stdout[-2000:], done.stderr)
+        return done
+
     def deploy(self, *words, **options):
         return self.run("deploy", "cluster.yaml", "--yes", "--timeout=4m", *words, **options)
 

@@ -15,6 +15,7 @@ from yrnode.config.load import ClusterFile, read_cluster_file
 from yrnode.extras.deploy.forwarding.file_arguments import FileArguments, split_config
 from yrnode.extras.deploy.forwarding.node_search import SshNode, choose_node
 from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
+from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, RELAY, ROUTER, SERVICE, is_group_member
 from yrnode.model.text import sanitize_text, shorten_names
 from yrnode.policy.operator.verbs import LOCAL_TARGETS
@@ -29,7 +30,7 @@ def run_on_node(args: argparse.Namespace, argv: Sequence[str], file: ClusterFile
     if lines := find_world_writable_files(file.path):
         raise UsageError(*lines)
     cluster = file.cluster
-    required = find_required_node(args, cluster)
+    required = _find_required_node(args, cluster)
     files = FileArguments(_build_words(args, argv, file))
     with contextlib.ExitStack() as connections:
         node = _connect(args, cluster, [required] if required else _order_nodes(args, cluster), connections)
@@ -41,7 +42,7 @@ def run_on_node(args: argparse.Namespace, argv: Sequence[str], file: ClusterFile
         return node.run(files)
 
 
-def find_required_node(args: argparse.Namespace, cluster: Cluster) -> str:
+def _find_required_node(args: argparse.Namespace, cluster: Cluster) -> str:
     """The only node that may run the command. Empty if any may, and UsageError if its name is missing."""
     if args.node:
         return str(args.node)
@@ -115,9 +116,10 @@ def _connect(
 
 
 def _explain_failure(args: argparse.Namespace, nodes: Sequence[SshNode]) -> CommandFailed:
-    lines = [sanitize_text(f"{node.name}: {node.problem}") for node in nodes]
+    by_problem = group_pairs((node.problem, node.name) for node in nodes)
+    lines = [sanitize_text(f"{shorten_names(names)}: {problem}") for problem, names in by_problem.items()]
     if len(nodes) > 1:
-        return SeveralFailures(*lines, f"{args.verb}: no node answers over ssh, so the command has not run")
+        return SeveralFailures(*lines, f"{args.verb} has not run: no node answers over ssh")
     is_target = args.verb in ("start", "stop") and args.target == nodes[0].name
     advice = "; to let another node store the request, name that with --node" if is_target else ""
     return CommandFailed(f"{args.verb} has not run: {lines[0]}{advice}")

@@ -66,7 +66,7 @@ class Node(Model):
     address: Annotated[Address, Effect.CLUSTER_STOP]
     """Its IPv4 address, at which the other nodes reach it."""
     ssh: Annotated[_SshTarget | None, AddedIn(THIRD_VERSION), Effect.NOW] = None
-    """Its name for `ssh`, such as `admin@npu1`, which only `yrnode deploy` and `check --all` use. The address when
+    """Its name for `ssh`, such as `admin@npu1`, for `yrnode deploy` and commands from your machine. The address when
     left out."""
     nic: Annotated[str, Field(pattern=NIC_PATTERN)] | None = None
     """Its network interface. The interface that has the address when left out."""

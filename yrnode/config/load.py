@@ -61,6 +61,8 @@ def read_content(file: str) -> bytes:
             raise UsageError(f"{file}: no regular file; {advice}")
         with path.open("rb") as stream:
             return stream.read(MAX_BYTES + 1)
+    except PermissionError as error:
+        raise UsageError(f"{file}: {error.strerror}; use sudo, or {advice}") from None
     except OSError as error:
         raise UsageError(f"{file}: {error.strerror or error}; {advice}") from None
 
