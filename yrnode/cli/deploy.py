@@ -14,6 +14,7 @@ from yrnode.cli.host_options import add_host_options, read_supplies
 from yrnode.cli.table import print_json
 from yrnode.config.load import read_file_to_run
 from yrnode.extras.deploy import steps
+from yrnode.extras.deploy.container_notes import format_rounds
 from yrnode.extras.deploy.fleet import format_by_node
 from yrnode.extras.deploy.lengths import report_lengths
 from yrnode.extras.deploy.plan import Plan, build_plan
@@ -40,7 +41,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     report = partial(print_progress, args)
-    with open_site(read_file_to_run(args.file or args.config), read_supplies(args), report, needs_all=False) as site:
+    file = read_file_to_run(args.file or args.config)
+    with open_site(file, read_supplies(args, file.cluster.deploy), report, needs_all=False) as site:
         findings = check_site(site, allows_differences=args.allow_differences)
         _reject_blockers(findings, "nothing was changed")
         plan = build_plan(site, is_unattended=args.yes)
@@ -52,6 +54,10 @@ def run(args: argparse.Namespace) -> int:
         result: DeploymentJson = {
             "steps": plan.steps,
             "changes": plan.changes,
+            "rounds": [
+                {"nodes": list(r.nodes), "groups": list(r.groups), "outages": list(r.outages)}
+                for r in plan.replacement.rounds
+            ],
             "warnings": warnings,
             "left_out": site.left_out,
             "endpoints": [],
@@ -87,6 +93,7 @@ def _reject_blockers(findings: Sequence[Finding], outcome: str) -> None:
 def _format_plan(site: Site, plan: Plan) -> Iterator[str]:
     yield f"plan for cluster {site.cluster.cluster}:"
     yield from (f"  {line}" for line in format_by_node((name, "; ".join(s)) for name, s in plan.steps.items() if s))
+    yield from (f"  {line}" for line in format_rounds(plan.replacement.rounds))
     if plan.pending:
         yield f"  roll out what an earlier apply has left pending: {', '.join(plan.pending)}"
     if plan.replaced:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.cli.changes import print_progress
-from yrnode.config.deploy import IMAGE_NAME, PROGRAMS, PYTHON_PATH, normalize_options
+from yrnode.config.deploy import IMAGE_NAME, PROGRAMS, PYTHON_PATH, Deploy, normalize_options
 from yrnode.model.errors import UsageError
 
 if TYPE_CHECKING:
@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from yrnode.extras.deploy.site import Site
 
 
-def add_host_options(parser: argparse.ArgumentParser, title: str = "what the hosts get") -> None:
+def add_host_options(
+    parser: argparse.ArgumentParser, title: str = "what the hosts get (default: the keys under deploy)"
+) -> None:
     add = parser.add_argument_group(title).add_argument
     add("--packages", type=Path, metavar="DIR", help="wheels of yrnode's dependencies (default: download them here)")
     add(
@@ -54,22 +56,34 @@ def _parse_program(text: str) -> tuple[str, Path]:
     return name, Path(os.path.expanduser(path))
 
 
-def read_supplies(args: argparse.Namespace) -> Supplies:
+def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Supplies:
+    """`keys`: of the cluster file. An option replaces its key, but `--container-option` adds to it."""
     from yrnode.extras.deploy.bundles import Bundles
+    from yrnode.extras.deploy.container_state import ContainerRequest
     from yrnode.extras.deploy.machine import Supplies
 
-    for name, path in args.program:
+    keys = keys or Deploy()
+    programs = keys.programs | dict(args.program)
+    for name, path in programs.items():
         if not (path.is_file() or path.is_dir()):
-            raise UsageError(f"--program {name}: {path} is no file or directory")
-    if args.packages and not args.packages.is_dir():
-        raise UsageError(f"--packages {args.packages}: no such directory")
+            source = f"--program {name}" if name in dict(args.program) else f"deploy.programs.{name}"
+            raise UsageError(f"{source}: {path} is no file or directory")
+    packages = args.packages or keys.packages
+    if packages and not packages.is_dir():
+        raise UsageError(f"{'--packages' if args.packages else 'deploy.packages'} {packages}: no such directory")
     if args.image and not IMAGE_NAME.fullmatch(args.image):
         raise UsageError(f"--image {args.image!r} is no name of an image")
     if args.python and not PYTHON_PATH.fullmatch(args.python):
         raise UsageError(f"--python {args.python!r}: write a path without spaces or special characters")
-    if args.container_option and not args.image:
+    image = args.image or keys.image or ""
+    # The nodes compare their images with that of the file.
+    if keys.image and image != keys.image:
+        raise UsageError(f"--image {image}: the cluster file has deploy.image: {keys.image}; change it there")
+    if args.container_option and not image:
         raise UsageError("--container-option needs --image")
-    return Supplies(Bundles(args.packages, dict(args.program)), args.python, args.image, args.container_option)
+    options = keys.container_options if "container_options" in keys.model_fields_set else None
+    container = ContainerRequest(image, options, keys.mounts, _read_container_options(args))
+    return Supplies(Bundles(packages, programs), args.python or keys.python or "", container)
 
 
 def _read_container_options(args: argparse.Namespace) -> tuple[str, ...]:
@@ -100,7 +114,7 @@ def open_hosts(file: ClusterFile, args: argparse.Namespace) -> AbstractContextMa
     """Connect to all hosts of the file. Raises HostsFailed."""
     from yrnode.extras.deploy.site import open_site
 
-    return open_site(file, read_supplies(args), partial(print_progress, args))
+    return open_site(file, read_supplies(args, file.cluster.deploy), partial(print_progress, args))
 
 
 def is_trial_over_ssh(args: argparse.Namespace) -> bool:

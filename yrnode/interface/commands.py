@@ -56,7 +56,14 @@ class InitJson(TypedDict):
     blockers: Annotated[list[str], Doc("what the hosts still lack, one line each")]
 
 
+class ContainerRoundJson(TypedDict):
+    nodes: Annotated[list[str], Doc("the nodes that are drained together")]
+    groups: Annotated[list[str], Doc("the groups that must serve in the new containers")]
+    outages: Annotated[list[str], Doc("what fails meanwhile")]
+
+
 class DeploymentJson(TypedDict):
+    rounds: Annotated[list[ContainerRoundJson], Doc("the order in which containers are replaced")]
     steps: Annotated[dict[str, list[str]], Doc("by node, what the plan does there")]
     changes: Annotated[list[ChangeEffectJson], Doc("how the file differs from the running revision")]
     warnings: Annotated[list[str], Doc("of the checks and of the plan")]

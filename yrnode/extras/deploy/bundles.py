@@ -46,6 +46,10 @@ class Bundles:
         self._lock = threading.Lock()
         self._results: dict[Platform, list[Bundle] | CommandFailed] = {}
 
+    @cached_property
+    def without_programs(self) -> Bundles:
+        return Bundles(self._packages, {}) if self._programs else self
+
     def build(self, platform: Platform) -> list[Bundle]:
         with self._lock:
             if platform not in self._results:

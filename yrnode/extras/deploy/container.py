@@ -3,142 +3,240 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 
-from yrnode.config.paths import DEFAULT_FILE, INSTALL_DIR, INSTALLED_COMMAND
+from yrnode.config.own_image import IMAGE_VARIABLE
+from yrnode.config.paths import DEFAULT_FILE, INSTALL_DIR, INSTALLED_COMMAND, PROGRAMS_DIR
+from yrnode.extras.deploy import container_state as states
+from yrnode.extras.deploy.container_state import (
+    CURRENT,
+    PREVIOUS,
+    REPLACED,
+    ContainerRequest,
+    ContainerSpec,
+    Goal,
+    HostContainers,
+    Move,
+)
+from yrnode.extras.deploy.image_environment import ImageEnvironment, read_image_environment
 from yrnode.extras.deploy.on_host import agent
+from yrnode.extras.deploy.run_options import DEVICES, HOST_FILES, list_run_options
+from yrnode.extras.deploy.runtime import NO_RESTART, RUNTIMES, Runtime, format_labels
 from yrnode.extras.deploy.shell import Shell
 from yrnode.model.errors import CommandFailed
 
-NAME = "yrnode"
-LABEL = "yrnode.image"
 COMMAND_SCRIPT = INSTALL_DIR / "in-container"
-RUNTIMES = ("docker", "podman", "nerdctl")
-DEVICES = ("/dev/davinci[0-9]*", "/dev/davinci_manager", "/dev/devmm_svm", "/dev/hisi_hdc")
-HOST_FILES = (
-    "/usr/local/Ascend/driver",
-    "/usr/local/dcmi",
-    "/usr/local/bin/npu-smi",
-    "/usr/local/sbin/npu-smi",
-    "/etc/ascend_install.info",
-    "/etc/hccn.conf",
-    "/etc/localtime",
-)
-# packaging/container/yrnode-container.service has the reasons.
-OPTIONS = ("--net=host", "--shm-size=16g", "--pids-limit=-1", "--security-opt=label=disable")
-CAPABILITIES = ("SYS_NICE", "IPC_LOCK", "SYS_PTRACE", "NET_ADMIN", "NET_RAW")
-"""The last two are for keepalived."""
-LIMITS = {"memlock": -1, "nofile": 1048576}
+_CONFIG_DIR = Path(DEFAULT_FILE).parent
+_SAVED_LINKS = PROGRAMS_DIR.with_name("replaced")
+"""The links to yrnode and the programs of the replaced container. Another image may have another Python."""
+_SAVE_LINKS = f"""
+rm -rf {_SAVED_LINKS}; mkdir -p {_SAVED_LINKS} {PROGRAMS_DIR}
+cp -a {PROGRAMS_DIR} {_SAVED_LINKS}
+[ ! -L {INSTALL_DIR}/venv ] || cp -a {INSTALL_DIR}/venv {_SAVED_LINKS}
+"""
+_RESTORE_LINKS = f"""
+[ -L {_SAVED_LINKS}/venv ] || exit 0
+activate_venv "$(readlink {_SAVED_LINKS}/venv)"
+rm -rf {PROGRAMS_DIR}; cp -a {_SAVED_LINKS}/bin {PROGRAMS_DIR}
+"""
+
+
+@dataclass(frozen=True)
+class NodePaths:
+    """What the container of a node gets beside the files that it reads."""
+
+    directories: Sequence[Path] = ()
+    """The node writes to them."""
+    optional: Sequence[Path] = ()
+    """Further files for a new container, which are no reason to replace one."""
+    new: Sequence[Path] = ()
+    """Files that the deployment will write."""
 
 
 @dataclass(frozen=True)
 class Container:
-    """`options`: the operator's own."""
+    """`found`: the containers of the host at the beginning of this run."""
 
-    host: Shell
-    runtime: str
-    image: str
-    options: Sequence[str]
-    is_running: bool
+    runtime: Runtime
+    found: HostContainers
+    goal: Goal
 
-    def enter(self, files: Iterable[Path] = (), directories: Iterable[Path] = ()) -> Shell:
-        """Commands run in the node's container if that runs, and otherwise each in a temporary one."""
-        if self.is_running:
-            return Shell(self.host.connection, (self.runtime, "exec", NAME, "env"))
-        options = self._list_options(files, directories)
-        return Shell(self.host.connection, (self.runtime, "run", "--rm", *options, "--entrypoint=env", self.image))
+    @property
+    def spec(self) -> ContainerSpec:
+        return self.goal.spec
 
-    def start(self, files: Iterable[Path], directories: Sequence[Path], run_dir: Path) -> None:
-        """`files` are mounted read-only."""
-        self.host.run("mkdir", "-p", "-m", "711", "--", *directories)
-        self.stop()
-        self._run_on_own("rm")
-        restart = "unless-stopped"
-        # Podman has no daemon, and a unit starts only the containers with this policy after a reboot.
-        if self.runtime == "podman":
-            restart = "always"
-            self.host.query("env", "systemctl", "enable", "podman-restart.service")
-        options = [f"--name={NAME}", f"--label={LABEL}={self.image}", f"--restart={restart}", "--stop-timeout=300"]
-        options += [f"--tmpfs={run_dir}:exec,mode=711", *self._list_options(files, directories)]
-        self.host.run(
-            self.runtime,
-            "run",
-            "--detach",
-            *options,
-            f"--entrypoint={INSTALLED_COMMAND}",
-            self.image,
-            "run",
-            "--init",
+    @property
+    def moves(self) -> list[Move]:
+        return states.list_moves(self.found, self.goal)
+
+    @property
+    def is_outdated(self) -> bool:
+        return self.found.latest is not None and not states.fits(self.found.current, self.goal)
+
+    @property
+    def changes_image(self) -> bool:
+        found = filter(None, (self.found.current, self.found.replaced))
+        return any(each.spec.image_id != self.spec.image_id for each in found)
+
+    @cached_property
+    def environment(self) -> ImageEnvironment:
+        return read_image_environment(self.runtime, self._select_existing())
+
+    def enter_running(self) -> Shell:
+        return Shell(self.runtime.host.connection, (self.runtime.name, "exec", CURRENT, "env"))
+
+    def enter_temporary(self) -> Shell:
+        """Each command runs in a container of its own, which is like a new one of the node."""
+        options = self._list_options(self._select_existing())
+        prefix = (self.runtime.name, "run", "--rm", *options, "--entrypoint=env", self.spec.image_id)
+        return Shell(self.runtime.host.connection, prefix)
+
+    def _select_existing(self) -> ContainerSpec:
+        """Docker would create the other paths."""
+        find = self.runtime.host.list_existing
+        return replace(
+            self.spec, files=tuple(find(*self.spec.files)), directories=tuple(find(*self.spec.directories))
         )
 
-    def stop(self) -> None:
-        self._run_on_own("stop")
+    def _list_options(self, spec: ContainerSpec) -> list[str]:
+        devices = self.runtime.host.connection.call(agent.find, *DEVICES)
+        return [*list_run_options(spec, devices), *self.environment.options, f"--env={IMAGE_VARIABLE}={spec.image}"]
 
-    def _run_on_own(self, command: str) -> None:
-        """A container with this name but without the label was not created by a deployment."""
-        _, image = _inspect(self.host, self.runtime)
-        if image:
-            self.host.query(self.runtime, command, NAME)
+    def read_containers(self) -> HostContainers:
+        return self.runtime.read_containers(self.spec.directories)
 
-    def _list_options(self, files: Iterable[Path], directories: Iterable[Path]) -> list[str]:
-        config_dir = Path(DEFAULT_FILE).parent
-        # The image has its own CANN.
-        own = (file for file in files if {config_dir, Path("/usr/local/Ascend")}.isdisjoint(file.parents))
-        # The files of a snapshot of Hugging Face are links into its repository.
-        own = (file.parents[1] if file.parent.name == "snapshots" else file for file in own)
-        modes = dict.fromkeys(self.host.list_existing(*HOST_FILES, config_dir, *own), "ro")
-        modes |= dict.fromkeys(self.host.list_existing(INSTALL_DIR, *directories), "rw")
-        if odd := [path for path in modes if ":" in path]:
-            raise CommandFailed(f"{odd[0]} cannot be mounted into a container; use a path without a colon")
-        given = " ".join(self.options)
-        return [
-            *OPTIONS,
-            *(f"--cap-add={name}" for name in CAPABILITIES),
-            *(f"--ulimit={name}={value}" for name, value in LIMITS.items() if f"{name}=" not in given),
-            *(f"--device={device}" for device in self.host.connection.call(agent.find, *DEVICES)),
-            *(f"--volume={path}:{path}:{mode}" for path, mode in modes.items()),
-            *self.options,
-        ]
+    def can_return(self) -> bool:
+        return bool(self.runtime.inspect("container", REPLACED))
+
+    def carry_out(self, move: Move, run_dir: Path) -> None:
+        runtime = self.runtime
+        match move:
+            case Move.SET_ASIDE:
+                runtime.host.run_setup(_SAVE_LINKS)
+                runtime.change("rename", CURRENT, REPLACED)
+            case Move.STOP_REPLACED:
+                runtime.change("stop", REPLACED)
+            case Move.DISCARD:
+                runtime.remove(CURRENT)
+            case Move.PUT_BACK:
+                self._rename(CURRENT, PREVIOUS, NO_RESTART)
+            case Move.RESTORE:
+                runtime.host.run_setup(_RESTORE_LINKS)
+                runtime.change("rename", REPLACED, CURRENT)
+            case Move.REVIVE:
+                self._rename(PREVIOUS, CURRENT, runtime.restart_policy)
+            case Move.CREATE:
+                self._create(run_dir)
+            case Move.START:
+                runtime.host.run("mkdir", "-p", "-m", "711", "--", *self.spec.directories)
+                runtime.change("start", CURRENT)
+
+    def keep_replaced(self) -> bool:
+        """Make the replaced container the previous one. Return whether there was one."""
+        return self._rename(REPLACED, PREVIOUS, NO_RESTART)
+
+    def _rename(self, old: str, new: str, policy: str) -> bool:
+        found = self.runtime.read_container(old, self.spec.directories)
+        if found:
+            self.runtime.change("stop", old)
+            self.runtime.remove(new)
+            self.runtime.rename(old, new, policy, found.spec)
+        return bool(found)
+
+    def _create(self, run_dir: Path) -> None:
+        runtime = self.runtime
+        runtime.host.run("mkdir", "-p", "-m", "711", "--", *self.spec.directories)
+        if runtime.name == "podman":
+            runtime.host.query("env", "systemctl", "enable", "podman-restart.service")
+        spec = self._select_existing()
+        options = [f"--name={CURRENT}", *format_labels(spec), f"--restart={runtime.restart_policy}"]
+        options += ["--stop-timeout=300", f"--tmpfs={run_dir}:exec,mode=711", *self._list_options(spec)]
+        # The tag may have moved since the image was checked.
+        image = spec.image if runtime.find_image_id(spec.image) == spec.image_id else spec.image_id
+        runtime.change("create", *options, f"--entrypoint={INSTALLED_COMMAND}", image, "run", "--init")
+
+    def reject_exit(self) -> None:
+        """Raise CommandFailed if the container has exited since its start."""
+        found = self.runtime.read_container(CURRENT, self.spec.directories)
+        if found is None or not found.is_running or found.restarts:
+            raise CommandFailed(f"its container exits: {self.runtime.read_last_output(CURRENT)}")
 
 
-def _inspect(host: Shell, runtime: str) -> tuple[str, str]:
-    """Return the container's status, and the image in its label. Each is empty if it does not exist."""
-    template = f'{{{{.State.Status}}}} {{{{index .Config.Labels "{LABEL}"}}}}'
-    status, _, image = (host.query(runtime, "container", "inspect", "--format", template, NAME) or "").partition(" ")
-    return status, image.removeprefix("<no value>")
-
-
-def find_container(host: Shell, image: str, options: Sequence[str]) -> Container | None:
-    """Without `image`, the container that an earlier deployment has created, if it runs."""
+def find_container(
+    host: Shell, request: ContainerRequest, files: Sequence[Path], paths: NodePaths
+) -> Container | None:
+    """None if the node runs without one. Without an image in the request, an existing container keeps its own."""
     # Even a query changes files of a runtime, or may hang.
-    if not image and not host.list_existing(COMMAND_SCRIPT):
-        return None
-    runtimes = [name for name in RUNTIMES if host.connection.call(agent.which, name)]
-    for runtime in runtimes:
-        status, used = _inspect(host, runtime)
-        if status:
-            removal = f"run yrnode drain there, then {runtime} stop {NAME} and {runtime} rm {NAME}"
-            if not used:
-                raise CommandFailed(
-                    f"its container {NAME} was not created by yrnode deploy; to replace it, {removal}"
-                )
-            if status == "paused":
-                raise CommandFailed(f"its container is paused; run {runtime} unpause {NAME} there")
-            # Without `image`, the options of its start would be unknown.
-            if status != "running" and not image:
-                raise CommandFailed(f"its container is {status}; run {runtime} start {NAME} there, or pass --image")
-            if status == "running":
-                return Container(host, runtime, used, options, is_running=True)
-    if not image:
-        return None
-    if not runtimes:
-        raise CommandFailed(f"--image needs one of {', '.join(RUNTIMES)}; install it")
-    for runtime in runtimes:
-        if host.query(runtime, "image", "inspect", "--format", "{{.Id}}", image):
-            return Container(host, runtime, image, options, is_running=False)
-    raise CommandFailed(f"it lacks the image {image}; run {runtimes[0]} pull or {runtimes[0]} load there")
+    is_needed = request.image or host.list_existing(COMMAND_SCRIPT)
+    runtimes = [Runtime(host, name) for name in RUNTIMES if is_needed and host.connection.call(agent.which, name)]
+    directories = list(map(str, paths.directories))
+    candidates = [(runtime, runtime.read_containers(directories)) for runtime in runtimes]
+    candidates = [(runtime, found) for runtime, found in candidates if found.latest] or candidates
+    for runtime, found in candidates:
+        if request.image and (image_id := runtime.find_image_id(request.image)):
+            image = ContainerSpec(request.image, image_id)
+        elif found.latest and request.image in ("", found.latest.spec.image):
+            image = ContainerSpec(found.latest.spec.image, found.latest.spec.image_id)
+        else:
+            continue
+        return Container(runtime, found, _build_goal(host, image, request, files, paths, found))
+    if request.image and not candidates:
+        raise CommandFailed(f"an image needs one of {', '.join(RUNTIMES)}; install it")
+    if request.image:
+        name = candidates[0][0].name
+        raise CommandFailed(f"it lacks the image {request.image}; run {name} pull or {name} load there")
+    if request.options or request.mounts:
+        raise CommandFailed("it has no container for the options and mounts under deploy; write deploy.image")
+    return None
+
+
+def _build_goal(
+    host: Shell,
+    image: ContainerSpec,
+    request: ContainerRequest,
+    read: Sequence[Path],
+    paths: NodePaths,
+    found: HostContainers,
+) -> Goal:
+    written, flags = states.choose_options(request, found.latest)
+    options = (*written, *flags)
+    files = _list_mounted_paths([*map(Path, host.list_existing(*read)), *paths.new])
+    optional = _list_mounted_paths(list(map(Path, host.list_existing(*paths.optional))))
+    # The groups start with their earlier revision, and may return to it.
+    earlier = found.latest.spec.files if found.latest else ()
+    targets = states.list_mount_targets(options)
+    # A link may lead out of the operator's mount.
+    own = [
+        path
+        for path in (*files, *optional, *earlier)
+        if not states.is_below(path, targets) or host.connection.call(agent.read_link, path)
+    ]
+    directories = tuple(map(str, (INSTALL_DIR, *paths.directories)))
+    if odd := [path for path in (*own, *directories) if ":" in path]:
+        raise CommandFailed(f"{odd[0]} cannot be mounted into a container; use a path without a colon")
+    spec = replace(
+        image,
+        options=options,
+        flag_options=flags,
+        files=tuple(dict.fromkeys([*HOST_FILES, str(_CONFIG_DIR), *own])),
+        directories=directories,
+        number=found.next_number,
+    )
+    goal = Goal(spec, (*files, *directories))
+    sources = () if states.fits(found.active, goal) else (mount.partition(":")[0] for mount in request.mounts)
+    if missing := [source for source in sources if not host.list_existing(source)]:
+        raise CommandFailed(f"it lacks {missing[0]} of deploy.mounts; copy that there")
+    return goal
+
+
+def _list_mounted_paths(files: Sequence[Path]) -> list[str]:
+    # The image has its own CANN.
+    own = (file for file in files if {_CONFIG_DIR, Path("/usr/local/Ascend")}.isdisjoint(file.parents))
+    # The files of a snapshot of Hugging Face are links into its repository.
+    return list(dict.fromkeys(str(file.parents[1] if file.parent.name == "snapshots" else file) for file in own))
 
 
 def copy_with_libraries(host: Shell, program: str, directory: Path) -> None:

@@ -25,7 +25,7 @@ _SOURCES = {
     "bin.keepalived": "install the distribution's package keepalived on the host",
     "bin.nft": "install the distribution's package nftables on the host",
     "bin.dscli": "pip install openyuanrong-datasystem beside vLLM, or write datasystem: false",
-    "bin.vllm": "install vllm-ascend, write its path as bin.vllm, or pass --image",
+    "bin.vllm": "install vllm-ascend, write its path as bin.vllm, or write deploy.image",
 }
 _OF_IMAGE = (yuanrong_backend.ASCEND, yuanrong_backend.SDK, yuanrong_backend.PAIR, "transformers", "bin.dscli")
 
@@ -64,8 +64,6 @@ def _advise(finding: Finding, machine: StagedMachine) -> Finding:
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
     if machine.container and subject in _OF_IMAGE:
         advice = f"this cannot be mounted, so it needs an image of your own: {advice}"
-    if machine.container and machine.container.is_running and finding.name == "models":
-        advice = "if the host has it, drain the node and stop its container: only a new one gets new mounts"
     return replace(finding, message=finding.message.replace(f"{machine.stage}/files", ""), advice=advice)
 
 

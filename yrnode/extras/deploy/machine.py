@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import platform
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
@@ -18,7 +19,8 @@ from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
 from yrnode.config.programs import ETCD_WHEEL
 from yrnode.extras.deploy.bundles import YRNODE, Bundle, Bundles
 from yrnode.extras.deploy.connection import AgentConnection, get_last_line
-from yrnode.extras.deploy.container import Container, copy_with_libraries, find_container
+from yrnode.extras.deploy.container import Container, NodePaths, copy_with_libraries, find_container
+from yrnode.extras.deploy.container_state import ContainerRequest
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.shell import ProgramFailed, Shell
 from yrnode.extras.deploy.wheels import Platform
@@ -44,8 +46,7 @@ class Supplies:
 
     bundles: Bundles
     python: str = ""
-    image: str = ""
-    container_options: Sequence[str] = ()
+    container: ContainerRequest = field(default_factory=ContainerRequest)
 
 
 class StagedMachine:
@@ -64,7 +65,8 @@ class StagedMachine:
         self.stage = INSTALL_DIR / "stage"
         self.homes: dict[str, Path] = {}
         """By program, its directory after the installation."""
-        self._staged: dict[str, Path] = {}
+        self._staged: dict[Path, Path] = {}
+        """By such a directory, where its content is until then."""
 
     @property
     def python(self) -> Path:
@@ -76,35 +78,48 @@ class StagedMachine:
         return {name: self._locate(name) for name in self.homes if name != YRNODE}
 
     def _locate(self, name: str) -> Path:
-        return self._staged.get(name, self.homes[name]) / "bin" / name
+        return self._staged.get(self.homes[name], self.homes[name]) / "bin" / name
 
-    def prepare(self, files: Sequence[Path], directories: Sequence[Path] = ()) -> None:
-        """Put what the host lacks on the stage. A container gets `files` and `directories`."""
-        supplies = self.supplies
-        self.container = find_container(self.host, supplies.image, supplies.container_options)
-        if self.container:
-            self.shell = self.container.enter(files, directories)
-        version, machine, python = self.shell.run_setup(_DESCRIBE_PYTHON, supplies.python).splitlines()
-        self.platform = Platform(version, machine)
-        for bundle in supplies.bundles.build(self.platform):
-            if directory := self._reserve(bundle.name, f"{bundle.digest} {python}"):
-                self._unpack(bundle, python, directory)
-        if self.container:
+    def prepare(self, files: Sequence[Path], paths: NodePaths | None = None) -> None:
+        """Put what the host lacks on the stage, for the container that it should have, which gets `files`."""
+        self.container = found = find_container(self.host, self.supplies.container, files, paths or NodePaths())
+        if found:
+            self.shell = found.enter_temporary() if found.moves else found.enter_running()
+        self._stage_bundles(self.supplies.bundles, self.supplies.python)
+        if found:
             self._copy_host_programs()
-        for name in self._staged.keys() - {YRNODE}:
+        for name in (name for name in self.programs if self.homes[name] in self._staged):
             try:
                 self.shell.run("env", self._locate(name), "--help" if name == "vllm-router" else "--version")
             except ProgramFailed as e:
-                raise CommandFailed(f"the copy of {name} does not run on {machine}: {e}") from None
+                raise CommandFailed(f"the copy of {name} does not run on {self.platform.machine}: {e}") from None
+
+    def prepare_other(self, shell: Shell) -> StagedMachine:
+        """Return this machine with a yrnode for another container, whose Python may differ. They share the stage."""
+        other = copy.copy(self)
+        other.shell = shell
+        other.homes = {}
+        chosen = self.supplies.python
+        python = chosen if chosen and shell.query(chosen, "--version") else ""
+        other._stage_bundles(self.supplies.bundles.without_programs, python)
+        return other
+
+    def _stage_bundles(self, bundles: Bundles, chosen_python: str) -> None:
+        version, machine, python = self.shell.run_setup(_DESCRIBE_PYTHON, chosen_python).splitlines()
+        self.platform = Platform(version, machine)
+        for bundle in bundles.build(self.platform):
+            if directory := self._reserve(bundle.name, f"{bundle.digest} {python}"):
+                self._unpack(bundle, python, directory)
 
     def _reserve(self, name: str, content: str) -> Path | None:
-        """Return a directory on the stage, unless this content is installed."""
+        """Return a directory on the stage, unless this content is installed or staged."""
         digest = hashlib.sha256(content.encode()).hexdigest()[:12]
         prefix = f"venvs/{__version__}" if name == YRNODE else f"programs/{name}"
-        self.homes[name] = INSTALL_DIR / f"{prefix}-{digest}"
-        if not self.host.list_existing(self.homes[name]):
-            self._staged[name] = self.stage / name
-        return self._staged.get(name)
+        home = self.homes[name] = INSTALL_DIR / f"{prefix}-{digest}"
+        if home in self._staged or self.host.list_existing(home):
+            return None
+        self._staged[home] = self.stage / home.name
+        return self._staged[home]
 
     def _unpack(self, bundle: Bundle, python: str, directory: Path) -> None:
         """Without pip, whose scripts would have the path of the stage."""
@@ -152,8 +167,8 @@ class StagedMachine:
         """Keep the programs on the stage. The daemon still has its earlier version."""
         # A power cut must not leave a directory whose files are not written yet.
         self.host.run("sync", "-f", self.stage)
-        for name in list(self._staged):
+        for home in self._staged.keys() & self.homes.values():
             script = 'mkdir -p "${2%/*}"; mv -T "$1" "$2"; ! command -v restorecon || restorecon -R "$2" || :'
-            self.host.run_setup(script, self._staged.pop(name), self.homes[name])
+            self.host.run_setup(script, self._staged.pop(home), home)
         for name, program in self.programs.items():
             self.connection.call(agent.link, PROGRAMS_DIR / name, program)

@@ -7,21 +7,32 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import get_node_directories
+from yrnode.config.layout import get_node_directories, list_node_groups
+from yrnode.config.own_image import IMAGE_FILE
 from yrnode.config.paths import CONTROL_SOCKET, INSTALL_DIR, INSTALLED_COMMAND
-from yrnode.extras.deploy import container
 from yrnode.extras.deploy.bundles import YRNODE
+from yrnode.extras.deploy.container import COMMAND_SCRIPT, Container, NodePaths
+from yrnode.extras.deploy.container_state import CURRENT, Move, list_return_moves
 from yrnode.extras.deploy.files import PUBLIC, File, list_named_files
 from yrnode.extras.deploy.host_command import build_host_command
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host import agent
-from yrnode.extras.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node
+from yrnode.extras.deploy.on_host.inspection import (
+    Inspection,
+    InspectionRequest,
+    differ_beyond_deploy,
+    inspect_node,
+    read_daemon_command,
+)
+from yrnode.extras.deploy.replacement_status import is_drained_by_deploy
+from yrnode.extras.deploy.shell import ProgramFailed
 from yrnode.model.errors import CommandFailed
 from yrnode.process.lock import LOCK_FILE
+from yrnode.programs.base.preflight.finding import Finding, Severity
 from yrnode.shipped import find_shipped
 
 if TYPE_CHECKING:
@@ -49,6 +60,11 @@ class DeployedNode:
     def __init__(self, machine: StagedMachine, cluster: Cluster) -> None:
         self.name = machine.name
         self.machine = machine
+        self.successor: StagedMachine | None = None
+        """The machine with its next container, while it has one that does not fit."""
+        self.is_interrupted = False
+        """An earlier run has begun to replace its container."""
+        self._has_new_daemon = False
         self.new_files: dict[Path, File] = {}
         self.present_files: set[Path] = set()
         self.status: StatusJson | None = None
@@ -57,7 +73,10 @@ class DeployedNode:
         self._own = get_node_directories(cluster, self.name)
         written = (self._own.state_dir, self._own.log_dir, cluster.etcd.data_dir, cluster.restarts.compile_dir)
         self._directories = list(filter(None, written))
-        self._mounts = [Path(group.model) for group in cluster.groups.values() if group.model.startswith("/")]
+        models = {name: Path(group.model) for name, group in cluster.groups.items() if group.model.startswith("/")}
+        used = cluster.groups if self.name in cluster.spares.nodes else list_node_groups(cluster, self.name)
+        self._models = list(models.values())
+        self._mounts = [model for name, model in models.items() if name in used]
         self._mounts += [*cluster.env_from, *(path for path, _ in list_named_files(cluster))]
         self._mounts += [path for _, path in cluster.etcd.tls or () if path]
         self.has_systemd = False
@@ -68,18 +87,23 @@ class DeployedNode:
 
     @property
     def needs_upgrade(self) -> bool:
-        return self.is_running and self.machine.homes[YRNODE] not in Path(self.inspection.daemon[0]).parents
+        if self._has_new_daemon or not self.is_running:
+            return False
+        return self.machine.homes[YRNODE] not in Path(self.inspection.daemon[0]).parents
+
+    @property
+    def container(self) -> Container:
+        """Only for a node that has one."""
+        return cast("Container", self.machine.container)
 
     def prepare(self) -> None:
         machine = self.machine
-        machine.prepare(self._mounts, self._directories)
+        machine.prepare(
+            self._mounts, NodePaths(self._directories, self._models, [p for p in self._mounts if p in self.new_files])
+        )
         self.has_systemd = not machine.container and bool(machine.host.list_existing("/run/systemd/system"))
-        if (
-            machine.container
-            and not machine.container.is_running
-            and self._call(agent.is_locked, self._own.state_dir / LOCK_FILE)
-        ):
-            raise CommandFailed("yrnode runs there without a container; stop and disable it, or remove --image")
+        if machine.container:
+            self._prepare_container()
         if machine.host.list_existing(COMMAND) and not self._call(agent.read_link, COMMAND):
             raise CommandFailed(f"its {COMMAND} is a file, which a link would replace; rename it")
         unit = (
@@ -89,6 +113,19 @@ class DeployedNode:
         )
         if "path=" in unit and not (f"path={COMMAND} " in unit and "KillMode=process" in unit):
             raise CommandFailed(f"its {UNIT} needs ExecStart={COMMAND} and KillMode=process; correct or remove it")
+
+    def _prepare_container(self) -> None:
+        found = self.container.found
+        self.is_interrupted = bool(found.replaced)
+        if not (found.active or found.replaced) and self._call(agent.is_locked, self._own.state_dir / LOCK_FILE):
+            raise CommandFailed("yrnode runs there without a container; stop and disable it, or name no image")
+        if self.container.is_outdated:
+            self.successor = self.machine
+            if found.active:
+                self.machine = self.machine.prepare_other(self.container.enter_running())
+        if found.active and found.replaced:
+            # The interrupted run may have started it a moment ago.
+            self._wait_for_container()
 
     def read_files(self, *paths: Path) -> dict[Path, bytes]:
         contents = zip(paths, self._call(agent.read, *paths), strict=True)
@@ -103,9 +140,34 @@ class DeployedNode:
 
     def inspect(self, text: str, *, is_quick: bool, is_trial: bool) -> None:
         request = self.prepare_inspection(text, is_quick=is_quick, is_trial=is_trial)
-        self.inspection = self.machine.call(inspect_node, request)
+        machine = self.successor or self.machine
+        if machine.container and machine.container.moves:
+            is_beside = bool(self.container.found.active or self.container.found.replaced)
+            request = replace(request, programs=machine.programs, is_beside_daemon=is_beside)
+        self.inspection = machine.call(inspect_node, request)
+        if machine is not self.machine:
+            daemon = self.machine.call(read_daemon_command, self._own.state_dir)
+            self.inspection = replace(self.inspection, daemon=daemon)
         if self.is_running:
-            self.wait_for_daemon()
+            status = self.wait_for_daemon()
+            self.is_interrupted |= bool(machine.container) and is_drained_by_deploy(status)
+            if self.successor and status["ready"]:
+                self.inspection.findings.extend(self._check_stored_revision(self.successor, request))
+
+    def _check_stored_revision(self, successor: StagedMachine, request: InspectionRequest) -> list[Finding]:
+        """A new container starts with it, because the file is applied only after the last replacement."""
+        revision = self.inspection.revision
+        if revision is None or not differ_beyond_deploy(revision.text, request.text):
+            return []
+        try:
+            found = successor.call(inspect_node, replace(request, text=revision.text)).findings
+            known = {finding.message for finding in self.inspection.findings}
+            problems = [f.message for f in found if f.severity is Severity.BLOCKER and f.message not in known]
+        except ProgramFailed as e:
+            problems = [str(e)]
+        subject = f"it starts with the running revision {revision.number}, which fails there"
+        advice = "first deploy a file that suits both containers, or stop the containers of all hosts"
+        return [Finding.blocker("new container", f"{subject}: {problem}", "", advice) for problem in problems]
 
     def inspect_unchanged(self) -> Inspection | None:
         """Check the host with the revision, the files and the container that it has now."""
@@ -161,28 +223,56 @@ class DeployedNode:
         return bool(self.machine.host.run_setup("id yrnode-router >/dev/null || { create_users; echo created; }"))
 
     def start(self) -> None:
-        self._activate()
         try:
             self._launch()
         except CommandFailed:
             # It would try for ever. A node that has run may have components, which a stop would end.
             if self.machine.container and not self.inspection.revision:
-                self.machine.container.stop()
+                self.machine.host.query(self.container.runtime.name, "stop", CURRENT)
             elif self.has_systemd and not self.inspection.revision:
                 self.machine.host.query("systemctl", "disable", "--now", UNIT)
             raise
 
     def _launch(self) -> None:
-        machine = self.machine
-        if machine.container and not machine.container.is_running:
-            machine.container.start(self._mounts, self._directories, self._own.run_dir)
-            machine.container = replace(machine.container, is_running=True)
-            machine.shell = machine.container.enter()
-        elif self.has_systemd:
-            machine.host.run("systemctl", "enable", "--now", UNIT)
-        elif not machine.container:
+        if self.machine.container:
+            self.start_container()
+            self.container.keep_replaced()
+            return
+        self._activate()
+        if self.has_systemd:
+            self.machine.host.run("systemctl", "enable", "--now", UNIT)
+        else:
             self._replace_daemon([str(COMMAND), "run", "--init"], by_systemd=False)
         self.wait_for_daemon()
+
+    def start_container(self) -> None:
+        """Run the container that the node should have. One that does not fit is stopped and set aside."""
+        self.machine = self.successor or self.machine
+        self.machine.shell = self.container.enter_running()
+        moves = self.container.moves
+        for move in (move for move in moves if move is not Move.START):
+            self.container.carry_out(move, self._own.run_dir)
+        self.machine.install()
+        self._activate()
+        if Move.START in moves:
+            self.container.carry_out(Move.START, self._own.run_dir)
+            self._wait_for_container()
+        self.wait_for_daemon()
+        self._has_new_daemon = True
+
+    def return_to_old_container(self) -> None:
+        for move in list_return_moves(self.container.read_containers()):
+            self.container.carry_out(move, self._own.run_dir)
+        self.machine = self.machine.prepare_other(self.container.enter_running())
+        self._wait_for_container()
+
+    def _wait_for_container(self) -> None:
+        deadline = time.monotonic() + DAEMON_TIMEOUT_S
+        while not self.read_status():
+            self.container.reject_exit()
+            if time.monotonic() > deadline:
+                raise CommandFailed(self._describe_silence())
+            time.sleep(POLL_PERIOD_S)
 
     def upgrade(self) -> None:
         """Replace only the daemon. If the new one does not start, the previous one runs again."""
@@ -208,9 +298,11 @@ class DeployedNode:
         machine = self.machine
         machine.host.run_setup('activate_venv "$1"', machine.homes[YRNODE])
         if machine.container:
-            script = build_host_command(machine.container.runtime, container.NAME, self._call(agent.get_python))
-            self._call(agent.write, container.COMMAND_SCRIPT, 0o755, data=script)
-        self._call(agent.link, COMMAND, container.COMMAND_SCRIPT if machine.container else INSTALLED_COMMAND)
+            script = build_host_command(self.container.runtime.name, CURRENT, self._call(agent.get_python))
+            self._call(agent.write, COMMAND_SCRIPT, 0o755, data=script)
+            if (found := self.container.found.latest) and not found.spec.number:
+                self._call(agent.write, IMAGE_FILE, PUBLIC, data=found.spec.image.encode())
+        self._call(agent.link, COMMAND, COMMAND_SCRIPT if machine.container else INSTALLED_COMMAND)
         if self.has_systemd:
             self._call(
                 agent.write,
@@ -238,5 +330,5 @@ class DeployedNode:
     def _describe_silence(self) -> str:
         log = "journalctl -u yrnode" if self.has_systemd else str(self._log)
         if found := self.machine.container:
-            log = f"{found.runtime} logs {container.NAME}"
+            log = f"{found.runtime.name} logs {CURRENT}"
         return f"yrnode does not answer; see {log} there"

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 
 from yrnode import __version__
 from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.extras.deploy.container_notes import describe_container_change, list_container_warnings
 from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.extras.deploy.node import DeployedNode
-from yrnode.extras.deploy.on_host.inspection import UsedRevision, parse_for_host
+from yrnode.extras.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy, parse_for_host
+from yrnode.extras.deploy.replacement import Replacement
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
@@ -34,10 +36,11 @@ class Plan:
     changes: list[ChangeEffectJson]
     warnings: list[str]
     pending: list[str]
+    replacement: Replacement
 
     @property
     def has_work(self) -> bool:
-        return bool(self.replaced or self.pending) or any(self.steps.values())
+        return bool(self.replaced or self.pending or self.replacement.rounds) or any(self.steps.values())
 
 
 def build_plan(site: Site, *, is_unattended: bool) -> Plan:
@@ -51,7 +54,15 @@ def build_plan(site: Site, *, is_unattended: bool) -> Plan:
     warnings = list(_list_warnings(site, versions))
     pending = list_pending_targets(next((node.status for node in site.nodes if node.status), None))
     if used is None or used.text == site.file.text:
-        return Plan(steps, site.nodes, None, [], warnings, pending)
+        return Plan(
+            steps,
+            site.nodes,
+            None,
+            [],
+            warnings,
+            pending,
+            Replacement(site, site.cluster, has_other_changes=bool(pending)),
+        )
     if used.older:
         stale = f"{site.file.path} is stale: it is revision {used.older}, and the cluster has revision {used.number}"
         if is_unattended:
@@ -70,7 +81,13 @@ def build_plan(site: Site, *, is_unattended: bool) -> Plan:
         compared = json.loads(ready[0].run_yrnode("apply", file, "--dry-run", "-o", "json"))
         changes = compared["changes"]
         warnings += [line.removeprefix("warning: ") for line in compared["warnings"] + compared["replacements"]]
-    return Plan(steps, members, used.number or 1, changes, warnings, pending)
+    has_other_changes = bool(pending) or differ_beyond_deploy(used.text, site.file.text)
+    replacement = Replacement(site, running, has_other_changes=has_other_changes)
+    if replacement.rounds and has_other_changes:
+        warnings.append(
+            "the new containers start with the running revision; the other changes are rolled out after that"
+        )
+    return Plan(steps, members, used.number or 1, changes, warnings, pending, replacement)
 
 
 def list_pending_targets(status: StatusJson | None) -> list[str]:
@@ -96,17 +113,19 @@ def _find_problems(
 
 
 def _list_steps(node: DeployedNode, version: str) -> Iterator[str]:
-    machine = node.machine
+    machine = node.successor or node.machine
     if programs := machine.list_new_programs():
         yield f"copy {', '.join(programs)}"
     if node.new_files:
         yield f"write {', '.join(path.name for path in node.new_files)}"
     if node.needs_upgrade:
         yield f"upgrade yrnode {version} to {'another build' if version == __version__ else __version__}"
+    if node.successor or node.is_interrupted:
+        yield describe_container_change(node.container)
     elif not node.is_running:
         way = "with systemd" if node.has_systemd else "in the background"
         yield f"install yrnode {__version__}"
-        yield f"start it in {machine.container.image}" if machine.container else f"start it {way}"
+        yield f"start it in {machine.container.spec.image}" if machine.container else f"start it {way}"
 
 
 def _list_warnings(site: Site, versions: dict[str, str]) -> Iterator[str]:
@@ -117,12 +136,11 @@ def _list_warnings(site: Site, versions: dict[str, str]) -> Iterator[str]:
         yield f"{shorten_names(bare)}: without systemd, yrnode does not start after a reboot; then deploy again"
     if old := [name for name, version in versions.items() if version and is_before(version, __version__)]:
         yield f"the upgrade restarts no rank, but after the last node there is no way back to {versions[old[-1]]}"
+    containers = {node.name: node.container for node in site.nodes if node.machine.container}
+    yield from format_by_node(list_container_warnings(containers, site.cluster.deploy))
     yield from format_by_node((n.name, line) for n in site.nodes if n.is_running for line in _warn_of_running_node(n))
 
 
 def _warn_of_running_node(node: DeployedNode) -> Iterator[str]:
-    found = node.machine.container
-    if found and (found.options or node.machine.supplies.image not in ("", found.image)):
-        yield f"a running container keeps its options and its image {found.image}; to change them, drain and stop it"
     for path in sorted(node.present_files & node.new_files.keys() - {CLUSTER_FILE}):
         yield f"{path} is in use, and is replaced by a file that differs"

@@ -47,7 +47,7 @@ class Site:
 
     @property
     def is_stopped(self) -> bool:
-        return not any(node.is_running for node in self.nodes)
+        return not any(node.is_running or node.is_interrupted for node in self.nodes)
 
     def leave_out(self, problems: Mapping[str, str]) -> dict[str, str]:
         """Go on without those of these nodes that the cluster can do without. Return the problems of the others."""

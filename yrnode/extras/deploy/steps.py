@@ -27,9 +27,13 @@ def install_files(site: Site, plan: Plan) -> list[Finding]:
     """Nothing starts yet. Return the findings of hosts with new users, which may be unable to read a program."""
 
     def install(node: DeployedNode) -> bool:
-        node.machine.install()
+        is_replaced = node in plan.replacement.nodes
+        # The programs of a new container are installed when the old one has stopped.
+        if node.is_running or not is_replaced:
+            node.machine.install()
         # A running node gets its file when `apply` has accepted it.
-        node.write_files(*(path for path in node.new_files if path != CLUSTER_FILE or not node.is_running))
+        keeps_file = node.is_running or is_replaced
+        node.write_files(*(path for path in node.new_files if path != CLUSTER_FILE or not keeps_file))
         site.report(f"{node.name}: files copied")
         return node.create_users()
 
@@ -44,8 +48,16 @@ def run_nodes(site: Site, plan: Plan, timeout_s: float) -> None:
         # The saved revision may be one that cannot start.
         outdated = [n for n in site.nodes if n.inspection.revision and n.inspection.revision.text != site.file.text]
         run_on_all(outdated, lambda node: node.run_yrnode("apply", "--local", "--yes"))
-    has_started = _start_nodes(site, plan.members)
-    _upgrade_nodes(site, timeout_s if has_started else min(timeout_s, HEALTH_TIMEOUT_S))
+    replacement = plan.replacement
+    has_started = _start_nodes(site, [node for node in plan.members if node not in replacement.nodes])
+    upgrade = partial(_upgrade_nodes, site, timeout_s if has_started else min(timeout_s, HEALTH_TIMEOUT_S))
+    # An upgrade is first, so that a return needs no earlier yrnode. But it needs healthy nodes.
+    if replacement.has_begun:
+        replacement.run(timeout_s)
+        upgrade()
+    else:
+        upgrade()
+        replacement.run(timeout_s)
     if plan.replaced and not site.is_stopped:
         _wait_for_etcd(plan.members)
         run_on_all(plan.members[:1], lambda node: _apply_file(site, node, plan))

@@ -9,7 +9,7 @@ from pydantic import TypeAdapter
 from pydantic_core import to_json
 
 from yrnode.extras.deploy.on_host.context_lengths import read_context_lengths
-from yrnode.extras.deploy.on_host.inspection import inspect_node
+from yrnode.extras.deploy.on_host.inspection import inspect_node, read_daemon_command
 from yrnode.extras.deploy.on_host.survey import survey_host
 from yrnode.extras.deploy.on_host.trial import collect_node, verify_node
 from yrnode.model.errors import UsageError
@@ -17,6 +17,7 @@ from yrnode.model.errors import UsageError
 FUNCTIONS: dict[str, Callable[[Any], object]] = {
     "inspect_node": inspect_node,
     "read_context_lengths": read_context_lengths,
+    "read_daemon_command": read_daemon_command,
     "survey_host": survey_host,
     "verify_node": verify_node,
     "collect_node": collect_node,

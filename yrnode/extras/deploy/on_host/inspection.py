@@ -44,6 +44,8 @@ class InspectionRequest:
     is_quick: bool
     is_draft: bool = False
     is_trial: bool = False
+    is_beside_daemon: bool = False
+    """The daemon may run in another container."""
 
 
 @dataclass(frozen=True)
@@ -73,6 +75,18 @@ def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = Fal
     return parse_cluster_file(text.encode(), name, Path(DEFAULT_FILE).parent, is_stored=is_stored).cluster
 
 
+def differ_beyond_deploy(stored_text: str, text: str) -> bool:
+    """Whether the texts differ in a key that the daemons use."""
+    stored = parse_for_host(stored_text, is_stored=True)
+    return stored.model_dump(exclude={"deploy"}) != parse_for_host(text).model_dump(exclude={"deploy"})
+
+
+def read_daemon_command(request: Path) -> list[str]:
+    """`request`: the node's state_dir. The result is empty if no daemon runs."""
+    pid = find_daemon(str(request / LOCK_FILE))
+    return psutil.Process(pid).cmdline() if pid else []
+
+
 def reject_other_host(cluster: Cluster, node: str) -> None:
     address = cluster.nodes[node].address
     if find_interface(address) is None:
@@ -88,7 +102,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         pid = find_daemon(str(state_dir / LOCK_FILE))
         daemon = psutil.Process(pid) if pid else None
     except (OSError, psutil.Error) as e:
-        if not request.is_draft:
+        if not (request.is_draft or request.is_beside_daemon):
             raise UsageError(str(e)) from None
         daemon = None
     env = read_environment(daemon, request.is_in_image)
@@ -97,7 +111,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     revision = None if request.is_draft else _read_revision(cluster, request, state_dir)
     unused_copies = _check_unused_copies(cluster, request)
     cluster = _replace_paths(use_copies(cluster, request.programs), request.files)
-    context = create_context(cluster, node, is_trial=request.is_trial)
+    context = create_context(cluster, node, is_trial=request.is_trial or request.is_beside_daemon)
     # On a running node, `apply` lets vLLM check what has changed.
     findings = check_node(context, lambda _: [], is_quick=request.is_quick or daemon is not None)
     # A daemon's host is not checked for a start, but the file may name other programs and weights than it runs.

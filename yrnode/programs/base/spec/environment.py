@@ -27,6 +27,8 @@ INHERITED = frozenset(
 INHERITED_BY_ENGINES = INHERITED | {"LD_LIBRARY_PATH", "PYTHONPATH", "LD_PRELOAD"}
 """Engines also need the paths that their container image sets."""
 ENGINE_PREFIXES = ("ASCEND_", "ATB_", "TOOLCHAIN_")
+PASSED_NAMES_VARIABLE = "YRNODE_IMAGE_VARIABLES"
+"""In a container of `yrnode deploy`, it names the variables of the image and its entry point, which engines get."""
 _SCRIPT_TIMEOUT_S = 60
 _SHELL_PREFIXES = ("BASH_FUNC_", "PS1", "LESS_TERMCAP_")
 """Variables of shell profiles that contain colours or messages."""
@@ -34,7 +36,7 @@ _SHELL_PREFIXES = ("BASH_FUNC_", "PS1", "LESS_TERMCAP_")
 
 def filter_environment(caller_env: Mapping[str, str], *, engine: bool = False) -> dict[str, str]:
     """The variables of yrnode's own environment that a component inherits."""
-    names = INHERITED_BY_ENGINES if engine else INHERITED
+    names = INHERITED_BY_ENGINES.union(caller_env.get(PASSED_NAMES_VARIABLE, "").split()) if engine else INHERITED
     prefixes = ("LC_", *ENGINE_PREFIXES) if engine else ("LC_",)
     return {name: value for name, value in caller_env.items() if name in names or name.startswith(prefixes)}
 

@@ -1,0 +1,73 @@
+"""What the plan of a deployment says about containers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from yrnode.config.deploy import Deploy
+from yrnode.extras.deploy.container import Container
+from yrnode.extras.deploy.container_state import PREVIOUS, Move, list_differences, shorten_id
+from yrnode.extras.deploy.replacement_plan import Round
+from yrnode.model.redaction import Redactor
+
+
+def describe_container_change(container: Container) -> str:
+    old = container.found.latest
+    if Move.RESTORE in container.moves:
+        return "return to the old container"
+    if old is None or not container.is_outdated:
+        return "finish the interrupted replacement of the container"
+    action = (
+        f"start the kept container {PREVIOUS} again" if Move.REVIVE in container.moves else "replace the container"
+    )
+    return f"{action} ({', '.join(map(Redactor(), list_differences(old, container.goal)))})"
+
+
+def format_rounds(rounds: Sequence[Round]) -> Iterator[str]:
+    if rounds:
+        yield "drain and replace in this order, and return to the old containers if a replica does not serve:"
+    for planned in rounds:
+        groups = f" ({', '.join(planned.groups)})" if planned.groups else ""
+        effect = f"OUTAGE: {'; '.join(planned.outages)}" if planned.outages else "no outage"
+        yield f"  {', '.join(planned.nodes)}{groups}: {effect}"
+
+
+def list_container_warnings(containers: Mapping[str, Container], keys: Deploy) -> Iterator[tuple[str, str]]:
+    """Yield pairs of a node and a warning. `containers`: by node."""
+    do_differ = len({container.spec.image_id for container in containers.values()}) > 1
+    for node, container in containers.items():
+        spec = container.spec
+        lines = [*_warn_of_new_container(container), *_warn_of_kept_container(container)]
+        if do_differ:
+            lines.append(f"the hosts have different images; {spec.image} is {shorten_id(spec.image_id)} here")
+        if not keys.image:
+            lines.append(f"the cluster file lacks the image; write deploy.image: {spec.image}")
+        if options := " ".join(map(Redactor(), spec.flag_options)):
+            lines.append(
+                f"the cluster file lacks these options; write them under deploy.container_options: {options}"
+            )
+        yield from ((node, line) for line in lines)
+
+
+def _warn_of_new_container(container: Container) -> Iterator[str]:
+    moves = container.moves
+    old = container.found.latest
+    if Move.CREATE in moves and container.environment.warning:
+        yield container.environment.warning
+    if old is None or {Move.CREATE, Move.REVIVE}.isdisjoint(moves):
+        return
+    yield f"changes inside the old container, such as patches, are not carried over; it is kept, stopped, as {PREVIOUS}"
+    if Move.CREATE in moves and (previous := container.found.previous):
+        yield f"the present {PREVIOUS} ({previous.spec.image}) is then removed; to keep it, rename it first"
+    if not old.spec.has_exact_options:
+        yield "the options of the old container were read from its settings; check that none is missing"
+
+
+def _warn_of_kept_container(container: Container) -> Iterator[str]:
+    found = container.found.active
+    if found and container.runtime.name == "podman":
+        yield from (
+            f"its container cannot start again without {path}; create that path" for path in found.lost_mounts
+        )
+    if found and not container.moves and set(container.spec.flag_options) - set(found.spec.options):
+        yield "a container of yrnode 0.3.0 gets new options only from the cluster file"

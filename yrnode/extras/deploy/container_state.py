@@ -1,0 +1,202 @@
+"""Decide which container a host should have, and how it gets there from the containers that it has. No I/O.
+
+The names of the containers are the only record of a replacement, so any later run can continue it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import Enum, auto
+from pathlib import PurePath
+
+CURRENT = "yrnode"
+REPLACED = "yrnode-replaced"
+"""The old container, until the new one serves."""
+PREVIOUS = "yrnode-previous"
+"""The old container after that. It has no restart policy."""
+NAMES = (CURRENT, REPLACED, PREVIOUS)
+_SHORT_ID = 12
+
+
+@dataclass(frozen=True)
+class ContainerRequest:
+    """What the cluster file and the command line ask for. `options` is None if the file lacks that key."""
+
+    image: str = ""
+    options: tuple[str, ...] | None = None
+    mounts: tuple[str, ...] = ()
+    flag_options: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class ContainerSpec:
+    """What a container is created from. It is stored in a label, so a new field needs a default."""
+
+    image: str
+    image_id: str
+    options: tuple[str, ...] = ()
+    """The operator's options and mounts."""
+    flag_options: tuple[str, ...] = ()
+    """Those of the options that the cluster file does not have."""
+    files: tuple[str, ...] = ()
+    """The paths that yrnode mounts read-only."""
+    directories: tuple[str, ...] = ()
+    """The paths that yrnode mounts for writing."""
+    number: int = 0
+    """Higher than that of all earlier containers of the host."""
+    has_exact_options: bool = True
+    """False if the options were derived from the container's settings."""
+
+
+@dataclass(frozen=True)
+class FoundContainer:
+    """`lost_mounts`: mounted paths that the host no longer has. `restarts`: by the runtime, since the last start."""
+
+    spec: ContainerSpec
+    is_running: bool = False
+    restarts: int = 0
+    lost_mounts: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class HostContainers:
+    current: FoundContainer | None = None
+    replaced: FoundContainer | None = None
+    previous: FoundContainer | None = None
+
+    @property
+    def latest(self) -> FoundContainer | None:
+        return self.current or self.replaced
+
+    @property
+    def active(self) -> FoundContainer | None:
+        """The current container if commands can run in it. During a replacement, it may exit again and again."""
+        if self.current is None or not self.current.is_running:
+            return None
+        is_unstable = self.replaced and (self.replaced.is_running or self.current.restarts)
+        return None if is_unstable else self.current
+
+    @property
+    def next_number(self) -> int:
+        found = filter(None, (self.current, self.replaced, self.previous))
+        return 1 + max((each.spec.number for each in found), default=0)
+
+
+@dataclass(frozen=True)
+class Goal:
+    """`spec`: for a new container. `needed`: the paths without which an existing container does not fit."""
+
+    spec: ContainerSpec
+    needed: tuple[str, ...] = ()
+
+
+class Move(Enum):
+    SET_ASIDE = auto()  # the current container becomes the replaced one
+    STOP_REPLACED = auto()
+    DISCARD = auto()  # remove the current container
+    PUT_BACK = auto()  # the current container becomes the previous one again
+    RESTORE = auto()  # the replaced container becomes the current one
+    REVIVE = auto()  # the previous container becomes the current one
+    CREATE = auto()
+    START = auto()
+
+
+def list_moves(found: HostContainers, goal: Goal) -> list[Move]:
+    """Return the moves after which a fitting container runs. The replaced one then still exists, for a return."""
+    if fits(found.current, goal):
+        if found.active:
+            return []
+        return [Move.STOP_REPLACED, Move.START] if found.replaced else [Move.START]
+    if fits(found.replaced, goal):
+        return list_return_moves(found)
+    moves = _list_clearing_moves(found)
+    can_revive = fits(found.previous, goal) and Move.PUT_BACK not in moves
+    return [*moves, Move.REVIVE if can_revive else Move.CREATE, Move.START]
+
+
+def list_return_moves(found: HostContainers) -> list[Move]:
+    """Return the moves after which the replaced container runs again."""
+    return [*_list_clearing_moves(found), Move.RESTORE, Move.START] if found.replaced else []
+
+
+def _list_clearing_moves(found: HostContainers) -> list[Move]:
+    """After these moves, no container runs, and the name of the current one is free."""
+    if found.replaced is None:
+        return [Move.SET_ASIDE, Move.STOP_REPLACED] if found.current else []
+    if found.current is None:
+        return [Move.STOP_REPLACED]
+    # A revived container may have the user's patches.
+    was_revived = found.current.spec.number < found.replaced.spec.number
+    return [Move.STOP_REPLACED, Move.PUT_BACK if was_revived else Move.DISCARD]
+
+
+def fits(found: FoundContainer | None, goal: Goal) -> bool:
+    if found is None or (found.lost_mounts and not found.is_running):
+        return False
+    old, new = found.spec, goal.spec
+    if (old.image, old.image_id) != (new.image, new.image_id) or _list_unmounted(old, goal):
+        return False
+    if old.has_exact_options:
+        return set(old.options) == set(new.options)
+    # A flag may only have another spelling, and an upgrade with the same command must replace nothing.
+    return set(new.options) <= {*old.options, *new.flag_options, *map(format_mount, old.files)}
+
+
+def list_differences(found: FoundContainer, goal: Goal) -> list[str]:
+    """Describe why a container is replaced."""
+    old, new = found.spec, goal.spec
+    lines = []
+    if old.image != new.image:
+        lines.append(f"image {old.image} -> {new.image}")
+    elif old.image_id != new.image_id:
+        lines.append(f"{new.image} now names another image, {shorten_id(new.image_id)}")
+    lines += (f"gets {option}" for option in new.options if option not in old.options)
+    lines += (f"loses {option}" for option in old.options if option not in new.options)
+    lines += (f"mounts {path}" for path in _list_unmounted(old, goal))
+    lines += (f"{path} is gone" for path in found.lost_mounts)
+    return lines
+
+
+def shorten_id(image_id: str) -> str:
+    return image_id[:_SHORT_ID]
+
+
+def _list_unmounted(spec: ContainerSpec, goal: Goal) -> list[str]:
+    writable = [*spec.directories, *list_mount_targets(spec.options)]
+    readable = [*writable, *spec.files]
+    return [
+        path for path in goal.needed if not is_below(path, writable if path in goal.spec.directories else readable)
+    ]
+
+
+def choose_options(
+    request: ContainerRequest, found: FoundContainer | None
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the options from the file, and those from flags. Earlier flags stay until a flag or the key is given."""
+    written = tuple(dict.fromkeys([*(request.options or ()), *map(format_mount, request.mounts)]))
+    given = request.flag_options
+    if found and not given and request.options is None:
+        given = found.spec.flag_options
+    targets = set(list_mount_targets(written))
+    unwritten = (option for option in given if option not in written)
+    return written, tuple(option for option in unwritten if targets.isdisjoint(list_mount_targets([option])))
+
+
+def format_mount(mount: str) -> str:
+    """Convert an entry of `deploy.mounts` to an option."""
+    source, *rest = mount.split(":")
+    target = rest.pop(0) if rest and rest[0].startswith("/") else source
+    return f"--volume={PurePath(source)}:{PurePath(target)}:{rest[0] if rest else 'ro'}"
+
+
+def list_mount_targets(options: Iterable[str]) -> list[str]:
+    """Return the paths in the container at which these options mount something."""
+    patterns = (r"--volume=[^:]+:(/[^:]*)", r"--mount=(?:.*,)?(?:target|destination|dst)=(/[^,]*)")
+    matches = (re.match(pattern, option) for option in options for pattern in patterns)
+    return [str(PurePath(match[1])) for match in matches if match]
+
+
+def is_below(path: str, directories: Iterable[str]) -> bool:
+    return any(PurePath(path).is_relative_to(directory) for directory in directories)

@@ -1,0 +1,209 @@
+"""Replace the containers of a running cluster, one replica at a time, and return if that replica does not serve."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.peers import list_peers
+from yrnode.extras.deploy import replacement_status as statuses
+from yrnode.extras.deploy.container_state import PREVIOUS
+from yrnode.extras.deploy.fleet import run_on_all
+from yrnode.extras.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
+from yrnode.extras.deploy.replacement_plan import (
+    Batch,
+    NodeChange,
+    Round,
+    Situation,
+    divide_into_batches,
+    list_unplanned_outages,
+    plan_rounds,
+)
+from yrnode.extras.deploy.shell import ProgramFailed
+from yrnode.extras.deploy.site import Site
+from yrnode.model.errors import CommandFailed, SeveralFailures
+from yrnode.model.units import format_time_span
+
+MAX_BACKOFF_S = 10.0
+_REQUEST = ("--yes", f"--reason={statuses.DRAIN_REASON}")
+
+
+class Replacement:
+    """`running`: the stored revision, with which the new containers start.
+    `has_other_changes`: a rollout follows, which may repair the groups that do not serve now."""
+
+    def __init__(self, site: Site, running: Cluster, *, has_other_changes: bool) -> None:
+        self._site = site
+        members = [node for node in site.nodes if node.name in running.nodes]
+        self._members = {node.name: node for node in members}
+        changing = [
+            n for n in members if n.is_interrupted or (n.successor and (n.is_running or n.inspection.revision))
+        ]
+        self.nodes = [] if site.is_stopped else changing
+        self._ignored = {n.name: statuses.list_unready(n.status) for n in self.nodes if not n.is_interrupted}
+        self._idle: frozenset[str] = frozenset()
+        self.rounds = self._plan(running, has_other_changes) if self.nodes else []
+
+    @property
+    def has_begun(self) -> bool:
+        return any(node.is_interrupted or not node.is_running for node in self.nodes)
+
+    def _plan(self, running: Cluster, has_other_changes: bool) -> list[Round]:
+        found = {name: node.status for name, node in self._members.items()}
+        for status in filter(None, found.values()):
+            if paused := ", ".join(status["service"]["paused"]):
+                raise CommandFailed(f"{paused} is paused, and would not start in a new container; run yrnode resume")
+        situation = statuses.build_situation(found)
+        if has_other_changes:
+            begun = situation.list_groups([n.name for n in self.nodes if n.is_interrupted or not n.is_running])
+            situation = statuses.build_situation(found, situation.groups.keys() - {*situation.ready_groups, *begun})
+        self._idle = situation.idle_groups
+        joined = [(name, *group.restart_with) for name, group in running.groups.items()]
+        if any(node.container.changes_image for node in self.nodes):
+            # Two versions of vLLM may be unable to exchange blocks.
+            joined += ((name, *list_peers(running, name)) for name in running.groups)
+        changes = [NodeChange(n.name, n.is_running, n.is_interrupted, bool(n.container.moves)) for n in self.nodes]
+        return plan_rounds(changes, situation, joined)
+
+    def run(self, timeout_s: float) -> None:
+        """Raises CommandFailed, also after a return."""
+        for planned in self.rounds:
+            names = ", ".join(planned.nodes)
+            nodes = self._select(planned.nodes)
+            if all(node.is_running and not node.is_interrupted for node in nodes):
+                try:
+                    self._wait_for_cover(planned, planned.batches)
+                except CommandFailed as e:
+                    raise CommandFailed(f"{names}: not replaced: {e}; see yrnode status, and deploy again") from None
+            try:
+                self._replace(planned, timeout_s)
+            except CommandFailed as e:
+                self._site.report(f"{names}: failed, returning to the old container")
+                raise SeveralFailures(*_list_lines(e), *self._take_back(planned, timeout_s)) from None
+            run_on_all(nodes, self._finish)
+
+    def _select(self, names: Iterable[str]) -> list[DeployedNode]:
+        return [self._members[name] for name in names]
+
+    def _replace(self, planned: Round, timeout_s: float) -> None:
+        moving = [name for batch in planned.batches for name in batch]
+        run_on_all(self._select(moving), self._drain)
+        # A node that an earlier run has replaced may have the only other router.
+        run_on_all(self._select(name for name in planned.nodes if name not in moving), self._release)
+        for position, batch in enumerate(planned.batches):
+            nodes = self._select(batch)
+            if all(node.is_running for node in nodes):
+                self._wait_for_cover(planned, planned.batches[position:])
+            run_on_all(nodes, self._exchange)
+            # Its router can then take the address from the next node. The groups wait for their last node.
+            run_on_all(nodes, self._release)
+        self._wait_until_serving(planned, timeout_s)
+
+    def _take_back(self, planned: Round, timeout_s: float) -> Iterator[str]:
+        """Yield the outcome."""
+        names = ", ".join(planned.nodes)
+        nodes = self._select(planned.nodes)
+        try:
+            begun = [node for node in nodes if node.container.can_return()]
+            changes = [NodeChange(node.name, is_running=bool(node.read_status())) for node in begun]
+            batches = divide_into_batches(changes, self._read_situation())
+            # A broken container may be unable to drain.
+            with contextlib.suppress(CommandFailed):
+                run_on_all(begun, self._drain)
+            run_on_all([node for node in nodes if node not in begun], self._release)
+            for position, batch in enumerate(batches):
+                # The new containers may be the reason why nothing covers them.
+                with contextlib.suppress(CommandFailed):
+                    if position:
+                        self._wait_for_cover(planned, batches[position:])
+                run_on_all(self._select(batch), DeployedNode.return_to_old_container)
+                run_on_all(self._select(batch), self._release)
+            self._wait_until_serving(planned, timeout_s)
+        except CommandFailed as e:
+            yield from _list_lines(e)
+            yield f"{names}: the return has failed too; see yrnode status, and deploy again"
+        else:
+            yield f"{names}: returned to the old container, which serves; the cluster file was not applied"
+        if done := [name for earlier in self.rounds[: self.rounds.index(planned)] for name in earlier.nodes]:
+            yield f"{', '.join(done)}: the new container stays; to go back there too, deploy the earlier file"
+
+    def _drain(self, node: DeployedNode) -> None:
+        status = node.read_status()
+        if status is None or node.name in status["operator_requests"]:
+            return
+        self._site.report(f"{node.name}: draining")
+        try:
+            node.run_yrnode("drain", *_REQUEST)
+        except ProgramFailed as e:
+            # As in a rollout, requests that outlast the drain do not prevent the change.
+            self._site.report(f"{node.name}: {e}")
+        # A drain records nothing on a node whose ranks do not run.
+        if (status := node.read_status()) and node.name not in status["operator_requests"]:
+            node.run_yrnode("stop", node.name, *_REQUEST)
+
+    def _exchange(self, node: DeployedNode) -> None:
+        self._site.report(f"{node.name}: replacing the container")
+        node.start_container()
+        self._site.report(f"{node.name}: yrnode runs in {node.container.spec.image}")
+
+    def _release(self, node: DeployedNode) -> None:
+        """End the drain. A stop by an operator stays."""
+        if statuses.is_drained_by_deploy(node.wait_for_daemon()):
+            try:
+                node.run_yrnode("start", node.name, *_REQUEST)
+            except ProgramFailed:
+                # The command also exits with 1 while another node of the group is drained.
+                if statuses.is_drained_by_deploy(node.wait_for_daemon()):
+                    raise
+
+    def _finish(self, node: DeployedNode) -> None:
+        kept = f"; the old container is kept as {PREVIOUS}" if node.container.keep_replaced() else ""
+        self._site.report(f"{node.name}: done{kept}")
+
+    def _read_situation(self) -> Situation:
+        return statuses.build_situation(run_on_all(self._select(self._members), DeployedNode.read_status), self._idle)
+
+    def _wait_for_cover(self, planned: Round, batches: Sequence[Batch]) -> None:
+        """Wait until other replicas, members of etcd and routers work as the plan has assumed."""
+        _wait(lambda: list_unplanned_outages(planned, batches, self._read_situation()), DAEMON_TIMEOUT_S)
+
+    def _wait_until_serving(self, planned: Round, timeout_s: float) -> None:
+        nodes = self._select(planned.nodes)
+        situation = self._read_situation()
+        groups = situation.list_groups(planned.nodes)
+        # A router may wait for the idle groups.
+        waiting = statuses.ROUTER_PARTS if situation.idle_groups and not groups else ()
+
+        def list_awaited(node: DeployedNode) -> list[str]:
+            status = node.wait_for_daemon()
+            ignored = {*self._ignored.get(node.name, ()), *waiting}
+            if failure := next(statuses.list_failures(status, groups, ignored), ""):
+                raise CommandFailed(failure)
+            return [f"{node.name}: {line}" for line in statuses.list_awaited(status, groups, ignored)]
+
+        self._site.report(f"{', '.join(planned.nodes)}: waiting for {', '.join(groups) or 'the components'}")
+        _restart_delayed_groups(nodes, groups)
+        _wait(lambda: [line for lines in run_on_all(nodes, list_awaited).values() for line in lines], timeout_s)
+
+
+def _restart_delayed_groups(nodes: Sequence[DeployedNode], names: Sequence[str]) -> None:
+    """Their failures in the other container would delay or prevent their start."""
+    groups = {name: group for node in nodes if node.status for name, group in node.status["groups"].items()}
+    for name in groups.keys() & names:
+        group = groups[name]
+        if group["state"] == "failed" or (group["state"] == "stopping" and group["backoff_s"] > MAX_BACKOFF_S):
+            nodes[0].run_yrnode("restart", name, "--drain=0s", *_REQUEST)
+
+
+def _list_lines(error: CommandFailed) -> Sequence[str]:
+    return error.lines if isinstance(error, SeveralFailures) else [str(error)]
+
+
+def _wait(list_awaited: Callable[[], list[str]], timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
+    while awaited := list_awaited():
+        if time.monotonic() > deadline:
+            raise CommandFailed(f"after {format_time_span(timeout_s)}, {awaited[0]}")
+        time.sleep(POLL_PERIOD_S)

@@ -1,0 +1,129 @@
+"""Decide in which order containers are replaced, and which outages that causes. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+NO_QUORUM = "etcd loses its quorum, so no group can restart, and the cache may fail"
+NO_ROUTER = "no other router takes the requests"
+Batch = tuple[str, ...]
+"""Nodes whose containers are down at the same time."""
+
+
+@dataclass(frozen=True)
+class Situation:
+    """The roles of the nodes, and which of them work."""
+
+    groups: Mapping[str, Collection[str]] = field(default_factory=dict)
+    """By group, its nodes."""
+    replica_sets: Sequence[Sequence[str]] = ()
+    members: frozenset[str] = frozenset()
+    """The nodes of etcd."""
+    routers: frozenset[str] = frozenset()
+    ready_groups: frozenset[str] = frozenset()
+    ready_members: frozenset[str] = frozenset()
+    ready_routers: frozenset[str] = frozenset()
+    idle_groups: frozenset[str] = frozenset()
+    """Groups that will not serve in new containers either, such as those that an operator has stopped."""
+
+    def list_groups(self, nodes: Collection[str]) -> list[str]:
+        """Return the groups of these nodes that have to serve after a replacement."""
+        found = (name for name, own in self.groups.items() if not set(own).isdisjoint(nodes))
+        return [name for name in found if name not in self.idle_groups]
+
+    def after_replacing(self, nodes: Collection[str]) -> Situation:
+        return replace(
+            self,
+            ready_groups=self.ready_groups.union(self.list_groups(nodes)),
+            ready_members=self.ready_members | self.members.intersection(nodes),
+            ready_routers=self.ready_routers | self.routers.intersection(nodes),
+        )
+
+
+@dataclass(frozen=True)
+class Round:
+    """Nodes that are drained together, and return together. `batches`: those that get another container, in order."""
+
+    nodes: tuple[str, ...]
+    batches: tuple[Batch, ...]
+    groups: tuple[str, ...]
+    outages: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class NodeChange:
+    """`has_begun`: an earlier run was interrupted here. `has_moves`: the right container does not run yet."""
+
+    name: str
+    is_running: bool = True
+    has_begun: bool = False
+    has_moves: bool = True
+
+
+def plan_rounds(changes: Sequence[NodeChange], situation: Situation, joined: Iterable[Sequence[str]]) -> list[Round]:
+    """Return one round for each replica. `joined`: the sets of groups that have to change together."""
+    # Stopped members of etcd may need each other for a quorum.
+    unfinished = {change.name for change in changes if change.has_begun or not change.is_running}
+    links = [unfinished, *map(set, situation.groups.values())]
+    links += ({node for group in groups for node in situation.groups.get(group, ())} for groups in joined)
+
+    def get_priority(nodes: list[str]) -> tuple[bool, bool, bool]:
+        """What is down anyway is first. A node without ranks cannot show that an image works, so it is last."""
+        groups = situation.list_groups(nodes)
+        return unfinished.isdisjoint(nodes), not groups, situation.ready_groups.issuperset(groups)
+
+    rounds = []
+    for nodes in sorted(_join_nodes([change.name for change in changes], links), key=get_priority):
+        batches = divide_into_batches(
+            [change for change in changes if change.name in nodes and change.has_moves], situation
+        )
+        outages = list_outages(batches, situation)
+        rounds.append(Round(tuple(nodes), batches, tuple(situation.list_groups(nodes)), tuple(outages)))
+        situation = situation.after_replacing(nodes)
+    return rounds
+
+
+def _join_nodes(nodes: Sequence[str], links: Iterable[set[str]]) -> list[list[str]]:
+    """Divide the nodes so that those of each link are in one part. Parts and nodes keep the order of the file."""
+    parts = {node: frozenset([node]) for node in nodes}
+    for link in links:
+        joined = frozenset(other for node in link for other in parts.get(node, ()))
+        parts.update(dict.fromkeys(joined, joined))
+    return [[node for node in nodes if node in part] for part in dict.fromkeys(parts.values())]
+
+
+def divide_into_batches(changes: Sequence[NodeChange], situation: Situation) -> tuple[Batch, ...]:
+    """Running members of etcd and routers change one at a time, after the other nodes. Broken ones are first."""
+    with_role = situation.members | situation.routers
+    broken = (situation.members - situation.ready_members) | (situation.routers - situation.ready_routers)
+    singles = [change.name for change in changes if change.is_running and change.name in with_role]
+    others = tuple(change.name for change in changes if change.name not in singles)
+    singles.sort(key=lambda node: node not in broken)
+    return tuple(filter(None, [others, *((node,) for node in singles)]))
+
+
+def list_outages(batches: Sequence[Batch], situation: Situation) -> list[str]:
+    """Return what fails if the groups of all these nodes stop, and the batches are then replaced in order."""
+    groups = situation.list_groups([node for batch in batches for node in batch])
+    serving = situation.ready_groups.difference(groups)
+    covered = {name for replicas in situation.replica_sets if serving.intersection(replicas) for name in replicas}
+    outages = [f"no replica serves in place of {name}" for name in groups if name not in covered]
+    # A router need not be ready while a group is missing.
+    needs_router = serving and not outages
+    for batch in batches:
+        has_quorum = 2 * len(situation.ready_members.difference(batch)) > len(situation.members)
+        if situation.members.intersection(batch) and not has_quorum:
+            outages.append(NO_QUORUM)
+        if needs_router and situation.routers.intersection(batch) and situation.ready_routers.issubset(batch):
+            outages.append(NO_ROUTER)
+        situation = situation.after_replacing(batch)
+    return list(dict.fromkeys(outages))
+
+
+def list_unplanned_outages(planned: Round, batches: Sequence[Batch], situation: Situation) -> list[str]:
+    """Return the outages of the remaining `batches` to which the operator has not agreed."""
+    agreed = set(planned.outages)
+    if agreed - {NO_QUORUM}:
+        agreed.add(NO_ROUTER)
+    return [outage for outage in list_outages(batches, situation) if outage not in agreed]

@@ -1,0 +1,57 @@
+"""The options of `docker run` that every container of a node gets. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from yrnode.extras.deploy.container_state import ContainerSpec, list_mount_targets
+
+DEVICES = (
+    "/dev/davinci[0-9]*",
+    "/dev/davinci_manager",
+    "/dev/devmm_svm",
+    "/dev/hisi_hdc",
+    "/dev/ummu",
+    "/dev/uburma",
+)
+HOST_FILES = (
+    "/usr/local/Ascend/driver",
+    "/usr/local/dcmi",
+    "/usr/local/bin/npu-smi",
+    "/usr/local/sbin/npu-smi",
+    "/etc/ascend_install.info",
+    "/etc/hccn.conf",
+    "/etc/localtime",
+)
+NO_LABELS = "--security-opt=label=disable"
+# packaging/container/yrnode-container.service has the reasons.
+DEFAULTS = {
+    "--net=host": ("--net=",),
+    "--shm-size=16g": ("--shm-size=", "--ipc=host"),
+    "--pids-limit=-1": ("--pids-limit=",),
+    "--ulimit=memlock=-1": ("--ulimit=memlock=",),
+    "--ulimit=nofile=1048576": ("--ulimit=nofile=",),
+    NO_LABELS: (NO_LABELS,),
+}
+"""Each with the beginnings of the operator's options that replace it, because a runtime may reject both together."""
+CAPABILITIES = ("SYS_NICE", "IPC_LOCK", "SYS_PTRACE", "NET_ADMIN", "NET_RAW")
+"""The last two are for keepalived."""
+
+
+def list_run_options(spec: ContainerSpec, devices: Iterable[str]) -> list[str]:
+    defaults = (own for own, others in DEFAULTS.items() if not any(each.startswith(others) for each in spec.options))
+    options = [
+        *defaults,
+        *(f"--cap-add={name}" for name in CAPABILITIES),
+        *(f"--device={device}" for device in devices),
+        *list_volumes(spec),
+        *spec.options,
+    ]
+    return list(dict.fromkeys(options))
+
+
+def list_volumes(spec: ContainerSpec) -> list[str]:
+    """Return yrnode's own mounts, except where the operator mounts something."""
+    modes = dict.fromkeys(spec.files, "ro") | dict.fromkeys(spec.directories, "rw")
+    taken = list_mount_targets(spec.options)
+    return [f"--volume={path}:{path}:{mode}" for path, mode in modes.items() if path not in taken]
