@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import getpass
+import inspect
 import json
 import re
 import shlex
@@ -40,6 +41,7 @@ class AgentConnection:
         self._outlasts_interrupt = outlasts_interrupt
         self._process: subprocess.Popen[bytes] | None = None
         self._is_closed = False
+        self._modules = {agent.__name__}
         self.user = ""
         self.address = ""
         """The host's end of the connection."""
@@ -85,7 +87,10 @@ class AgentConnection:
         data: bytes = b"",
         on_line: Callable[[str], None] | None = None,
     ) -> Any:
-        """Call a function of the agent. `data` is its last argument."""
+        """Call a function of the agent, or of a module that extends it. `data` is its last argument."""
+        if function.__module__ not in self._modules:
+            self.call(agent.load, inspect.getsource(sys.modules[function.__module__]))
+            self._modules.add(function.__module__)
         request = json.dumps([function.__name__, arguments, len(data)], default=str)
         return self._exchange(f"{request}\n".encode(), data, on_line)
 

@@ -107,9 +107,7 @@ def open_site(
 ) -> Iterator[Site]:
     """Raises HostsFailed."""
     cluster = parse_for_host(file.text, str(file.path))
-    # A machine behind a jump host may have the same private address as this one, so `ssh` counts first.
-    targets = {name: n.ssh or ("" if find_interface(n.address) else n.address) for name, n in cluster.nodes.items()}
-    machines = [StagedMachine(name, target, supplies) for name, target in targets.items()]
+    machines = [StagedMachine(name, target, supplies) for name, target in list_ssh_targets(cluster).items()]
     nodes = [DeployedNode(machine, cluster) for machine in machines]
     with tempfile.TemporaryDirectory() as scratch, connect_all(machines, needs_all=needs_all) as failures:
         certificates = Certificates(cluster, file.path.absolute().parent / "ca", Path(scratch))
@@ -120,6 +118,12 @@ def open_site(
         report(f"checking {shorten_names([node.name for node in site.nodes])}")
         site.run_or_leave_out(DeployedNode.prepare)
         yield site
+
+
+def list_ssh_targets(cluster: Cluster) -> dict[str, str]:
+    """Return the name for ssh of each node. It is empty for this machine."""
+    # A machine behind a jump host may have the same private address as this one, so `ssh` counts first.
+    return {name: n.ssh or ("" if find_interface(n.address) else n.address) for name, n in cluster.nodes.items()}
 
 
 def _choose_files(site: Site) -> None:

@@ -46,12 +46,16 @@ class AddressSettings:
 
     @property
     def table(self) -> str:
-        return f"yrnode_{_to_name(self.shared)}"
+        return get_table_name(self.shared)
 
     @property
     def router_id(self) -> int:
         """VRRP has 1 to 255."""
         return IPv4Address(self.shared).packed[-1] or 255
+
+
+def get_table_name(address: str) -> str:
+    return f"yrnode_{_to_name(address)}"
 
 
 def format_keepalived_config(settings: AddressSettings, directory: Path, repair_script: Path) -> str:

@@ -66,6 +66,11 @@ def has_address(address: str) -> bool:
     return False
 
 
+def load(source: str) -> None:
+    """Add the functions of another module."""
+    exec(source, globals())  # noqa: S102  it has the same origin as this file
+
+
 def hand_over(source: str) -> None:
     """Run a script that has stdin and stdout from now on."""
     _reply(result=None)
