@@ -11,6 +11,7 @@ from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.host_options import add_host_options, read_supplies
+from yrnode.cli.removal import add_removal_options, run_removal
 from yrnode.cli.table import print_json
 from yrnode.config.load import read_file_to_run
 from yrnode.extras.deploy import steps
@@ -37,9 +38,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_time_option(parser, "--timeout", "1h", "how long to wait until the cluster serves")
     add_host_options(parser)
+    add_removal_options(parser)
 
 
 def run(args: argparse.Namespace) -> int:
+    if args.remove or args.purge:
+        return run_removal(args)
     report = partial(print_progress, args)
     file = read_file_to_run(args.file or args.config)
     with open_site(file, read_supplies(args, file.cluster.deploy), report, needs_all=False) as site:

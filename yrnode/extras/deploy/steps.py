@@ -11,6 +11,7 @@ from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
 from yrnode.extras.deploy.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
 from yrnode.extras.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
 from yrnode.extras.deploy.plan import Plan, list_pending_targets
+from yrnode.extras.deploy.record import record_changes
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
@@ -30,7 +31,8 @@ def install_files(site: Site, plan: Plan) -> list[Finding]:
         is_replaced = node in plan.replacement.nodes
         # The programs of a new container are installed when the old one has stopped.
         if node.is_running or not is_replaced:
-            node.machine.install()
+            record_changes(site, node)
+        node.machine.install()
         # A running node gets its file when `apply` has accepted it.
         keeps_file = node.is_running or is_replaced
         node.write_files(*(path for path in node.new_files if path != CLUSTER_FILE or not keeps_file))

@@ -1,0 +1,1 @@
+"""`yrnode deploy --remove`: take away what deployments have created on the hosts."""

@@ -1,0 +1,77 @@
+"""Find the deployment on a host, and make sure that it is that of the cluster file. Nothing here changes the host."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import NodeDirectories, get_node_directories
+from yrnode.config.load import ClusterFile
+from yrnode.config.local_node import NAME_FILE
+from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.on_host import agent, undo
+from yrnode.extras.deploy.record import (
+    RECORD_FILE,
+    HostRecord,
+    identify_package,
+    load_record,
+    parse_stored_text,
+    read_file,
+)
+from yrnode.extras.deploy.shell import Shell
+from yrnode.extras.deploy.site import CLUSTER_FILE
+from yrnode.model.errors import CommandFailed
+
+
+@dataclass(frozen=True)
+class HostDeployment:
+    """`clusters`: the deployed file, and then the other ones that the node has. `package`: the installed one."""
+
+    name: str
+    host: Shell
+    record: HostRecord
+    clusters: list[Cluster]
+    package: str
+    is_local: bool
+
+    @property
+    def directories(self) -> NodeDirectories:
+        return get_node_directories(self.clusters[0], self.name)
+
+
+def find_deployment(machine: StagedMachine, file: ClusterFile) -> HostDeployment | None:
+    """The paths come from the host's own files, since the operator's may have been edited. Raises CommandFailed."""
+    name = machine.name
+    host = machine.host
+    address = file.cluster.nodes[name].address
+    if not machine.connection.call(agent.has_address, address):
+        raise CommandFailed(f"ssh leads to a host without the address {address}; correct nodes.{name}")
+    record = load_record(machine, file)
+    if record is None:
+        return None
+    deployed = parse_stored_text(record.text)
+    if deployed is None:
+        raise CommandFailed(f"this yrnode cannot read {RECORD_FILE}; use the version that has deployed the host")
+    state_dir = get_node_directories(deployed, name).state_dir if name in deployed.nodes else deployed.state_dir
+    clusters = [deployed, *_read_revisions(host, state_dir)]
+    installed = parse_stored_text(read_file(host, CLUSTER_FILE).decode(errors="replace"))
+    for cluster in filter(None, [*clusters, installed]):
+        if cluster.cluster != file.cluster.cluster:
+            raise CommandFailed(f"it belongs to cluster {cluster.cluster}; remove it with the file of that cluster")
+    saved_name = read_file(host, state_dir / NAME_FILE).decode(errors="replace").strip()
+    if name not in deployed.nodes or saved_name not in ("", name):
+        raise CommandFailed(f"it was deployed as {saved_name or 'another node'}; write that name in the file")
+    own = [cluster for cluster in clusters if name in cluster.nodes]
+    return HostDeployment(name, host, record, own, identify_package(host), is_local=not machine.target)
+
+
+def _read_revisions(host: Shell, state_dir: Path) -> Iterator[Cluster]:
+    directory = state_dir / "revisions"
+    for name in host.connection.call(undo.list_directories, directory).get(str(directory), ()):
+        with contextlib.suppress(ValueError, KeyError, TypeError):
+            if cluster := parse_stored_text(str(json.loads(read_file(host, directory / name))["text"])):
+                yield cluster
