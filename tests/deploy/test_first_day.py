@@ -8,11 +8,13 @@ import time
 import pytest
 
 from tests.docs.test_docs_first_steps import list_commands
-from tests.support.ssh_site import ADDRESS, MODEL, PROGRAMS, SshSite, copy_as_version
+from tests.support.etcd import ETCD
+from tests.support.ssh_site import ADDRESS, MODEL, SshSite, copy_as_version
 from tests.support.steady_client import SteadyClient
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(900)]
 INIT, DEPLOY, *ON_A_HOST = list_commands("docs/tutorials/several-machines.md", blocks_only=True)
+VALUES = {"/models/GLM-5.2-w4a8": MODEL, "10.0.0.100": ADDRESS, "etcd=./etcd": f"etcd={ETCD}"}
 
 
 @pytest.fixture(scope="module")
@@ -22,8 +24,10 @@ def site(installed):
             site.add_host(init)
         with site.unchanged():
             began_at = time.monotonic()
-            site.run(*shlex.split(INIT.replace("/models/GLM-5-w4a8", MODEL).replace("10.0.0.100", ADDRESS))[1:])
-        site.output = site.run(*DEPLOY.split()[1:], "--yes", "--timeout=5m", *PROGRAMS)
+            # These hosts have vLLM and the cache without a container.
+            words = shlex.split(INIT.replace("--image $IMAGE", ""))
+            site.run(*(VALUES.get(word, word) for word in words[1:]))
+        site.output = site.run(*DEPLOY.split()[1:], "--yes", "--timeout=5m")
         site.first_text = site.file.read_text()
         print(f"{site.first_text}\n{time.monotonic() - began_at:.0f} s, {len(site.first_text.splitlines())} lines")
         yield site
@@ -31,6 +35,7 @@ def site(installed):
 
 def test_two_commands(site):
     assert site.output.endswith(f"model demo at http://{ADDRESS}:8000/v1\n")
+    assert "max-model-len: 32768 tokens in replica1, " in site.output
     assert site.complete(site.output) == 4
     first = site.hosts["npu1"]
     assert first.pids().keys() == {"etcd", "worker", "rank/replica1/0", "router", "service/keepalived"}
@@ -44,7 +49,7 @@ def test_two_commands(site):
 def test_a_second_run_changes_nothing(site):
     local = {file: file.stat().st_mtime_ns for file in site.dir.rglob("*")}
     with site.unchanged():
-        assert "the hosts have this file and this yrnode" in site.run("deploy", "cluster.yaml", *PROGRAMS)
+        assert "the hosts have this file and this yrnode" in site.run("deploy", "cluster.yaml")
     assert {file: file.stat().st_mtime_ns for file in site.dir.rglob("*")} == local
 
 
