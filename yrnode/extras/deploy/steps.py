@@ -28,11 +28,11 @@ def install_files(site: Site, plan: Plan) -> list[Finding]:
     """Nothing starts yet. Return the findings of hosts with new users, which may be unable to read a program."""
 
     def install(node: DeployedNode) -> bool:
+        record_changes(site, node)
         is_replaced = node in plan.replacement.nodes
         # The programs of a new container are installed when the old one has stopped.
         if node.is_running or not is_replaced:
-            record_changes(site, node)
-        node.machine.install()
+            node.machine.install()
         # A running node gets its file when `apply` has accepted it.
         keeps_file = node.is_running or is_replaced
         node.write_files(*(path for path in node.new_files if path != CLUSTER_FILE or not keeps_file))
