@@ -15,13 +15,13 @@ from tests.simulation.revisions.cluster_files import render_file
 from tests.simulation.revisions.steps import Step
 from tests.simulation.simulated_node import SimulatedNode
 from yrnode import __version__
-from yrnode.model.action import Action
+from yrnode.model.action import AcceptRequest, Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.rendered import RenderedRevision, RevisionView
-from yrnode.model.revision import Revision, RevisionCheck, get_number
+from yrnode.model.revision import Revision, RevisionCheck, RolloutRequest, get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import ClusterVersion
 from yrnode.node.operator.apply import CONFIRM_ATTEMPTS, CONFIRM_DELAY_S
@@ -108,7 +108,15 @@ class RevisionNode(SimulatedNode):
     def _perform(self, action: Action) -> bool:
         if action.operation is ComponentOperation.STOP:
             invariants.check_stop(self.cluster, self, action)
+        is_fenced = self.name in self.state.cluster.fences
+        if isinstance(action, AcceptRequest) and is_fenced and (rollout := action.request.rollout):
+            self._record_own_request(action, rollout)
         return super()._perform(action)
+
+    def _record_own_request(self, action: AcceptRequest, rollout: RolloutRequest) -> None:
+        """A node that returns may roll out its groups, as an operator may."""
+        if action.request != self.state.cluster.operator_requests.get(action.name):
+            self.cluster.ledger.record_request(action.name, rollout)
 
     def _save_revisions(self) -> None:
         view = self.state.revisions

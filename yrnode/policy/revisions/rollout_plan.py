@@ -147,7 +147,8 @@ def find_rejection(plan: RolloutPlan, snapshot: Snapshot) -> str:
         if check.revision == revisions.current and check.is_unusable:
             # The target would stop, and without a failed start it would not return.
             return f"node {node} rejects {current}: {check.problem}"
-    for record in filter(None, (get_group_record(name, snapshot) for name in names)):
+    restarting = (name for name in names if not _can_wait_for_nodes(name, plan, snapshot))
+    for record in filter(None, (get_group_record(name, snapshot) for name in restarting)):
         for node in sorted(set(record.nodes) - snapshot.cluster.nodes.keys() - snapshot.cluster.fences.keys()):
             return f"node {node} is absent; if it is powered off, first run: yrnode fence {node} --confirm-off"
     if plan.target in revisions.targets and revisions.targets[plan.target].needs_quorum:
@@ -183,10 +184,18 @@ def _list_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
     needed: list[str] = []
     for name in (plan.target, *plan.joined):
         layout = current.layouts[name]
-        # A joined group that waits for a fenced node anyway gets the revision for its next start.
-        can_wait = layout.is_cache or (name != plan.target and list_fenced_members(name, snapshot))
-        needed += (node for node in layout.nodes if not (can_wait and node in fenced))
+        nodes = tuple(node for node in layout.nodes if not layout.is_cache or node not in fenced)
+        can_wait = _can_wait_for_nodes(name, plan, snapshot)
+        needed += (node for node in nodes if not can_wait or node in snapshot.cluster.nodes)
     return list(dict.fromkeys(needed))
+
+
+def _can_wait_for_nodes(name: str, plan: RolloutPlan, snapshot: Snapshot) -> bool:
+    """Whether a group that a fence keeps from serving gets the revision for its next start.
+
+    It does if it has to change with another group, or if a fenced node of it has returned.
+    """
+    return any(name != plan.target or node in snapshot.cluster.nodes for node in list_fenced_members(name, snapshot))
 
 
 def evaluate_checks(
