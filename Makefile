@@ -47,9 +47,9 @@ define install
 endef
 
 .PHONY: demo lint docs manual surface examples packages lock clean
-.PHONY: etcd parts systemd-python chromium
+.PHONY: etcd parts systemd-python chromium qemu
 .PHONY: test unit test-effects test-acceptance test-all test-foreign
-.PHONY: test-long test-browser first-day test-slow test-seeds test-vllm test-ascend test-versions
+.PHONY: test-long test-browser first-day test-slow test-seeds test-vllm test-ascend test-versions test-arm
 .PHONY: bench outages week soak growth
 demo: $(VENV)/.demo etcd
 	@$(VENV)/bin/yrnode demo $(or $(ARGS),--relay)
@@ -73,6 +73,10 @@ systemd-python: $(VENV)/.dev
 
 chromium:
 	-@command -v chromium >/dev/null || { apt-get -qq update && apt-get -qq -y install chromium; } >/dev/null
+
+qemu:
+	@{ command -v qemu-system-aarch64 && command -v cpio && command -v debugfs; } >/dev/null || \
+		{ apt-get -qq update && apt-get -qq -y --no-install-recommends install qemu-system-arm cpio e2fsprogs; } >/dev/null
 
 $(VENV)/.demo: packaging/requirements/local.txt pyproject.toml
 	$(call install,local)
@@ -203,6 +207,11 @@ $(VERSIONS)/etcd/.done:
 
 test-versions: $(FOR_VERSIONS)
 	$(PYTEST) -m slow tests/versions $(ARGS)
+
+# The arm64 package on an emulated machine, for releases. Needs Debian and root. PACKAGE names a .deb that is built already.
+test-arm: $(VENV)/.dev $(VENV)/.packages qemu
+	$(if $(PACKAGE),,$(PY) packaging/tools/packages.py --arch arm64 --out build/arm/dist)
+	YRNODE_ARM_PACKAGE="$(PACKAGE)" $(PYTEST) -m arm -vv --durations=0 tests/arm $(ARGS)
 
 # Other supervisors, which the benchmarks compare with yrnode.
 $(PEERS)/.done:

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from tests.ci.acceptance import SCENARIOS
 
-KINDS = ("ascend", "vllm", "slow", "long")
+KINDS = ("arm", "ascend", "vllm", "slow", "long")
 """A test without one of these marks is fast."""
 QUICK_PATHS = (
     "tests/docs",
@@ -50,6 +50,6 @@ SUITES = {
     "acceptance": (_EFFECTS, *split_by_weight(_NOT_FAST, _SCENARIOS)),
     "long": split_by_weight("long and not (slow or vllm or ascend)"),
     "slow": split_by_weight("slow", ("--ignore=tests/versions",)),
-    "all": (_QUICK, _EFFECTS, *split_by_weight(f"({_NOT_FAST}) and not foreign")),
+    "all": (_QUICK, _EFFECTS, *split_by_weight(f"({_NOT_FAST}) and not (foreign or arm)")),
     "foreign": (Run("foreign programs", "foreign", 1),),
 }

@@ -59,6 +59,9 @@ def test_workers(): pass
 @pytest.mark.foreign
 def test_trait(): pass
 
+@pytest.mark.arm
+def test_only_for_releases(): pass
+
 @pytest.mark.ascend
 @pytest.mark.parametrize("release", ["0.26.0rc1", "0.18.0"])
 def test_lab(release): pass
