@@ -24,6 +24,7 @@ nav:
       - guides/containers.md
       - guides/certificates.md
       - guides/migrating.md
+      - guides/uninstall.md
       - guides/changing.md
       - guides/replicas.md
       - guides/routers.md

@@ -55,6 +55,7 @@ SCENARIOS = {
         "node/revisions/test_service_changes.py::test_a_service_is_added_changed_moved_and_removed",
     ),
     "guides/slow.md": ("node/test_replica_findings.py::test_a_slow_replica_is_named",),
+    "guides/uninstall.md": ("deploy/test_removal.py::test_the_hosts_are_as_before",),
     "guides/upgrading.md": (
         "upgrade/test_upgrade_one_node.py::"
         f"test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache[{LAST_RELEASE}]",

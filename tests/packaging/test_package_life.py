@@ -13,9 +13,12 @@ import pytest
 import wheelhouse
 
 from tests.packaging.host import CONFIG, KINDS, SETUP, Deb, Host, Rpm
-from tests.support.etcd import PARTS
+from tests.support.cluster_file import REMOVED
+from tests.support.etcd import ETCD, PARTS
+from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.prometheus import PROMTOOL, needs_promtool
-from tests.support.waiting import scale
+from tests.support.ssh_site import VENV, SshSite
+from tests.support.waiting import scale, wait_until
 from yrnode import __version__
 from yrnode.extras.deploy.wheels import PYTHONS, hash_file
 
@@ -321,3 +324,26 @@ def test_scripts_pass_shellcheck(name: str) -> None:
         check=False,
     )
     assert done.stdout == ""
+
+
+def test_the_package_outlasts_the_removal_of_a_deployment(built: Path, kind: Deb | Rpm) -> None:
+    with SshSite(VENV / "bin/yrnode") as site:
+        host = site.add_host("systemd", bind=(built,))
+        site.write_file({"bin": {"etcd": str(ETCD)}, "etcd": REMOVED, "router": REMOVED})
+        host.run("rm", "-f", "/var/lib/man-db/auto-update")
+        host.run(*kind.install(package(built, kind, __version__)), timeout=180)
+        host.write(CONFIG, site.file.read_text())
+        host.sh("echo '# of another version' >>/usr/lib/systemd/system/yrnode.service; systemctl daemon-reload")
+        before = take_inventory(host)
+        host.systemctl("start", "yrnode")
+        wait_until(lambda: host.status().get("ready"), 120)
+        assert "has nothing that yrnode deploy has created" in site.deploy("--remove", "--purge")
+
+        # That deletes the environment of the package.
+        assert "npu1: upgraded" in site.deploy()
+        site.deploy("--remove", "--purge")
+        changed = {path for path in list_changes(host, before) if not path.startswith("/usr/lib/yrnode/venv")}
+        # The package's service had created them.
+        assert changed == {"/var/lib/yrnode", "/var/log/yrnode"}
+        assert re.fullmatch(rf"{__version__}-\w{{6}}", host.run("ls", "/usr/lib/yrnode/venvs"))
+        assert host.run("yrnode", "--version") == f"yrnode {__version__}"

@@ -44,7 +44,9 @@ def run_removal(args: argparse.Namespace) -> int:
         if len(left_out) == len(machines):
             raise HostsFailed(left_out.items())
         removals = _plan_removals([m for m in machines if m.name not in left_out], file, purge=args.purge)
-        warnings = format_by_node((name, f"is left out: {reason}") for name, reason in left_out.items())
+        warnings = format_by_node((name, f"left out: {reason}") for name, reason in left_out.items())
+        if untouched := sorted({m.name for m in machines} - {r.name for r in removals} - left_out.keys()):
+            print_progress(args, f"{shorten_names(untouched)}: has nothing that yrnode deploy has created")
         warnings += list_warnings(removals, [machine.name for machine in machines])
         print_progress(args, *(f"warning: {line}" for line in warnings), *_format_plan(file, removals))
         if any(removal.steps for removal in removals) and not args.dry_run:
@@ -52,6 +54,7 @@ def run_removal(args: argparse.Namespace) -> int:
             remove_from_hosts(removals, args.timeout, lambda line: print_progress(args, line))
     result: DeploymentJson = {
         "steps": {removal.name: removal.steps for removal in removals},
+        "rounds": [],
         "changes": [],
         "warnings": warnings,
         "left_out": left_out,

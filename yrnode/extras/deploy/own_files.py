@@ -43,7 +43,7 @@ VERSIONS = OwnEntries(INSTALL_DIR / "venvs", rf"\d.*-{_DIGEST}", is_own_director
 PROGRAM_LINKS = OwnEntries(PROGRAMS_DIR, "|".join(PROGRAMS), is_own_directory=True)
 INSTALLATION = (
     PROGRAM_LINKS,
-    OwnEntries(PROGRAMS_DIR.parent, f"({'|'.join(PROGRAMS)})-{_DIGEST}|replaced(\\.new)?", is_own_directory=True),
+    OwnEntries(PROGRAMS_DIR.parent, f"({'|'.join(PROGRAMS)})-{_DIGEST}|replaced", is_own_directory=True),
     OwnEntries(INSTALL_DIR, r"in-container|image|\.venv\.new", is_own_directory=True),
     VERSIONS,
 )

@@ -19,6 +19,8 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names
 from yrnode.programs.router.address_files import get_table_name
 
+_MAX_FULL_PATHS = 3
+
 
 class HostRemoval:
     """`purge`: also remove the stored data, the logs, and the users that own them."""
@@ -50,8 +52,7 @@ class HostRemoval:
     def _list_kept(self) -> Iterator[str]:
         if not self._purge:
             own = self.deployment.directories
-            data = self._host.list_existing(own.state_dir, own.etcd_data_dir, own.log_dir)
-            yield from (f"{text}, unless you pass --purge" for text in format_paths(set(map(Path, data))))
+            yield f"without --purge: the stored data in {own.state_dir}, etcd's data, and the logs in {own.log_dir}"
         if self.deployment.package:
             yield "the package yrnode; remove it with dpkg or rpm"
         yield from format_paths(self._files.kept)
@@ -157,4 +158,7 @@ def format_paths(paths: Collection[Path]) -> Iterator[str]:
     """Return one text for each parent directory. A path below another one is left out."""
     highest = sorted(path for path in paths if not any(parent in paths for parent in path.parents))
     for parent, names in group_pairs((path.parent, path.name) for path in highest).items():
-        yield str(parent / names[0]) if len(names) == 1 else f"in {parent}: {', '.join(names)}"
+        if len(names) > _MAX_FULL_PATHS:
+            yield f"in {parent}: {', '.join(names)}"
+        else:
+            yield ", ".join(str(parent / name) for name in names)

@@ -1,0 +1,153 @@
+"""What `deploy --remove` leaves alone. The hosts have the files of a deployment without a record, and no daemon."""
+
+import json
+import re
+
+import pytest
+
+from tests.support.commands import call_yrnode
+from tests.support.host_inventory import list_changes, take_inventory
+from tests.support.images import IMAGE, add_podman, needs_podman
+from tests.support.pages import ROOT
+from tests.support.ssh_site import VENV, SshSite
+from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.extras.deploy.own_files import INSTALLATION, list_data_entries
+
+STATE = "/var/lib/yrnode"
+VERSION = "venvs/0.3.0-0123456789ab"
+TEXT = """cluster: prod
+nodes: {n0: {address: 127.0.0.1}}
+groups: {serve: {ranks: {n0: 1}, model: demo}}
+"""
+
+
+def is_own(path):
+    directory, _, name = path.rpartition("/")
+    known = [*INSTALLATION, *list_data_entries(parse_for_host(TEXT), "n0")]
+    return any(entries.matches(name) for entries in known if str(entries.directory) == directory)
+
+
+@pytest.mark.parametrize(
+    ("directory", "own", "foreign"),
+    [
+        (STATE, "events.jsonl.1", "events.jsonl.bak"),
+        (STATE, ".revisions.json.new", "new.yaml"),
+        (STATE, "answers.json.unreadable-2", "my-answers.json"),
+        (STATE, "rank-old.group-0.1", "rank-notes"),
+        (STATE, "service-keepalived", "service-notes"),
+        (STATE, "etcd.drill-1", "etcd.moved-1"),
+        (f"{STATE}/etcd", "member.aside-1", "member.backup"),
+        ("/var/log/yrnode", "rank-serve-0.standby.log.3", "rank-serve-0.log.20261231"),
+        ("/usr/lib/yrnode", "in-container", "setup"),
+        ("/usr/lib/yrnode/venvs", "0.4.0-0123456789ab", "0.4.0-abc123"),
+    ],
+)
+def test_which_names_are_ours(directory, own, foreign):
+    assert is_own(f"{directory}/{own}")
+    assert not is_own(f"{directory}/{foreign}")
+
+
+def test_each_file_that_the_daemon_saves_is_known():
+    source = "\n".join(file.read_text() for file in ROOT.glob("yrnode/**/*.py"))
+    values = dict(re.findall(r'(?m)^(\w+_FILE) = "([^"]+)"', source))
+    names = {values[name] for name in re.findall(r"(?:state_dir|self\._dir) / (?:\w+\.)?(\w+_FILE)", source)}
+    assert len(names) > 10
+    assert [name for name in names if not is_own(f"{STATE}/{name}")] == []
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        (["--purge"], "--purge needs --remove"),
+        (["--remove", "--node=n7"], "has only the nodes n0"),
+        (["--remove", "--node="], "--node"),
+    ],
+)
+def test_wrong_options(tmp_path, monkeypatch, words, problem):
+    monkeypatch.delattr("yrnode.cli.removal.connect_all")
+    monkeypatch.delattr("yrnode.cli.deploy.open_site")
+    (tmp_path / "cluster.yaml").write_text(TEXT)
+    done = call_yrnode("deploy", str(tmp_path / "cluster.yaml"), *words)
+    assert done.returncode == 2
+    assert problem in done.stderr
+
+
+@pytest.fixture
+def site():
+    with SshSite(VENV / "bin/yrnode") as created:
+        yield created
+
+
+def write_deployed_files(site, name):
+    host = site.hosts[name]
+    host.write("/etc/yrnode/cluster.yaml", site.file.read_text())
+    host.write(f"/usr/lib/yrnode/{VERSION}/bin/yrnode", "")
+    host.write(f"{STATE}/node-name", name)
+    host.sh(f"ln -s {VERSION} /usr/lib/yrnode/venv; ln -s /usr/lib/yrnode/venv/bin/yrnode /usr/bin")
+
+
+@pytest.mark.long
+def test_what_the_user_owns_stays(site):
+    host = site.add_host()
+    site.write_file({"groups.on-npu1.model": f"{STATE}/worker/model", "etcd.data_dir": "/srv/etcd"})
+    for path in (
+        f"{STATE}/worker/model/config.json",
+        f"{STATE}/rank-on-npu1-0/.cache/model.safetensors",
+        "/etc/yrnode/certs/node.key",
+        "/srv/edited/events.jsonl",
+        "/srv/etcd/member/wal",
+        "/usr/lib/yrnode/programs/bin/nft",
+    ):
+        host.write(path, "own")
+    host.write("/srv/etcd/yrnode.json", json.dumps({"cluster": "other", "node": "npu1"}))
+    host.sh(f"cd {STATE}; mkdir -p router/disk; mount --bind /srv/edited router/disk; ln -s /srv/edited relay")
+    host.sh("useradd --system yrnode-router")
+    before = take_inventory(host)
+    write_deployed_files(site, "npu1")
+    host.sh(f"mkdir {STATE}/rank-old-0; ln -s /models /srv/edited {STATE}/rank-old-0")
+    site.change({"state_dir": "/srv/edited", "deploy": {"programs": {"etcd": "./gone"}}})
+    assert f"in {STATE}: rank-on-npu1-0, relay, router, worker" in site.deploy("--remove", "--purge")
+    assert list_changes(host, before) == set()
+
+
+@pytest.mark.long
+def test_only_the_named_cluster_and_node_are_removed(site):
+    hosts = site.add_host(), site.add_host()
+    site.write_file()
+    empty = [take_inventory(host) for host in hosts]
+    for name, host in site.hosts.items():
+        write_deployed_files(site, name)
+        host.sh("nft 'add table ip yrnode_10_77_0_100; add chain ip yrnode_10_77_0_100 translate'")
+    deployed = [take_inventory(host) for host in hosts]
+    for changes, problem in (
+        ({"cluster": "test"}, "it belongs to cluster prod"),
+        ({"nodes.npu1.ssh": "npu2", "nodes.npu2.ssh": "npu1"}, "ssh leads to a host without the address"),
+        ({"nodes.npu1.address": "10.77.0.2", "nodes.npu2.address": "10.77.0.1"}, "npu1: it was deployed as npu2"),
+    ):
+        site.write_file(changes)
+        assert problem in site.deploy("--remove", "--purge", code=1)
+    assert list_changes(hosts[0], deployed[0]) == set()
+
+    site.write_file({"nodes.npu1.ssh": "admin@npu1"})
+    assert "npu2: not contacted" in site.deploy("--remove", "--purge", "--node=npu1")
+    assert list_changes(hosts[0], empty[0]) == set()
+    assert list_changes(hosts[1], deployed[1]) == set()
+
+    site.write_file({"nodes.npu1.ssh": "guest@npu1"})
+    assert "npu1: nothing was removed there" in site.deploy("--remove", "--purge", code=1)
+    assert list_changes(hosts[1], empty[1]) == set()
+
+
+@pytest.mark.long
+@needs_podman
+def test_kept_containers_go_too(site):
+    host = add_podman(site.add_host())
+    site.write_file()
+    host.run("podman", "create", "--name=yrnode-replaced", "--net=host", IMAGE, "env")
+    before = take_inventory(host)
+    write_deployed_files(site, "npu1")
+    host.write_program("/usr/lib/yrnode/in-container", "exec podman exec yrnode")
+    for name in ("yrnode", "yrnode-previous"):
+        host.run("podman", "create", f"--name={name}", "--net=host", f"--label=yrnode.image={IMAGE}", IMAGE, "env")
+    site.deploy("--remove", "--purge")
+    assert list_changes(host, before) == set()
