@@ -1,66 +1,94 @@
-"""`--image` with a real podman, and an image that has Python and the fake vLLM, but no yrnode."""
-
-import os
-import shutil
-import sys
+"""Images are rolled out with a real podman, and taken back. They have Python and the fake vLLM, but no yrnode."""
 
 import pytest
 
-from tests.support.etcd import ETCD
-from tests.support.pages import ROOT
-from tests.support.ssh_site import ADDRESS, MODEL, PARTS, ROUTER, VENV, copy_as_version
+from bench.week.client import Client
+from bench.week.record import Outcome
+from tests.support.cluster_file import REMOVED
+from tests.support.images import BROKEN_IMAGE, IMAGE, LIMITS, NEW_IMAGE, add_podman, build_image, needs_podman
+from tests.support.releases import VERSION_0_3_0, build_release
+from tests.support.ssh_site import ADDRESS, MODEL
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(1200),
-    pytest.mark.skipif(not (shutil.which("podman") and shutil.which("runc")), reason="needs podman and runc"),
-]
-PYTHON = os.path.realpath(sys.executable)
-LIBRARY = os.path.dirname(os.__file__)
-BUILD = f"""
-mkdir -p /var/lib/containers; mount -t tmpfs tmpfs /var/lib/containers
-rm /usr/local/bin/keepalived /usr/local/bin/nft
-cp -an {PARTS}/lib/*-linux-gnu /usr/lib; ldconfig
-cp {PARTS}/sbin/keepalived {PARTS}/sbin/nft {ETCD} /usr/local/bin
-mknod /dev/davinci_manager c 1 3
-mkdir -p /tmp/image; cd /tmp/image; mkdir -p etc tmp usr/local/bin usr/lib usr/lib64
-ln -s usr/bin usr/lib usr/lib64 .
-programs="{PYTHON} $(for name in sh env sed tail uname dirname readlink; do echo /usr/bin/$name; done)"
-libraries=$(ldd $programs {LIBRARY}/lib-dynload/*.so | sed -n 's|.*[[:space:]]\\(/[^ ]*\\) (0x.*|\\1|p')
-of_wheels=$(for name in dl gcc_s pthread rt stdc++ util; do echo /lib/*-linux-gnu/lib$name.so.?; done)
-for file in $programs $libraries $of_wheels; do install -D $file .$file; done
-tar -c --exclude=site-packages --exclude=test --exclude='*.opt-?.pyc' --exclude='config-3*' {LIBRARY} | tar -x
-packages=.{LIBRARY}/site-packages
-ln -s {PYTHON} usr/local/bin/python3; echo root:x:0:0::/root:/bin/sh >etc/passwd
-{sys.executable} -m pip install -q --no-index --find-links {VENV}/wheels -t $packages \
-    aiohttp psutil prometheus-client
-mkdir $packages/fake; cp {ROOT}/yrnode/extras/fake_vllm/*.py $packages/fake
-sed -i s/yrnode.extras.fake_vllm/fake/ $packages/fake/*.py
-printf '#!{PYTHON}\\nimport sys, fake.leader\\nsys.exit(fake.leader.main(sys.argv[1:]))' >usr/local/bin/vllm
-chmod +x usr/local/bin/vllm
-tar -c . | podman import --change 'ENV PATH=/usr/local/bin:/usr/bin' --change 'ENV OMP_NUM_THREADS=1' - serving
-"""
-LIMITS = ("--ulimit=nofile=4096", "--ulimit=nproc=4096", "--ulimit=memlock=65536")
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_podman]
+ENTRY_POINT = r'ENTRYPOINT ["sh", "-c", "export OF_ENTRY=$RELEASE; exec \"$@\"", "--"]'
+NO_WORK = "the hosts have this file and this yrnode"
 
 
-def test_an_unchanged_image(site, tmp_path):
-    flags = "--runtime runc --storage-driver vfs --cgroup-manager cgroupfs --events-backend none"
-    for _ in range(2):
-        host = site.add_host()
-        host.write_program("/usr/local/bin/podman", f'exec /usr/bin/podman {flags} "$@"')
-        host.sh(BUILD)
-    options = "--image=serving", ROUTER, *(f"--container-option={option}" for option in LIMITS)
-    output = site.run("init", "--hosts=npu1,npu2", "--model", MODEL, "--address", ADDRESS, *options)
-    assert "this cannot be mounted, so it needs an image of your own" in output
-    assert "OMP_NUM_THREADS: 1" in site.file.read_text()
-    assert site.complete(site.deploy(*options)) == 4
-    assert host.sh("podman exec yrnode sh -c 'echo /dev/davinci*'") == "/dev/davinci_manager"
-    with site.unchanged():
+def list_containers(host):
+    """By name: the image, whether it runs, and the restart policy."""
+    template = (
+        '{{.Name}} {{index .Config.Labels "yrnode.image"}} {{.State.Running}} {{.HostConfig.RestartPolicy.Name}}'
+    )
+    lines = host.sh(f"podman inspect --format '{template}' $(podman ps -aq)").splitlines()
+    return dict(line.split(maxsplit=1) for line in lines)
+
+
+def read_rank_variables(host):
+    pid = next(pid for name, pid in host.pids().items() if name.startswith("rank/"))
+    return set(host.run("podman", "exec", "yrnode", "cat", f"/proc/{pid}/environ").split("\0"))
+
+
+def test_a_broken_and_a_good_image_lose_no_request(site):
+    hosts = [add_podman(site.add_host()) for _ in range(3)]
+    # One replica has both routers and the majority of etcd.
+    groups = {
+        "pair": {"ranks": {"npu1": 1, "npu2": 1}, "model": MODEL},
+        "one": {"ranks": {"npu3": 1}, "model": MODEL},
+    }
+    layout = {"groups": groups, "router.groups": list(groups), "router.nodes": ["npu1", "npu2"]}
+    site.write_file({**layout, "deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
+    site.deploy()
+    hosts[0].sh("podman exec yrnode sh -c 'echo mine >/patch'")
+    untouched = hosts[2].pids()
+
+    with Client(site.desk, f"http://{ADDRESS}:8000", MODEL, waits=True) as client:
+        site.change({"deploy.image": BROKEN_IMAGE})
+        output = site.deploy(code=1)
+        assert "npu1, npu2 (pair): no outage" in output
+        assert "such as patches, are not carried over" in output
+        assert "this image is broken" in output
+        assert "returned to the old container, which serves" in output
+        assert list(map(list_containers, hosts)) == [{"yrnode": f"{IMAGE} true always"}] * 3
+        assert hosts[0].sh("podman exec yrnode cat /patch") == "mine"
+        assert (hosts[2].pids(), hosts[2].status()["config"]["revision"]) == (untouched, 1)
+
+        site.change({"deploy.image": NEW_IMAGE})
+        site.deploy(kill_at="npu2: replacing the container")
+        assert hosts[2].status()["config"]["images"].items() >= {("npu1", NEW_IMAGE), ("npu3", IMAGE)}
+        site.deploy(kill_at="npu3: yrnode runs in")
         site.deploy()
 
-    host.run("podman", "stop", "yrnode")
-    assert site.complete(site.deploy(*options)) == 4
+    print(f"{len(client.requests)} requests")
+    assert {(request.outcome, request.error) for request in client.requests} == {(Outcome.ANSWERED, "")}
+    expected = {"yrnode": f"{NEW_IMAGE} true always", "yrnode-previous": f"{IMAGE} false no"}
+    assert list(map(list_containers, hosts)) == [expected] * 3
+    assert hosts[0].status()["operator_requests"] == {}
+    with site.unchanged():
+        assert NO_WORK in site.deploy()
 
+
+def test_a_container_of_the_last_release_keeps_its_options(site):
+    host = add_podman(site.add_host())
+    host.sh(f"mkdir /templates; echo chat >/templates/file; cp -r {MODEL} /models/next")
+    build_image(host, "entry:1", ENTRY_POINT)
+    site.write_file({"router": REMOVED})
+    flags = [f"--image={IMAGE}", *(f"--container-option={word}" for word in (*LIMITS, "-v", "/templates:/t:ro"))]
+    site.deploy(*flags, program=build_release(VERSION_0_3_0) / "yrnode")
+    host.sh("podman exec yrnode sh -c 'echo mine >/patch'")
     before = host.pids()
-    site.deploy(program=copy_as_version(site.program, "9.0.0", tmp_path))
-    assert (host.status()["version"], host.pids()) == ("9.0.0", before)
+    assert "upgrade yrnode 0.3.0" in site.deploy(*flags)
+    assert (host.pids(), host.status()["config"]["images"]) == (before, {"npu1": IMAGE})
+
+    first_file = site.read_file()
+    site.change({"deploy": {"image": "entry:1"}, "groups.on-npu1.model": "/models/next"})
+    output = site.deploy()
+    assert "OUTAGE: no replica serves in place of on-npu1; etcd loses its quorum" in output
+    assert f"image {IMAGE} -> entry:1, mounts /models/next)" in output
+    assert site.complete(output) == 4
+    assert host.sh("podman exec yrnode sh -c 'cat /t/file; echo /dev/davinci*'") == "chat\n/dev/davinci_manager"
+    assert read_rank_variables(host) >= {"OF_ENTRY=1", "OMP_NUM_THREADS=1"}
+
+    site.file.write_text(str(first_file.changed({"deploy": {"image": IMAGE}})))
+    host.run("podman", "stop", "yrnode")
+    assert site.complete(site.deploy()) == 4
+    assert host.sh("podman exec yrnode cat /patch") == "mine"

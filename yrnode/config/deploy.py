@@ -13,6 +13,8 @@ IMAGE_NAME = re.compile(r"\w[\w./:@-]*", re.ASCII)
 PYTHON_PATH = re.compile(r"[\w/][\w./+-]*")
 _MOUNT = re.compile(r"/[^:]*(:/[^:]*)?(:r[ow](,\w+)*)?")
 _LONG_NAMES = {"-v": "--volume", "-e": "--env", "-d": "--detach", "--network": "--net"}
+_SEVERAL_OPTIONS = re.compile(r"(?!-e|--env|--label|--health-cmd)-.*\s--?[A-Za-z]")
+"""The values of the exceptions are free text."""
 _RESERVED_OPTIONS = ("--name", "--restart", "--entrypoint", "--rm", "--detach")
 
 
@@ -20,6 +22,8 @@ def normalize_options(words: Iterable[str]) -> tuple[str, ...]:
     """Write each option of `docker run` as one word, so that options can be compared. Raises ValueError."""
     options: list[str] = []
     for word in words:
+        if _SEVERAL_OPTIONS.match(word):
+            raise ValueError(f'"{word}" has several options; write each one by itself')
         if re.match(r"--?[A-Za-z]", word):
             name, *value = re.split(r"=|\s+", word, maxsplit=1)
             name = _LONG_NAMES.get(name, name)

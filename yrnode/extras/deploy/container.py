@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
 from pathlib import Path
 
 from yrnode.config.own_image import IMAGE_VARIABLE
@@ -56,13 +55,14 @@ class NodePaths:
     """Files that the deployment will write."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class Container:
     """`found`: the containers of the host at the beginning of this run."""
 
     runtime: Runtime
     found: HostContainers
     goal: Goal
+    _environment: ImageEnvironment | None = None
 
     @property
     def spec(self) -> ContainerSpec:
@@ -81,9 +81,12 @@ class Container:
         found = filter(None, (self.found.current, self.found.replaced))
         return any(each.spec.image_id != self.spec.image_id for each in found)
 
-    @cached_property
+    @property
     def environment(self) -> ImageEnvironment:
-        return read_image_environment(self.runtime, self._select_existing())
+        # Before Python 3.12, `cached_property` would let all hosts wait for one lock.
+        if self._environment is None:
+            self._environment = read_image_environment(self.runtime, self._select_existing())
+        return self._environment
 
     def enter_running(self) -> Shell:
         return Shell(self.runtime.host.connection, (self.runtime.name, "exec", CURRENT, "env"))

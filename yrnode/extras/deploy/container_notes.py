@@ -56,7 +56,7 @@ def _warn_of_new_container(container: Container) -> Iterator[str]:
         yield container.environment.warning
     if old is None or {Move.CREATE, Move.REVIVE}.isdisjoint(moves):
         return
-    yield f"changes inside the old container, such as patches, are not carried over; it is kept, stopped, as {PREVIOUS}"
+    yield f"changes inside the old container, such as patches, are not carried over; it is kept as {PREVIOUS}"
     if Move.CREATE in moves and (previous := container.found.previous):
         yield f"the present {PREVIOUS} ({previous.spec.image}) is then removed; to keep it, rename it first"
     if not old.spec.has_exact_options:

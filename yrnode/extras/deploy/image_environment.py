@@ -58,7 +58,7 @@ def format_variables(plain: Mapping[str, str], entered: Mapping[str, str]) -> li
 
 def _read_variables(runtime: Runtime, spec: ContainerSpec, *command: str) -> dict[str, str]:
     """The container has no NPU and no network, because an entry point may start a server of its own."""
-    options = [f"--name={_NAME}", f"--label={LABEL}={spec.image}", "--net=none", NO_LABELS]
+    options = [f"--name={_NAME}", f"--label={LABEL}={spec.image}", "--net=none", "--pids-limit=-1", NO_LABELS]
     options += list_volumes(replace(spec, directories=()))
     options += (option for option in spec.options if option.startswith(_USED_OPTIONS))
     runtime.remove(_NAME)

@@ -176,6 +176,8 @@ def _describe_other(change: ConfigChange, compared: str, snapshot: Snapshot) -> 
             return "takes effect now; a stricter limit when the check has passed with it"
         case ["services", _, "needed_by"]:
             return "takes effect now; a service that has never been ready delays no restart"
+        case ["deploy", *_]:
+            return "takes effect with yrnode deploy"
         case ["spares", *_]:
             return "takes effect now"
     return _DECLARED_EFFECTS.get(change.effect)

@@ -1,0 +1,113 @@
+"""The order in which containers are replaced, its outages, and when a new container has failed.
+
+A node is a letter, and the name of a group consists of its nodes.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from yrnode.extras.deploy.replacement_plan import (
+    NO_QUORUM,
+    NO_ROUTER,
+    NodeChange,
+    Situation,
+    list_unplanned_outages,
+    plan_rounds,
+)
+from yrnode.extras.deploy.replacement_status import list_awaited, list_failures
+
+
+def create_situation(groups="a b c", members="abc", routers="abc", down="", idle=""):
+    """`|` separates the sets of replicas."""
+    sets = [part.split() for part in groups.split("|")]
+    names = [name for part in sets for name in part]
+    ready = {name for name in names if set(name).isdisjoint(down + idle)}
+    members, routers = set(members), set(routers)
+    working = ready, members - set(down), routers - set(down)
+    return Situation({name: list(name) for name in names}, sets, members, routers, *working, set(idle.split()))
+
+
+def summarize(planned):
+    words = {NO_QUORUM: "quorum", NO_ROUTER: "router"}
+    outages = (f" !{words.get(outage) or outage.split()[-1]}" for outage in planned.outages)
+    return ">".join(map("".join, planned.batches)) + "".join(outages)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "cluster", "joined", "rounds"),
+    [
+        ("abc", {}, "", "a, b, c"),
+        ("abc", {"members": "a"}, "", "a !quorum, b, c"),
+        ("abc", {"members": "ab"}, "", "a !quorum, b !quorum, c"),
+        ("abc", {"members": "", "routers": "b"}, "", "a, b !router, c"),
+        ("abc", {"groups": "ab c", "routers": "ab"}, "", "a>b, c"),
+        ("abcde", {"groups": "abcde"}, "", "de>a>b>c !abcde"),
+        ("abc", {"groups": "ab bc"}, "", "a>b>c !ab !bc"),
+        ("ac", {"groups": "ab bc"}, "", "a, c"),
+        ("abc", {"groups": "a b | c"}, "", "a, b, c !c"),
+        ("abc", {"groups": "b c"}, "", "b, c, a"),
+        ("abcd", {"groups": "a b | c d"}, "", "a, b, c, d"),
+        ("abcd", {"groups": "a b | c d"}, "acd bcd", "d>a>b>c !a !b !c !d"),
+        ("abc", {"down": "c"}, "", "c, a, b"),
+        ("abc", {"groups": "ab c", "down": "b"}, "", "b>a, c"),
+        ("ab", {"down": "c", "idle": "c"}, "", "a !quorum, b !quorum"),
+        ("abc", {"idle": "a b"}, "", "c !c, a, b"),
+        ("aBC", {"down": "bc"}, "", "bc !quorum, a"),
+    ],
+)
+def test_rounds(nodes, cluster, joined, rounds):
+    """The container of a capital letter does not run."""
+    changes = [NodeChange(node.lower(), is_running=node.islower()) for node in nodes]
+    assert ", ".join(map(summarize, plan_rounds(changes, create_situation(**cluster), joined.split()))) == rounds
+
+
+def test_an_interrupted_round_is_finished_first():
+    changes = [NodeChange("a"), NodeChange("b", has_begun=True, has_moves=False), NodeChange("c")]
+    first, _ = plan_rounds(changes, create_situation("a bc"), ())
+    assert (first.nodes, first.batches, first.outages) == (("b", "c"), (("c",),), ())
+
+
+@pytest.mark.parametrize(
+    ("changes", "outages"),
+    [
+        ({"ready_groups": {"c"}}, []),
+        ({"ready_groups": {"a"}}, ["no replica serves in place of a"]),
+        ({"ready_members": {"a", "b"}}, [NO_QUORUM]),
+        ({"ready_routers": {"a"}}, [NO_ROUTER]),
+    ],
+)
+def test_a_failure_since_the_plan_holds_the_round_back(changes, outages):
+    [planned] = plan_rounds([NodeChange("a")], create_situation(), ())
+    assert list_unplanned_outages(planned, planned.batches, replace(create_situation(), **changes)) == outages
+
+
+@pytest.mark.parametrize(
+    ("group", "state", "failures", "problem", "outcome"),
+    [
+        ("g", "ready", 0, "", "serves"),
+        ("g", "starting", 0, "", "waits"),
+        ("g", "starting", 1, "", "fails"),
+        ("idle", "starting", 1, "", "serves"),
+        (None, "backoff", 2, "", "waits"),
+        (None, "backoff", 3, "", "fails"),
+        ("g", "ready", 0, "wrong-answers 10", "fails"),
+        ("g", "cleaning", 0, "device-busy 09", "waits"),
+        ("g", "cleaning", 0, "device-busy 05", "fails"),
+    ],
+)
+def test_when_a_new_container_has_failed(group, state, failures, problem, outcome):
+    kind, _, minute = problem.partition(" ")
+    failure = {"reason": "exited", "message": "exited", "detail": ""} if failures else None
+    component = {"group": group, "state": state, "failures": failures, "last_failure": failure}
+    shown = {"node": "a", "component": "c", "kind": kind, "text": kind, "since": f"2026-01-01T00:{minute}:00.000Z"}
+    status = {
+        "node": "a",
+        "at": "2026-01-01T00:10:00.000Z",
+        "components": {"c": {**component, "should_run": True, "checks": {}, "reason": ""}},
+        "groups": {group: {"state": "running", "failures": failures}},
+        "cluster_groups": {},
+        "problems": [shown] if problem else [],
+    }
+    assert any(list_failures(status, ["g"], ())) == (outcome == "fails")
+    assert outcome == "fails" or any(list_awaited(status, ["g"], ())) == (outcome == "waits")
