@@ -130,6 +130,12 @@ def test_where_the_length_is_not_auto(has_auto, words, length):
     assert cluster.groups["replica1"].args.get("max-model-len") == length
 
 
+def test_a_pasted_connector_replaces_the_store():
+    connector = {"kv_connector": "UCMConnector", "kv_role": "kv_both"}
+    group = recommend(1, words=f"--kv-transfer-config '{json.dumps(connector)}'").groups["replica1"]
+    assert (group.args["kv-transfer-config"], group.kv_connector.ascend_store) == (connector, None)
+
+
 def test_only_missing_flags_are_named():
     notes = " ".join(advise_flags(recommend(1, words="--tool-call-parser glm47").groups["replica1"].args))
     assert re.findall(r"--([\w-]+)", notes) == ["enable-auto-tool-choice", "reasoning-parser", "trust-remote-code"]

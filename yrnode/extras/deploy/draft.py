@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from yrnode.config.cluster import Cluster
 from yrnode.config.validation import RESERVED_NAMES
 from yrnode.extras.deploy.findings import compare_inspections, merge_findings
 from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
@@ -22,6 +23,7 @@ from yrnode.extras.deploy.recommendation import (
     write_recommendation,
 )
 from yrnode.extras.deploy.shape import choose_shape
+from yrnode.model.errors import UsageError
 from yrnode.model.text import sanitize_text
 from yrnode.programs.base.preflight.finding import Finding, Severity
 
@@ -64,7 +66,7 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
         raise HostsFailed((name, f"{survey.missing_weights}; {advice}") for name, survey in active.items())
     shape = choose_shape(list(active.values()), choices.line)
     write = partial(write_recommendation, nodes, surveys, choices, shape)
-    group = parse_for_host(write(""), "the new cluster file").groups["replica1"]
+    group = _parse_draft(write("")).groups["replica1"]
     notes = [f"tensor_parallel is {shape.tensor_parallel} ({shape.note})", *choices.line.notes]
     notes += advise_flags(group.args)
     if connector := describe_own_connector(choices.line):
@@ -102,8 +104,17 @@ def _survey_machine(machine: StagedMachine, choices: Choices) -> Survey:
     )
 
 
+def _parse_draft(text: str) -> Cluster:
+    """Raises UsageError without the number of a line, because there is no file to correct."""
+    try:
+        return parse_for_host(text, "draft")
+    except UsageError as e:
+        problem = re.sub(r"^draft:\d+: ", "", e.lines[0])
+        raise UsageError(f"the options and flags give no valid file: {problem}") from None
+
+
 def _find_blockers(machines: Sequence[StagedMachine], text: str) -> list[Finding]:
-    parse_for_host(text, "the new cluster file")
+    _parse_draft(text)
     # The certificates do not exist yet.
     text = re.sub(r"(?m)^  tls: .*\n", "", text)
 

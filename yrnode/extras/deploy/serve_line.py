@@ -9,13 +9,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from yrnode.config.doubtful_values import is_broken_json
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import EXECUTOR_FLAG, PARALLEL_FLAGS
 from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.ports import LAST_PORT
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.extras.importer.addresses import NIC_VARIABLES
 from yrnode.extras.importer.flags import ParsedFlags, format_flag, format_flag_value, parse_number
-from yrnode.extras.importer.kv_connectors import find_role
+from yrnode.extras.importer.kv_connectors import find_role, parse_json_mapping, pop_removed_module
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
 from yrnode.extras.importer.model.started_process import StartedProcess, find_serve_arguments
 from yrnode.extras.importer.vllm import DEVICES, parse_devices
@@ -83,7 +84,7 @@ def read_serve_line(words: Sequence[str]) -> ServeLine:
     notes += (f"{name} is given twice; as in vLLM, the last value counts" for name in flags.repeated)
     return ServeLine(
         model=model,
-        args={name: format_flag_value(value) for name, value in flags.items()},
+        args=_format_args(flags),
         env=env,
         tensor_parallel=tensor,
         data_parallel=data,
@@ -148,6 +149,15 @@ def _parse_flags(argv: tuple[str, ...]) -> ParsedFlags:
     if find_role(flags) != "both":
         raise UsageError("--kv-transfer-config is for prefill or decode alone; use --example, or yrnode import")
     return flags
+
+
+def _format_args(flags: ParsedFlags) -> dict[str, Any]:
+    """JSON stays as it is written, except for the connector, which the cluster file takes only as a mapping."""
+    args: dict[str, Any] = {name: format_flag_value(value) for name, value in flags.items()}
+    if connector := parse_json_mapping(str(flags.get(KV_TRANSFER_KEY))):
+        pop_removed_module(connector)
+        args[KV_TRANSFER_KEY] = connector
+    return args
 
 
 def _pop_count(flags: ParsedFlags, name: str, lowest: int = 1) -> int:
