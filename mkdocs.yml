@@ -26,6 +26,7 @@ nav:
       - guides/migrating.md
       - guides/uninstall.md
       - guides/changing.md
+      - guides/new-image.md
       - guides/replicas.md
       - guides/routers.md
       - guides/prefill-decode.md

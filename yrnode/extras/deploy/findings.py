@@ -20,8 +20,9 @@ from yrnode.programs.vllm.preflight import yuanrong_backend
 MAX_DIFFERENCES = 5
 """Of one node. A wrong model has hundreds."""
 _SOURCES = {
-    "bin.etcd": "get 3.5.3 or later for {machine} from github.com/etcd-io/etcd, and pass --program etcd=FILE",
-    "bin.vllm_router": "run {download}, and pass --program vllm-router=DIR",
+    "bin.etcd": "get 3.5.3 or later for {machine} from github.com/etcd-io/etcd, "
+    "and name it as deploy.programs.etcd, or with --program etcd=FILE",
+    "bin.vllm_router": "run {download}, and name DIR as deploy.programs.vllm-router, or with --program vllm-router=DIR",
     "bin.keepalived": "install the distribution's package keepalived on the host",
     "bin.nft": "install the distribution's package nftables on the host",
     "bin.dscli": "pip install openyuanrong-datasystem beside vLLM, or write datasystem: false",
