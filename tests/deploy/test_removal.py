@@ -19,7 +19,7 @@ def test_the_hosts_are_as_before(site):
     service, bare = hosts = site.add_host("systemd"), site.add_host()
     site.write_file({"nodes.npu2.state_dir": "/srv/a b/state", "nodes.npu2.log_dir": "/var/log"})
     bare.write("/etc/yrnode/cluster.yaml", "cluster: prod")
-    bare.sh("ln -s /bin/true /usr/bin/yrnode; nft add table ip own; echo own >/var/log/worker.log")
+    bare.sh("ln -s /opt/own/yrnode /usr/bin/yrnode; nft add table ip own; echo own >/var/log/worker.log")
     before = [take_inventory(host) for host in hosts]
     assert site.complete(site.deploy(WITH_ETCD)) == 4
     for directory in BESIDE_OURS:

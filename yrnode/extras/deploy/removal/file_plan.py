@@ -114,6 +114,9 @@ def _find_emptied(
 ) -> tuple[list[Path], set[Path]]:
     """Return the directories that become empty, and the entries for which the others stay."""
     listings = deployment.host.connection.call(undo.list_directories, *directories)
+    if listings.get(str(INSTALL_DIR)) == [_STAGE.name]:
+        # It exists only for this connection.
+        del listings[str(INSTALL_DIR)]
     gone = {*removed, _STAGE}
     emptied: list[Path] = []
     others: set[Path] = set()
