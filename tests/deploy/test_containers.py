@@ -15,7 +15,7 @@ from yrnode.extras.deploy.container_state import NAMES, ContainerRequest, Move, 
 from yrnode.extras.deploy.shell import Shell
 from yrnode.model.errors import CommandFailed
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300), needs_podman]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), needs_podman]
 
 
 @pytest.fixture

@@ -22,7 +22,8 @@ MAX_DIFFERENCES = 5
 _SOURCES = {
     "bin.etcd": "get 3.5.3 or later for {machine} from github.com/etcd-io/etcd, "
     "and name it as deploy.programs.etcd, or with --program etcd=FILE",
-    "bin.vllm_router": "run {download}, and name DIR as deploy.programs.vllm-router, or with --program vllm-router=DIR",
+    "bin.vllm_router": "run {download}, "
+    "and name DIR as deploy.programs.vllm-router, or with --program vllm-router=DIR",
     "bin.keepalived": "install the distribution's package keepalived on the host",
     "bin.nft": "install the distribution's package nftables on the host",
     "bin.dscli": "pip install openyuanrong-datasystem beside vLLM, or write datasystem: false",

@@ -69,6 +69,9 @@ class Replacement:
 
     def run(self, timeout_s: float) -> None:
         """Raises CommandFailed, also after a return."""
+        # The plan could not see the drain of a node whose container was stopped.
+        started = [node for node in self._members.values() if node.machine.container and not node.is_running]
+        run_on_all([node for node in started if node not in self.nodes], self._release)
         for planned in self.rounds:
             names = ", ".join(planned.nodes)
             nodes = self._select(planned.nodes)
