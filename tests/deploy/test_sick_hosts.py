@@ -59,6 +59,8 @@ def create_site(status, /, **of_c):
         (inspect(FEW_NPUS), inspect(FEW_NPUS), {}, "warning"),
         (inspect(NO_MODEL), inspect(NO_MODEL), {}, "warning"),
         (inspect(driver="24"), inspect(driver="24"), {}, "warning"),
+        (inspect(FEW_NPUS), inspect(FEW_NPUS), {"successor": object()}, "warning"),
+        (inspect(NO_MODEL), inspect(NO_MODEL), {"successor": object()}, "blocker"),
         (inspect(), inspect(FEW_NPUS), {}, "blocker"),
         (inspect(NO_MODEL), inspect(NO_NEW_MODEL), {}, "blocker"),
         (inspect(), inspect(driver="24"), {}, "blocker"),

@@ -27,7 +27,7 @@ Facts = Mapping[str, Mapping[str, str]]
 def check_site(site: Site, *, allows_differences: bool) -> list[Finding]:
     """Return the blockers and warnings of the hosts that remain in the site. Raises HostsFailed."""
     site.run_or_leave_out(site.inspect_host)
-    site.leave_out({node.name: found[0].line for node in site.nodes if (found := _list_blockers(node))})
+    site.leave_out({node.name: blockers[0].line for node in site.nodes if (blockers := _list_blockers(node))})
     if not allows_differences and node_differences.NAME not in site.cluster.warn_only:
         site.leave_out(dict(find_odd_nodes(_collect_facts(site))))
     facts = _collect_facts(site)
@@ -74,6 +74,9 @@ def _reduce_findings(node: DeployedNode, before: Inspection | None) -> list[Find
     """Make warnings of the blockers that the host also has without the change."""
     known = {(finding.name, finding.message) for finding in before.findings} if before else set()
     old = [finding for finding in _list_blockers(node) if (finding.name, finding.message) in known]
+    if node.successor:
+        # Neither the new container nor the old one could start again.
+        old = [finding for finding in old if not finding.blocks_start]
     return [finding.as_warning(NOT_CAUSED) if finding in old else finding for finding in node.inspection.findings]
 
 
