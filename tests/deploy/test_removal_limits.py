@@ -33,7 +33,8 @@ def is_own(path):
         (STATE, "events.jsonl.1", "events.jsonl.bak"),
         (STATE, ".revisions.json.new", "new.yaml"),
         (STATE, "answers.json.unreadable-2", "my-answers.json"),
-        (STATE, "rank-old.group-0.1", "rank-notes"),
+        (STATE, "rank-serve-0.1", "rank-serve-0.backup-20261231"),
+        ("/var/log/yrnode", "rank-serve-10.log", "rank-serve-0-crash-1231.log"),
         (STATE, "service-keepalived", "service-notes"),
         (STATE, "etcd.drill-1", "etcd.moved-1"),
         (f"{STATE}/etcd", "member.aside-1", "member.backup"),
@@ -104,7 +105,7 @@ def test_what_the_user_owns_stays(site):
     host.sh("useradd --system yrnode-router")
     before = take_inventory(host)
     write_deployed_files(site, "npu1")
-    host.sh(f"mkdir {STATE}/rank-old-0; ln -s /models /srv/edited {STATE}/rank-old-0")
+    host.sh(f"mkdir {STATE}/rank-on-npu1-1; ln -s /models /srv/edited {STATE}/rank-on-npu1-1")
     site.change({"state_dir": "/srv/edited", "deploy": {"programs": {"etcd": "./gone"}}})
     assert f"in {STATE}: rank-on-npu1-0, relay, router, worker" in site.deploy("--remove", "--purge")
     assert list_changes(host, before) == set()
@@ -113,7 +114,8 @@ def test_what_the_user_owns_stays(site):
 @pytest.mark.long
 def test_only_the_named_cluster_and_node_are_removed(site):
     hosts = site.add_host(), site.add_host()
-    site.write_file()
+    site.write_file({"restarts": {"compile_dir": "/srv/shared"}})
+    hosts[0].write("/srv/shared/uid-0/kernel", "in use on npu2")
     empty = [take_inventory(host) for host in hosts]
     for name, host in site.hosts.items():
         write_deployed_files(site, name)
@@ -129,13 +131,23 @@ def test_only_the_named_cluster_and_node_are_removed(site):
     assert list_changes(hosts[0], deployed[0]) == set()
 
     site.write_file({"nodes.npu1.ssh": "admin@npu1"})
-    assert "npu2: not contacted" in site.deploy("--remove", "--purge", "--node=npu1")
+    assert "npu1: npu2 may go on running without it" in site.deploy("--remove", "--purge", "--node=npu1")
     assert list_changes(hosts[0], empty[0]) == set()
     assert list_changes(hosts[1], deployed[1]) == set()
 
     site.write_file({"nodes.npu1.ssh": "guest@npu1"})
     assert "npu1: nothing was removed there" in site.deploy("--remove", "--purge", code=1)
     assert list_changes(hosts[1], empty[1]) == set()
+
+
+@pytest.mark.long
+def test_an_operator_on_a_node_keeps_the_cluster_file(site):
+    host = site.add_host()
+    site.write_file()
+    before = take_inventory(host)
+    write_deployed_files(site, "npu1")
+    host.run(str(site.program), "deploy", "--remove", "--purge", "--yes")
+    assert list_changes(host, before) == {"/etc/yrnode", "/etc/yrnode/cluster.yaml"}
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from yrnode.extras.deploy.bundles import Bundles
 from yrnode.extras.deploy.fleet import HostsFailed, connect_all, format_by_node, run_on_all
 from yrnode.extras.deploy.machine import StagedMachine, Supplies
 from yrnode.extras.deploy.removal.deployment import find_deployment
-from yrnode.extras.deploy.removal.host_removal import HostRemoval, list_warnings, remove_from_hosts
+from yrnode.extras.deploy.removal.host_removal import HostRemoval, remove_from_hosts
 from yrnode.extras.deploy.site import list_ssh_targets
 from yrnode.model.errors import SeveralFailures, UsageError
 from yrnode.model.text import shorten_names
@@ -47,7 +47,7 @@ def run_removal(args: argparse.Namespace) -> int:
         warnings = format_by_node((name, f"left out: {reason}") for name, reason in left_out.items())
         if untouched := sorted({m.name for m in machines} - {r.name for r in removals} - left_out.keys()):
             print_progress(args, f"{shorten_names(untouched)}: has nothing that yrnode deploy has created")
-        warnings += list_warnings(removals, [machine.name for machine in machines])
+        warnings += format_by_node((r.name, line) for r in removals if r.steps for line in r.list_warnings())
         print_progress(args, *(f"warning: {line}" for line in warnings), *_format_plan(file, removals))
         if any(removal.steps for removal in removals) and not args.dry_run:
             require_confirmation(args, "deploy", "Remove, with all stored data?" if args.purge else "Remove?")
@@ -79,7 +79,7 @@ def _list_machines(file: ClusterFile, args: argparse.Namespace) -> list[StagedMa
 def _plan_removals(machines: Sequence[StagedMachine], file: ClusterFile, *, purge: bool) -> list[HostRemoval]:
     def plan(machine: StagedMachine) -> HostRemoval | None:
         deployment = find_deployment(machine, file)
-        return HostRemoval(deployment, purge=purge) if deployment else None
+        return HostRemoval(deployment, [m.name for m in machines], purge=purge) if deployment else None
 
     try:
         return list(filter(None, run_on_all(machines, plan).values()))

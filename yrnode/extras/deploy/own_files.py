@@ -76,7 +76,8 @@ def _match_components(cluster: Cluster) -> str:
     """Return a pattern for their names in paths. It lacks etcd, whose directory may have the user's backups."""
     services = [KEEPALIVED, *(name_service(key, service.part_of) for key, service in cluster.services.items())]
     names = (re.escape(name.replace("/", "-")) for name in services)
-    return "|".join([r"worker|router|relay|rank-.+-\d+(\.\d+)?(\.standby)?", *names])
+    ranks = (rf"rank-{re.escape(group)}-\d+(\.\d\d?)?(\.standby)?" for group in cluster.groups)
+    return "|".join(["worker", "router", "relay", *ranks, *names])
 
 
 def find_own_paths(connection: AgentConnection, wanted: Iterable[OwnEntries]) -> list[Path]:

@@ -108,8 +108,7 @@ def _infer_record(machine: StagedMachine, file: ClusterFile) -> HostRecord:
     if cluster is None or machine.name not in cluster.nodes:
         text = file.text
         cluster = parse_for_host(text)
-    is_operators_directory = not machine.target and file.path.resolve().parent == CLUSTER_FILE.parent.resolve()
-    files = [] if is_operators_directory else [CLUSTER_FILE, *_find_copies(host, file)]
+    files = [CLUSTER_FILE, *_find_copies(host, file)]
     directories = [
         *list_node_directories(cluster, machine.name),
         *_UNIT_DIRECTORIES,

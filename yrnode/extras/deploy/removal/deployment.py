@@ -11,7 +11,8 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import NodeDirectories, get_node_directories
 from yrnode.config.load import ClusterFile
-from yrnode.config.local_node import NAME_FILE
+from yrnode.config.local_node import NAME_FILE, find_interface
+from yrnode.extras.deploy.files import list_named_files
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host import agent, undo
 from yrnode.extras.deploy.record import (
@@ -29,14 +30,17 @@ from yrnode.model.errors import CommandFailed
 
 @dataclass(frozen=True)
 class HostDeployment:
-    """`clusters`: the deployed file, and then the other ones that the node has. `package`: the installed one."""
+    """What deployments have left on one host."""
 
     name: str
     host: Shell
     record: HostRecord
     clusters: list[Cluster]
+    """The deployed file, and then the node's revisions."""
     package: str
+    """Identifies the installed .deb or .rpm."""
     is_local: bool
+    """The host may be the operator's machine."""
 
     @property
     def directories(self) -> NodeDirectories:
@@ -65,8 +69,13 @@ def find_deployment(machine: StagedMachine, file: ClusterFile) -> HostDeployment
     saved_name = read_file(host, state_dir / NAME_FILE).decode(errors="replace").strip()
     if name not in deployed.nodes or saved_name not in ("", name):
         raise CommandFailed(f"it was deployed as {saved_name or 'another node'}; write that name in the file")
+    is_local = find_interface(address) is not None
+    if is_local and file.path.resolve().parent == CLUSTER_FILE.parent.resolve():
+        # The operator works with these files now, and may have no other copy.
+        for path in (CLUSTER_FILE, *dict(list_named_files(file.cluster))):
+            record.files.pop(path, None)
     own = [cluster for cluster in clusters if name in cluster.nodes]
-    return HostDeployment(name, host, record, own, identify_package(host), is_local=not machine.target)
+    return HostDeployment(name, host, record, own, identify_package(host), is_local)
 
 
 def _read_revisions(host: Shell, state_dir: Path) -> Iterator[Cluster]:

@@ -35,7 +35,8 @@ class FilePlan:
     """What is not yrnode's, but in one of its directories."""
 
 
-def plan_files(deployment: HostDeployment, *, purge: bool) -> FilePlan:
+def plan_files(deployment: HostDeployment, *, purge: bool, has_peers: bool) -> FilePlan:
+    """`has_peers`: other nodes may go on running, with the same directory of compiled files."""
     connection = deployment.host.connection
     name = deployment.name
     data = [entries for cluster in deployment.clusters for entries in own_files.list_data_entries(cluster, name)]
@@ -45,8 +46,9 @@ def plan_files(deployment: HostDeployment, *, purge: bool) -> FilePlan:
     links = own_files.find_own_paths(connection, [own_files.PROGRAM_LINKS])
     spared = deployment.record.foreign | {path for path in links if not _is_own_link(deployment, path)}
     if purge:
-        foreign_etcd = set(_find_foreign_etcd(deployment))
-        wanted += (entries for entries in data if entries.directory not in foreign_etcd)
+        shared = (cluster.restarts.compile_dir for cluster in deployment.clusters if has_peers)
+        in_use = {*shared, *_find_foreign_etcd(deployment)}
+        wanted += (entries for entries in data if entries.directory not in in_use)
     else:
         # One directory may be both run_dir and state_dir.
         spared.update(own_files.find_own_paths(connection, data))

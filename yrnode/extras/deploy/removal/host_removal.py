@@ -23,15 +23,19 @@ _MAX_FULL_PATHS = 3
 
 
 class HostRemoval:
-    """`purge`: also remove the stored data, the logs, and the users that own them."""
+    """Plans and carries out the removal from one host.
 
-    def __init__(self, deployment: HostDeployment, *, purge: bool) -> None:
+    `reached`: all nodes of this run. `purge`: also remove the stored data, the logs, and the users that own them.
+    """
+
+    def __init__(self, deployment: HostDeployment, reached: Collection[str], *, purge: bool) -> None:
         self.name = deployment.name
         self.deployment = deployment
         self._host = deployment.host
         self._call = deployment.host.connection.call
         self._purge = purge
-        self._files = plan_files(deployment, purge=purge)
+        self._peers = [name for name in deployment.clusters[0].nodes if name not in reached]
+        self._files = plan_files(deployment, purge=purge, has_peers=bool(self._peers))
         self.steps = list(self._list_steps())
         self.kept = list(self._list_kept())
 
@@ -56,6 +60,15 @@ class HostRemoval:
         if self.deployment.package:
             yield "the package yrnode; remove it with dpkg or rpm"
         yield from format_paths(self._files.kept)
+
+    def list_warnings(self) -> Iterator[str]:
+        if self._peers:
+            effect = "if it still has ranks, a router or etcd, that can cause an outage or a loss of the quorum"
+            yield f"{shorten_names(self._peers)} may go on running without it; {effect}"
+        if self._purge and self.deployment.package:
+            yield "--purge also removes the data that the package's yrnode has stored"
+        if self.deployment.clusters[0].etcd.external:
+            yield "the cluster's keys in the external etcd stay"
 
     def _list_units(self) -> list[str]:
         units = set(self.deployment.record.units)
@@ -102,7 +115,7 @@ class HostRemoval:
 
     def _remove_files(self) -> None:
         # The daemon has written and removed files since the plan was shown.
-        self._files = plan_files(self.deployment, purge=self._purge)
+        self._files = plan_files(self.deployment, purge=self._purge, has_peers=bool(self._peers))
         for path, original in self._files.restored.items():
             self._call(undo.restore_file, path, original)
         self._call(undo.remove_paths, *self._files.removed)
@@ -143,15 +156,6 @@ def remove_from_hosts(removals: Sequence[HostRemoval], timeout_s: float, report:
     # After a failure elsewhere, the next run needs this machine's yrnode and cluster file.
     run_on_all([removal for removal in removals if not removal.deployment.is_local], remove)
     run_on_all([removal for removal in removals if removal.deployment.is_local], remove)
-
-
-def list_warnings(removals: Sequence[HostRemoval], chosen: Collection[str]) -> Iterator[str]:
-    """`chosen`: the nodes that the operator has named."""
-    clusters = [removal.deployment.clusters[0] for removal in removals if removal.steps]
-    if others := sorted({name for cluster in clusters for name in cluster.nodes if name not in chosen}):
-        yield f"{shorten_names(others)}: not contacted; for a node that still runs, a removed one is a lost machine"
-    if any(cluster.etcd.external for cluster in clusters):
-        yield "the cluster's keys in the external etcd stay"
 
 
 def format_paths(paths: Collection[Path]) -> Iterator[str]:
