@@ -30,11 +30,10 @@ def read_rank_variables(host):
 
 def test_a_broken_and_a_good_image_lose_no_request(site):
     hosts = [add_podman(site.add_host()) for _ in range(3)]
+    # Streams then overlap, so each drain has some.
+    slow = {"model": MODEL, "args": {"fake-token-time": 0.03}}
     # One replica has both routers and the majority of etcd.
-    groups = {
-        "pair": {"ranks": {"npu1": 1, "npu2": 1}, "model": MODEL},
-        "one": {"ranks": {"npu3": 1}, "model": MODEL},
-    }
+    groups = {"pair": {"ranks": {"npu1": 1, "npu2": 1}, **slow}, "one": {"ranks": {"npu3": 1}, **slow}}
     layout = {"groups": groups, "router.groups": list(groups), "router.nodes": ["npu1", "npu2"]}
     site.write_file({**layout, "deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
     site.deploy()

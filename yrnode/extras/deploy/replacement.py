@@ -92,7 +92,9 @@ class Replacement:
 
     def _replace(self, planned: Round, timeout_s: float) -> None:
         moving = [name for batch in planned.batches for name in batch]
-        run_on_all(self._select(moving), self._drain)
+        # Two routers that are drained at the same moment would each leave their requests to the other.
+        for batch in planned.batches:
+            run_on_all(self._select(batch), self._drain)
         # A node that an earlier run has replaced may have the only other router.
         run_on_all(self._select(name for name in planned.nodes if name not in moving), self._release)
         for position, batch in enumerate(planned.batches):
@@ -112,9 +114,10 @@ class Replacement:
             begun = [node for node in nodes if node.container.can_return()]
             changes = [NodeChange(node.name, is_running=bool(node.read_status())) for node in begun]
             batches = divide_into_batches(changes, self._read_situation())
-            # A broken container may be unable to drain.
-            with contextlib.suppress(CommandFailed):
-                run_on_all(begun, self._drain)
+            for batch in batches:
+                # A broken container may be unable to drain.
+                with contextlib.suppress(CommandFailed):
+                    run_on_all(self._select(batch), self._drain)
             run_on_all([node for node in nodes if node not in begun], self._release)
             for position, batch in enumerate(batches):
                 # The new containers may be the reason why nothing covers them.
