@@ -47,7 +47,7 @@ define install
 endef
 
 .PHONY: demo lint docs manual surface examples packages lock clean
-.PHONY: etcd parts systemd-python chromium qemu
+.PHONY: etcd parts systemd-python chromium podman qemu
 .PHONY: test unit test-effects test-acceptance test-all test-foreign
 .PHONY: test-long test-browser first-day test-slow test-seeds test-vllm test-ascend test-versions test-arm
 .PHONY: bench outages week soak growth
@@ -73,6 +73,10 @@ systemd-python: $(VENV)/.dev
 
 chromium:
 	-@command -v chromium >/dev/null || { apt-get -qq update && apt-get -qq -y install chromium; } >/dev/null
+
+podman:
+	-@{ command -v podman && command -v runc; } >/dev/null || \
+		{ apt-get -qq update && apt-get -qq -y install podman runc; } >/dev/null
 
 qemu:
 	@{ command -v qemu-system-aarch64 && command -v cpio && command -v debugfs; } >/dev/null || \
@@ -133,11 +137,11 @@ $(VENV)/router-wheels/.done: | $(VENV)/.dev
 	@touch $@
 
 # The tests of effects, and the scenarios of tests/ci/acceptance.py.
-test-acceptance: $(FOR_SLOW) $(FOR_LABS) chromium $(NEWEST_LAB)
+test-acceptance: $(FOR_SLOW) $(FOR_LABS) chromium podman $(NEWEST_LAB)
 	@$(WITH_ROUTER) $(SUITE) acceptance --no-skips $(ARGS)
 
 # Continues after an interruption or a failure. Remove .test-all.jsonl to begin again.
-test-all: lint $(FOR_SLOW) $(FOR_LABS) $(FOR_VERSIONS) chromium $(VLLM)/env.sh $(LABS)
+test-all: lint $(FOR_SLOW) $(FOR_LABS) $(FOR_VERSIONS) chromium podman $(VLLM)/env.sh $(LABS)
 	@$(WITH_ROUTER) $(WITH_VLLM) $(SUITE) all --results=.test-all.jsonl $(ARGS)
 
 # How pinned foreign programs behave, and repetitions on older releases of vllm-ascend. It continues like test-all.

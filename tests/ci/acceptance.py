@@ -34,7 +34,7 @@ SCENARIOS = {
     "guides/migrating.md": (
         "health/test_imported_kinds.py::test_the_master_starts_before_its_rank_and_again_after_an_exit",
     ),
-    "guides/new-image.md": ("deploy/test_container_state.py", "deploy/test_replacement_plan.py"),
+    "guides/new-image.md": ("deploy/test_image.py::test_one_host_returns_from_a_broken_image_and_takes_a_good_one",),
     "guides/nodes.md": ("node/test_drain.py::test_pending_requests_are_finished_before_the_node_stops",),
     "guides/notifications.md": (
         "node/test_notifications.py::test_one_node_follows_apply_shows_failures_and_hides_secrets",

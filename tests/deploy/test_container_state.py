@@ -45,20 +45,25 @@ def running(found, **changes):
         ((running(NEW), OLD), NEW, ""),
         ((running(NEW), running(OLD)), NEW, "STOP_REPLACED START"),
         ((running(NEW, restarts=3), OLD), NEW, "STOP_REPLACED START"),
-        ((running(NEW), OLD), OLD, "STOP_REPLACED DISCARD RESTORE START"),
+        ((running(NEW), OLD), OLD, "STOP_REPLACED DISCARD USE_REPLACED START"),
         ((running(NEW), OLD), OLDEST, "STOP_REPLACED DISCARD CREATE START"),
-        ((running(NEW), None, OLD), OLD, "SET_ASIDE STOP_REPLACED REVIVE START"),
-        ((running(OLD), NEW), NEW, "STOP_REPLACED PUT_BACK RESTORE START"),
+        ((running(NEW), None, OLD), OLD, "SET_ASIDE STOP_REPLACED USE_PREVIOUS START"),
+        ((running(OLD), NEW), NEW, "STOP_REPLACED KEEP_AS_PREVIOUS USE_REPLACED START"),
     ],
 )
 def test_moves(found, wanted, moves):
     assert [move.name for move in states.list_moves(HostContainers(*found), Goal(wanted.spec))] == moves.split()
 
 
+def test_a_missing_path_does_not_cost_the_kept_container():
+    found = HostContainers(running(NEW), None, replace(OLD, lost_mounts=("/m",)))
+    assert [states.list_revival_obstacles(found, Goal(each.spec)) for each in (OLD, NEW, OLDEST)] == [("/m",), (), ()]
+
+
 def simulate(host, goal, count=None):
     current, replaced, previous = host.current, host.replaced, host.previous
     for move in states.list_moves(host, goal)[:count]:
-        if move in (Move.RESTORE, Move.REVIVE, Move.CREATE):
+        if move in (Move.USE_REPLACED, Move.USE_PREVIOUS, Move.CREATE):
             assert current is None
         match move:
             case Move.SET_ASIDE:
@@ -68,11 +73,11 @@ def simulate(host, goal, count=None):
                 replaced = replace(replaced, is_running=False)
             case Move.DISCARD:
                 current = None
-            case Move.PUT_BACK:
+            case Move.KEEP_AS_PREVIOUS:
                 current, previous = None, replace(current, is_running=False)
-            case Move.RESTORE:
+            case Move.USE_REPLACED:
                 current, replaced = replaced, None
-            case Move.REVIVE:
+            case Move.USE_PREVIOUS:
                 current, previous = previous, None
             case Move.CREATE:
                 current = FoundContainer(replace(goal.spec, number=host.next_number))
@@ -129,7 +134,7 @@ def test_only_the_options_of_flags_are_inherited(asked, written, flags):
 
 
 def test_options_of_the_operator_replace_the_defaults():
-    given = normalize_options(["--ipc host", "-v", "/other:/m", "--network=host"])
+    given = normalize_options(["--ipc host", "-v", "/other:/m", "-v/other:/m", "-v=/other:/m", "--network=host"])
     options = list_run_options(replace(OLD.spec, options=given, files=("/m",)), ())
     assert [o for o in options if o.startswith(("--shm", "--vol", "--net"))] == ["--volume=/other:/m", "--net=host"]
 
@@ -171,6 +176,7 @@ def test_engines_get_the_variables_of_the_image_and_its_entry_point():
         ("container_options: [privileged]", "no option of docker run"),
         ("container_options: ['--restart no']", "decides on --restart itself"),
         ("container_options: ['--privileged --ipc=host']", "several options"),
+        ("container_options: [-itd]", "decides on -itd itself"),
         ("mounts: [templates]", "no mount"),
         ("programs: {vllm: /x}", "is not copied"),
     ],

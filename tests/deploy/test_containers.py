@@ -71,7 +71,7 @@ def test_entry_points_and_a_moved_tag(host):
     build_image(host, "own:1", 'ENTRYPOINT ["sh", "-c", "echo serving"]')
     moved = find(host, "own:1")
     assert Move.CREATE in moved.moves
-    assert "the entry point of own:1 runs no command" in moved.environment.warning
+    assert "the entry point of own:1 has failed to run a command" in moved.environment.warning
     with pytest.raises(CommandFailed, match="it lacks the image other:1"):
         find(host, "other:1")
     with pytest.raises(CommandFailed, match="it lacks /templates of deploy"):

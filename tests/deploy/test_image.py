@@ -28,6 +28,20 @@ def read_rank_variables(host):
     return set(host.run("podman", "exec", "yrnode", "cat", f"/proc/{pid}/environ").split("\0"))
 
 
+def test_one_host_returns_from_a_broken_image_and_takes_a_good_one(site):
+    host = add_podman(site.add_host())
+    site.write_file({"deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
+    site.deploy()
+    site.change({"deploy.image": BROKEN_IMAGE})
+    assert "returned to the old container, which serves" in site.deploy(code=1)
+    assert list_containers(host) == {"yrnode": f"{IMAGE} true always"}
+    site.change({"deploy.image": NEW_IMAGE})
+    assert site.complete(site.deploy()) == 4
+    assert "RELEASE=2" in read_rank_variables(host)
+    assert list_containers(host) == {"yrnode": f"{NEW_IMAGE} true always", "yrnode-previous": f"{IMAGE} false no"}
+
+
+@pytest.mark.heavy
 def test_a_broken_and_a_good_image_lose_no_request(site):
     hosts = [add_podman(site.add_host()) for _ in range(3)]
     # Streams then overlap, so each drain has some.
@@ -70,7 +84,7 @@ def test_a_container_of_the_last_release_keeps_its_options(site):
     host = add_podman(site.add_host())
     host.sh(f"mkdir /templates; echo chat >/templates/file; cp -r {MODEL} /models/next")
     build_image(host, "entry:1", ENTRY_POINT)
-    site.write_file({"router": REMOVED})
+    site.write_file({"router": REMOVED, "env": {"RELEASE": "any"}})
     flags = [f"--image={IMAGE}", *(f"--container-option={word}" for word in (*LIMITS, "-v", "/templates:/t:ro"))]
     site.deploy(*flags, program=build_release(VERSION_0_3_0) / "yrnode")
     host.sh("podman exec yrnode sh -c 'echo mine >/patch'")

@@ -11,21 +11,21 @@ from yrnode.extras.deploy.replacement_plan import (
     NO_QUORUM,
     NO_ROUTER,
     NodeChange,
-    Situation,
+    RoleHealth,
     list_unplanned_outages,
     plan_rounds,
 )
 from yrnode.extras.deploy.replacement_status import list_awaited, list_failures
 
 
-def create_situation(groups="a b c", members="abc", routers="abc", down="", idle=""):
+def create_health(groups="a b c", members="abc", routers="abc", down="", idle=""):
     """`|` separates the sets of replicas."""
     sets = [part.split() for part in groups.split("|")]
     names = [name for part in sets for name in part]
     ready = {name for name in names if set(name).isdisjoint(down + idle)}
     members, routers = set(members), set(routers)
     working = ready, members - set(down), routers - set(down)
-    return Situation({name: list(name) for name in names}, sets, members, routers, *working, set(idle.split()))
+    return RoleHealth({name: list(name) for name in names}, sets, members, routers, *working, set(idle.split()))
 
 
 def summarize(planned):
@@ -59,12 +59,22 @@ def summarize(planned):
 def test_rounds(nodes, cluster, joined, rounds):
     """The container of a capital letter does not run."""
     changes = [NodeChange(node.lower(), is_running=node.islower()) for node in nodes]
-    assert ", ".join(map(summarize, plan_rounds(changes, create_situation(**cluster), joined.split()))) == rounds
+    assert ", ".join(map(summarize, plan_rounds(changes, create_health(**cluster), joined.split()))) == rounds
+
+
+def test_a_serving_group_that_cannot_start_again_counts_as_an_outage():
+    health = replace(create_health("a b"), idle_groups={"a", "b"})
+    assert list(map(summarize, plan_rounds([NodeChange("a"), NodeChange("b")], health, ()))) == ["a", "b !b"]
+
+
+def test_a_drained_replica_waits_only_for_etcd_and_routers():
+    [planned] = plan_rounds([NodeChange("a")], create_health(), ())
+    assert list_unplanned_outages(planned, planned.batches, create_health(down="bc"), is_drained=True) == [NO_QUORUM]
 
 
 def test_an_interrupted_round_is_finished_first():
     changes = [NodeChange("a"), NodeChange("b", has_begun=True, has_moves=False), NodeChange("c")]
-    first, _ = plan_rounds(changes, create_situation("a bc"), ())
+    first, _ = plan_rounds(changes, create_health("a bc"), ())
     assert (first.nodes, first.batches, first.outages) == (("b", "c"), (("c",),), ())
 
 
@@ -78,8 +88,8 @@ def test_an_interrupted_round_is_finished_first():
     ],
 )
 def test_a_failure_since_the_plan_holds_the_round_back(changes, outages):
-    [planned] = plan_rounds([NodeChange("a")], create_situation(), ())
-    assert list_unplanned_outages(planned, planned.batches, replace(create_situation(), **changes)) == outages
+    [planned] = plan_rounds([NodeChange("a")], create_health(), ())
+    assert list_unplanned_outages(planned, planned.batches, replace(create_health(), **changes)) == outages
 
 
 @pytest.mark.parametrize(

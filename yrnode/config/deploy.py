@@ -12,7 +12,7 @@ PROGRAMS = ("etcd", "vllm-router", "keepalived", "nft")
 IMAGE_NAME = re.compile(r"\w[\w./:@-]*", re.ASCII)
 PYTHON_PATH = re.compile(r"[\w/][\w./+-]*")
 _MOUNT = re.compile(r"/[^:]*(:/[^:]*)?(:r[ow](,\w+)*)?")
-_LONG_NAMES = {"-v": "--volume", "-e": "--env", "-d": "--detach", "--network": "--net"}
+_LONG_NAMES = {"-v": "--volume", "-e": "--env", "--network": "--net"}
 _SEVERAL_OPTIONS = re.compile(r"(?!-e|--env|--label|--health-cmd)-.*\s--?[A-Za-z]")
 """The values of the exceptions are free text."""
 _RESERVED_OPTIONS = ("--name", "--restart", "--entrypoint", "--rm", "--detach")
@@ -25,9 +25,9 @@ def normalize_options(words: Iterable[str]) -> tuple[str, ...]:
         if _SEVERAL_OPTIONS.match(word):
             raise ValueError(f'"{word}" has several options; write each one by itself')
         if re.match(r"--?[A-Za-z]", word):
-            name, *value = re.split(r"=|\s+", word, maxsplit=1)
+            name, *value = re.split(r"=|\s+|(?<=^-[ve])", word, maxsplit=1)
             name = _LONG_NAMES.get(name, name)
-            if name in _RESERVED_OPTIONS:
+            if name in _RESERVED_OPTIONS or re.fullmatch("-[it]*d[it]*", name):
                 raise ValueError(f"yrnode deploy decides on {name} itself; remove it")
             options.append("=".join([name, *value]))
         elif options and "=" not in options[-1]:

@@ -57,7 +57,7 @@ class NodePaths:
 
 @dataclass
 class Container:
-    """`found`: the containers of the host at the beginning of this run."""
+    """The container that a node should have. `found`: those of its host at the beginning of this run."""
 
     runtime: Runtime
     found: HostContainers
@@ -108,6 +108,14 @@ class Container:
         devices = self.runtime.host.connection.call(agent.find, *DEVICES)
         return [*list_run_options(spec, devices), *self.environment.options, f"--env={IMAGE_VARIABLE}={spec.image}"]
 
+    def drop_unused_models(self, texts: Sequence[str]) -> None:
+        """A new container does not inherit the mounts of models that none of these cluster files names."""
+        unnamed = [path for path in self.spec.files if not any(path in text for text in texts)]
+        unused = {path for path in unnamed if self.runtime.host.list_existing(f"{path}/config.json")}
+        unused -= {*self.goal.needed, str(_CONFIG_DIR)}
+        files = tuple(path for path in self.spec.files if path not in unused)
+        self.goal = replace(self.goal, spec=replace(self.spec, files=files))
+
     def read_containers(self) -> HostContainers:
         return self.runtime.read_containers(self.spec.directories)
 
@@ -122,14 +130,16 @@ class Container:
                 runtime.change("rename", CURRENT, REPLACED)
             case Move.STOP_REPLACED:
                 runtime.change("stop", REPLACED)
+                runtime.try_restart_policy(REPLACED, NO_RESTART)
             case Move.DISCARD:
                 runtime.remove(CURRENT)
-            case Move.PUT_BACK:
+            case Move.KEEP_AS_PREVIOUS:
                 self._rename(CURRENT, PREVIOUS, NO_RESTART)
-            case Move.RESTORE:
+            case Move.USE_REPLACED:
                 runtime.host.run_setup(_RESTORE_LINKS)
+                runtime.try_restart_policy(REPLACED, runtime.restart_policy)
                 runtime.change("rename", REPLACED, CURRENT)
-            case Move.REVIVE:
+            case Move.USE_PREVIOUS:
                 self._rename(PREVIOUS, CURRENT, runtime.restart_policy)
             case Move.CREATE:
                 self._create(run_dir)
@@ -186,6 +196,9 @@ def find_container(
         else:
             continue
         return Container(runtime, found, _build_goal(host, image, request, files, paths, found))
+    for runtime, _ in candidates:
+        # A runtime that does not answer seems to have no container and no image.
+        host.run(runtime.name, "ps", "-q")
     if request.image and not candidates:
         raise CommandFailed(f"an image needs one of {', '.join(RUNTIMES)}; install it")
     if request.image:
@@ -229,6 +242,10 @@ def _build_goal(
         number=found.next_number,
     )
     goal = Goal(spec, (*files, *directories))
+    if lost := states.list_revival_obstacles(found, goal):
+        raise CommandFailed(
+            f"its kept container {PREVIOUS} needs {lost[0]}; create that path, or remove the container"
+        )
     sources = () if states.fits(found.active, goal) else (mount.partition(":")[0] for mount in request.mounts)
     if missing := [source for source in sources if not host.list_existing(source)]:
         raise CommandFailed(f"it lacks {missing[0]} of deploy.mounts; copy that there")

@@ -6,21 +6,27 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from yrnode.config.deploy import Deploy
 from yrnode.extras.deploy.container import Container
-from yrnode.extras.deploy.container_state import PREVIOUS, Move, list_differences, shorten_id
+from yrnode.extras.deploy.container_state import PREVIOUS, FoundContainer, Move, list_differences, shorten_id
 from yrnode.extras.deploy.replacement_plan import Round
 from yrnode.model.redaction import Redactor
 
 
 def describe_container_change(container: Container) -> str:
     old = container.found.latest
-    if Move.RESTORE in container.moves:
+    if Move.USE_REPLACED in container.moves:
         return "return to the old container"
     if old is None or not container.is_outdated:
         return "finish the interrupted replacement of the container"
     action = (
-        f"start the kept container {PREVIOUS} again" if Move.REVIVE in container.moves else "replace the container"
+        f"start the kept container {PREVIOUS} again"
+        if Move.USE_PREVIOUS in container.moves
+        else "replace the container"
     )
-    return f"{action} ({', '.join(map(Redactor(), list_differences(old, container.goal)))})"
+    return f"{action} ({_format_differences(old, container)})"
+
+
+def _format_differences(found: FoundContainer, container: Container) -> str:
+    return ", ".join(map(Redactor(), list_differences(found, container.goal)))
 
 
 def format_rounds(rounds: Sequence[Round]) -> Iterator[str]:
@@ -54,11 +60,15 @@ def _warn_of_new_container(container: Container) -> Iterator[str]:
     old = container.found.latest
     if Move.CREATE in moves and container.environment.warning:
         yield container.environment.warning
-    if old is None or {Move.CREATE, Move.REVIVE}.isdisjoint(moves):
+    if old is None or {Move.CREATE, Move.USE_PREVIOUS}.isdisjoint(moves):
         return
     yield f"changes inside the old container, such as patches, are not carried over; it is kept as {PREVIOUS}"
     if Move.CREATE in moves and (previous := container.found.previous):
         yield f"the present {PREVIOUS} ({previous.spec.image}) is then removed; to keep it, rename it first"
+        if previous.spec.image == container.spec.image:
+            yield f"{PREVIOUS} does not fit: {_format_differences(previous, container)}"
+    if old.spec.image != container.spec.image and not container.changes_image:
+        yield f"the image has only another name; with deploy.image: {old.spec.image}, that needs no new container"
     if not old.spec.has_exact_options:
         yield "the options of the old container were read from its settings; check that none is missing"
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import PurePath
 
@@ -96,9 +96,9 @@ class Move(Enum):
     SET_ASIDE = auto()  # the current container becomes the replaced one
     STOP_REPLACED = auto()
     DISCARD = auto()  # remove the current container
-    PUT_BACK = auto()  # the current container becomes the previous one again
-    RESTORE = auto()  # the replaced container becomes the current one
-    REVIVE = auto()  # the previous container becomes the current one
+    KEEP_AS_PREVIOUS = auto()  # the current container becomes the previous one again
+    USE_REPLACED = auto()  # the replaced container becomes the current one
+    USE_PREVIOUS = auto()  # the previous container becomes the current one
     CREATE = auto()
     START = auto()
 
@@ -112,13 +112,28 @@ def list_moves(found: HostContainers, goal: Goal) -> list[Move]:
     if fits(found.replaced, goal):
         return list_return_moves(found)
     moves = _list_clearing_moves(found)
-    can_revive = fits(found.previous, goal) and Move.PUT_BACK not in moves
-    return [*moves, Move.REVIVE if can_revive else Move.CREATE, Move.START]
+    can_revive = fits(found.previous, goal) and Move.KEEP_AS_PREVIOUS not in moves
+    return [*moves, Move.USE_PREVIOUS if can_revive else Move.CREATE, Move.START]
+
+
+def list_revival_obstacles(found: HostContainers, goal: Goal) -> tuple[str, ...]:
+    """Return the missing paths for which alone the previous container would be removed, instead of started."""
+    if (
+        found.previous is None
+        or Move.CREATE not in list_moves(found, goal)
+        or fits(_with_all_mounts(found.latest), goal)
+    ):
+        return ()
+    return found.previous.lost_mounts if fits(_with_all_mounts(found.previous), goal) else ()
+
+
+def _with_all_mounts(found: FoundContainer | None) -> FoundContainer | None:
+    return found and replace(found, lost_mounts=())
 
 
 def list_return_moves(found: HostContainers) -> list[Move]:
     """Return the moves after which the replaced container runs again."""
-    return [*_list_clearing_moves(found), Move.RESTORE, Move.START] if found.replaced else []
+    return [*_list_clearing_moves(found), Move.USE_REPLACED, Move.START] if found.replaced else []
 
 
 def _list_clearing_moves(found: HostContainers) -> list[Move]:
@@ -129,7 +144,7 @@ def _list_clearing_moves(found: HostContainers) -> list[Move]:
         return [Move.STOP_REPLACED]
     # A revived container may have the user's patches.
     was_revived = found.current.spec.number < found.replaced.spec.number
-    return [Move.STOP_REPLACED, Move.PUT_BACK if was_revived else Move.DISCARD]
+    return [Move.STOP_REPLACED, Move.KEEP_AS_PREVIOUS if was_revived else Move.DISCARD]
 
 
 def fits(found: FoundContainer | None, goal: Goal) -> bool:

@@ -33,7 +33,7 @@ _USED_OPTIONS = ("--env", "--volume", "--mount=", "--ulimit=", "--user=", "--wor
 
 @dataclass(frozen=True)
 class ImageEnvironment:
-    """`options`: for `docker run`. `warning`: why the entry point has no effect."""
+    """`options`: for `docker run`. `warning`: what the entry point could not provide."""
 
     options: list[str] = field(default_factory=list)
     warning: str = ""
@@ -44,9 +44,15 @@ def read_image_environment(runtime: Runtime, spec: ContainerSpec) -> ImageEnviro
     try:
         entered = _read_variables(runtime, spec, spec.image_id, "sh", "-c", _PRINT_VARIABLES)
     except CommandFailed as e:
-        warning = f"the entry point of {spec.image} runs no command ({e}); name its scripts under env_from"
+        warning = (
+            f"the entry point of {spec.image} has failed to run a command ({e}); name its scripts under env_from"
+        )
         return ImageEnvironment(format_variables(plain, plain), warning)
-    return ImageEnvironment(format_variables(plain, entered))
+    empty = ", ".join(name for name, value in entered.items() if not value.strip() and name not in plain)
+    warning = (
+        f"without NPUs and network, the entry point of {spec.image} leaves {empty} empty; correct that under env"
+    )
+    return ImageEnvironment(format_variables(plain, entered), warning if empty else "")
 
 
 def format_variables(plain: Mapping[str, str], entered: Mapping[str, str]) -> list[str]:

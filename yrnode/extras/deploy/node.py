@@ -151,6 +151,9 @@ class DeployedNode:
         if self.is_running:
             status = self.wait_for_daemon()
             self.is_interrupted |= bool(machine.container) and is_drained_by_deploy(status)
+            revision = self.inspection.revision
+            if self.successor and revision and not any(target["pending"] for target in status["config"]["targets"]):
+                self.container.drop_unused_models([revision.text, text])
             if self.successor and status["ready"]:
                 self.inspection.findings.extend(self._check_stored_revision(self.successor, request))
 
@@ -209,7 +212,7 @@ class DeployedNode:
         try:
             return self.machine.shell.run(*argv, timeout_s=float("inf"), on_line=on_line)
         except CommandFailed as e:
-            raise CommandFailed(str(e).replace(f"{self.machine.stage}/", "")) from None
+            raise type(e)(str(e).replace(f"{self.machine.stage}/", "")) from None
 
     def write_files(self, *paths: Path) -> None:
         for path in paths:

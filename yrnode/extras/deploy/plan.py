@@ -13,7 +13,7 @@ from yrnode.extras.deploy.container_notes import describe_container_change, list
 from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.extras.deploy.node import DeployedNode
 from yrnode.extras.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy, parse_for_host
-from yrnode.extras.deploy.replacement import Replacement
+from yrnode.extras.deploy.replacement import ContainerRollout
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
@@ -36,7 +36,7 @@ class Plan:
     changes: list[ChangeEffectJson]
     warnings: list[str]
     pending: list[str]
-    replacement: Replacement
+    replacement: ContainerRollout
 
     @property
     def has_work(self) -> bool:
@@ -61,7 +61,7 @@ def build_plan(site: Site, *, is_unattended: bool) -> Plan:
             [],
             warnings,
             pending,
-            Replacement(site, site.cluster, has_other_changes=bool(pending)),
+            ContainerRollout(site, site.cluster, has_other_changes=bool(pending)),
         )
     if used.older:
         stale = f"{site.file.path} is stale: it is revision {used.older}, and the cluster has revision {used.number}"
@@ -82,7 +82,7 @@ def build_plan(site: Site, *, is_unattended: bool) -> Plan:
         changes = compared["changes"]
         warnings += [line.removeprefix("warning: ") for line in compared["warnings"] + compared["replacements"]]
     has_other_changes = bool(pending) or differ_beyond_deploy(used.text, site.file.text)
-    replacement = Replacement(site, running, has_other_changes=has_other_changes)
+    replacement = ContainerRollout(site, running, has_other_changes=has_other_changes)
     if replacement.rounds and has_other_changes:
         warnings.append(
             "the new containers start with the running revision; the other changes are rolled out after that"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.peers import list_peers
@@ -15,8 +17,8 @@ from yrnode.extras.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedN
 from yrnode.extras.deploy.replacement_plan import (
     Batch,
     NodeChange,
+    RoleHealth,
     Round,
-    Situation,
     divide_into_batches,
     list_unplanned_outages,
     plan_rounds,
@@ -24,15 +26,27 @@ from yrnode.extras.deploy.replacement_plan import (
 from yrnode.extras.deploy.shell import ProgramFailed
 from yrnode.extras.deploy.site import Site
 from yrnode.model.errors import CommandFailed, SeveralFailures
+from yrnode.model.layout import ETCD_COMPONENT, name_service
 from yrnode.model.units import format_time_span
 
+if TYPE_CHECKING:
+    from yrnode.interface.status import StatusJson
+
 MAX_BACKOFF_S = 10.0
+_SHARED_ROLES = {ETCD_COMPONENT, *statuses.ROUTER_PARTS}
 _REQUEST = ("--yes", f"--reason={statuses.DRAIN_REASON}")
 
 
-class Replacement:
-    """`running`: the stored revision, with which the new containers start.
-    `has_other_changes`: a rollout follows, which may repair the groups that do not serve now."""
+class UnplannedOutage(CommandFailed):
+    """The next step would cause an outage that the plan did not name."""
+
+
+class ContainerRollout:
+    """The rounds in which the nodes of a site get their new containers.
+
+    `running`: the stored revision, with which those start. `has_other_changes`: a rollout follows, which may repair
+    the groups that do not serve now.
+    """
 
     def __init__(self, site: Site, running: Cluster, *, has_other_changes: bool) -> None:
         self._site = site
@@ -42,7 +56,7 @@ class Replacement:
             n for n in members if n.is_interrupted or (n.successor and (n.is_running or n.inspection.revision))
         ]
         self.nodes = [] if site.is_stopped else changing
-        self._ignored = {n.name: statuses.list_unready(n.status) for n in self.nodes if not n.is_interrupted}
+        self._ignored = {n.name: _list_ignored(n, running) for n in self.nodes}
         self._idle: frozenset[str] = frozenset()
         self.rounds = self._plan(running, has_other_changes) if self.nodes else []
 
@@ -55,36 +69,35 @@ class Replacement:
         for status in filter(None, found.values()):
             if paused := ", ".join(status["service"]["paused"]):
                 raise CommandFailed(f"{paused} is paused, and would not start in a new container; run yrnode resume")
-        situation = statuses.build_situation(found)
+        health = statuses.build_health(found)
         if has_other_changes:
-            begun = situation.list_groups([n.name for n in self.nodes if n.is_interrupted or not n.is_running])
-            situation = statuses.build_situation(found, situation.groups.keys() - {*situation.ready_groups, *begun})
-        self._idle = situation.idle_groups
+            begun = health.list_groups([n.name for n in self.nodes if n.is_interrupted or not n.is_running])
+            health = statuses.build_health(found, health.groups.keys() - {*health.ready_groups, *begun})
+        self._idle = health.idle_groups
         joined = [(name, *group.restart_with) for name, group in running.groups.items()]
         if any(node.container.changes_image for node in self.nodes):
             # Two versions of vLLM may be unable to exchange blocks.
             joined += ((name, *list_peers(running, name)) for name in running.groups)
         changes = [NodeChange(n.name, n.is_running, n.is_interrupted, bool(n.container.moves)) for n in self.nodes]
-        return plan_rounds(changes, situation, joined)
+        return plan_rounds(changes, health, joined)
 
     def run(self, timeout_s: float) -> None:
         """Raises CommandFailed, also after a return."""
         # The plan could not see the drain of a node whose container was stopped.
         started = [node for node in self._members.values() if node.machine.container and not node.is_running]
-        run_on_all([node for node in started if node not in self.nodes], self._release)
+        run_on_all([node for node in started if node not in self.nodes], self._end_drain)
         for planned in self.rounds:
             names = ", ".join(planned.nodes)
             nodes = self._select(planned.nodes)
-            if all(node.is_running and not node.is_interrupted for node in nodes):
-                try:
-                    self._wait_for_cover(planned, planned.batches)
-                except CommandFailed as e:
-                    raise CommandFailed(f"{names}: not replaced: {e}; see yrnode status, and deploy again") from None
             try:
+                if all(node.is_running and not node.is_interrupted for node in nodes):
+                    self._avoid_outage(planned, planned.batches, is_drained=False)
                 self._replace(planned, timeout_s)
+            except UnplannedOutage as e:
+                raise CommandFailed(f"{names}: {e}; see yrnode status, and deploy again") from None
             except CommandFailed as e:
                 self._site.report(f"{names}: failed, returning to the old container")
-                raise SeveralFailures(*_list_lines(e), *self._take_back(planned, timeout_s)) from None
+                raise SeveralFailures(*_list_lines(e), *self._return_to_old(planned, timeout_s)) from None
             run_on_all(nodes, self._finish)
 
     def _select(self, names: Iterable[str]) -> list[DeployedNode]:
@@ -96,36 +109,40 @@ class Replacement:
         for batch in planned.batches:
             run_on_all(self._select(batch), self._drain)
         # A node that an earlier run has replaced may have the only other router.
-        run_on_all(self._select(name for name in planned.nodes if name not in moving), self._release)
+        run_on_all(self._select(name for name in planned.nodes if name not in moving), self._end_drain)
         for position, batch in enumerate(planned.batches):
             nodes = self._select(batch)
             if all(node.is_running for node in nodes):
-                self._wait_for_cover(planned, planned.batches[position:])
+                try:
+                    self._avoid_outage(planned, planned.batches[position:], is_drained=True)
+                except UnplannedOutage:
+                    waiting = {name for later in planned.batches[position:] for name in later}
+                    if broken := self._list_broken([name for name in planned.nodes if name not in waiting]):
+                        raise CommandFailed(f"{broken[0]}: etcd or the router does not become ready") from None
+                    raise
             run_on_all(nodes, self._exchange)
             # Its router can then take the address from the next node. The groups wait for their last node.
-            run_on_all(nodes, self._release)
+            run_on_all(nodes, self._end_drain)
         self._wait_until_serving(planned, timeout_s)
 
-    def _take_back(self, planned: Round, timeout_s: float) -> Iterator[str]:
+    def _return_to_old(self, planned: Round, timeout_s: float) -> Iterator[str]:
         """Yield the outcome."""
         names = ", ".join(planned.nodes)
         nodes = self._select(planned.nodes)
         try:
             begun = [node for node in nodes if node.container.can_return()]
             changes = [NodeChange(node.name, is_running=bool(node.read_status())) for node in begun]
-            batches = divide_into_batches(changes, self._read_situation())
+            batches = divide_into_batches(changes, self._read_health())
             for batch in batches:
                 # A broken container may be unable to drain.
                 with contextlib.suppress(CommandFailed):
                     run_on_all(self._select(batch), self._drain)
-            run_on_all([node for node in nodes if node not in begun], self._release)
+            run_on_all([node for node in nodes if node not in begun], self._end_drain)
             for position, batch in enumerate(batches):
-                # The new containers may be the reason why nothing covers them.
-                with contextlib.suppress(CommandFailed):
-                    if position:
-                        self._wait_for_cover(planned, batches[position:])
+                if not self._list_broken(batch):
+                    self._avoid_outage(planned, batches[position:], is_drained=True)
                 run_on_all(self._select(batch), DeployedNode.return_to_old_container)
-                run_on_all(self._select(batch), self._release)
+                run_on_all(self._select(batch), self._end_drain)
             self._wait_until_serving(planned, timeout_s)
         except CommandFailed as e:
             yield from _list_lines(e)
@@ -154,7 +171,7 @@ class Replacement:
         node.start_container()
         self._site.report(f"{node.name}: yrnode runs in {node.container.spec.image}")
 
-    def _release(self, node: DeployedNode) -> None:
+    def _end_drain(self, node: DeployedNode) -> None:
         """End the drain. A stop by an operator stays."""
         if statuses.is_drained_by_deploy(node.wait_for_daemon()):
             try:
@@ -168,19 +185,32 @@ class Replacement:
         kept = f"; the old container is kept as {PREVIOUS}" if node.container.keep_replaced() else ""
         self._site.report(f"{node.name}: done{kept}")
 
-    def _read_situation(self) -> Situation:
-        return statuses.build_situation(run_on_all(self._select(self._members), DeployedNode.read_status), self._idle)
+    def _read_health(self) -> RoleHealth:
+        return statuses.build_health(run_on_all(self._select(self._members), _read_if_reachable), self._idle)
 
-    def _wait_for_cover(self, planned: Round, batches: Sequence[Batch]) -> None:
+    def _list_broken(self, names: Sequence[str]) -> list[str]:
+        """Return those of the nodes whose daemon, member of etcd or router has ceased to work."""
+        broken = []
+        for name, status in run_on_all(self._select(names), _read_if_reachable).items():
+            if status is None or _SHARED_ROLES.intersection(statuses.list_unready(status)) - set(self._ignored[name]):
+                broken.append(name)
+        return broken
+
+    def _avoid_outage(self, planned: Round, batches: Sequence[Batch], *, is_drained: bool) -> None:
         """Wait until other replicas, members of etcd and routers work as the plan has assumed."""
-        _wait(lambda: list_unplanned_outages(planned, batches, self._read_situation()), DAEMON_TIMEOUT_S)
+
+        def list_outages() -> list[str]:
+            return list_unplanned_outages(planned, batches, self._read_health(), is_drained=is_drained)
+
+        if outage := _wait(list_outages, DAEMON_TIMEOUT_S):
+            raise UnplannedOutage(f"stopped before an outage that the plan did not name: {outage}")
 
     def _wait_until_serving(self, planned: Round, timeout_s: float) -> None:
         nodes = self._select(planned.nodes)
-        situation = self._read_situation()
-        groups = situation.list_groups(planned.nodes)
+        health = self._read_health()
+        groups = health.list_groups(planned.nodes)
         # A router may wait for the idle groups.
-        waiting = statuses.ROUTER_PARTS if situation.idle_groups and not groups else ()
+        waiting = statuses.ROUTER_PARTS if health.idle_groups and not groups else ()
 
         def list_awaited(node: DeployedNode) -> list[str]:
             status = node.wait_for_daemon()
@@ -191,7 +221,24 @@ class Replacement:
 
         self._site.report(f"{', '.join(planned.nodes)}: waiting for {', '.join(groups) or 'the components'}")
         _restart_delayed_groups(nodes, groups)
-        _wait(lambda: [line for lines in run_on_all(nodes, list_awaited).values() for line in lines], timeout_s)
+        if awaited := _wait(lambda: chain(*run_on_all(nodes, list_awaited).values()), timeout_s):
+            raise CommandFailed(f"after {format_time_span(timeout_s)}, {awaited}")
+
+
+def _list_ignored(node: DeployedNode, running: Cluster) -> list[str]:
+    """Return the components for whose failure a new container is not to blame."""
+    if node.is_interrupted or not node.is_running:
+        # Their earlier state is not known. A group that needs one of them still has to serve.
+        return list(map(name_service, running.services))
+    return statuses.list_unready(node.status)
+
+
+def _read_if_reachable(node: DeployedNode) -> StatusJson | None:
+    """The loss of another host must not leave a replica drained."""
+    try:
+        return node.read_status()
+    except CommandFailed:
+        return None
 
 
 def _restart_delayed_groups(nodes: Sequence[DeployedNode], names: Sequence[str]) -> None:
@@ -207,9 +254,9 @@ def _list_lines(error: CommandFailed) -> Sequence[str]:
     return error.lines if isinstance(error, SeveralFailures) else [str(error)]
 
 
-def _wait(list_awaited: Callable[[], list[str]], timeout_s: float) -> None:
+def _wait(list_awaited: Callable[[], Iterable[str]], timeout_s: float) -> str:
+    """Return the first thing that is still awaited at the time limit, or an empty string."""
     deadline = time.monotonic() + timeout_s
-    while awaited := list_awaited():
-        if time.monotonic() > deadline:
-            raise CommandFailed(f"after {format_time_span(timeout_s)}, {awaited[0]}")
+    while (awaited := next(iter(list_awaited()), "")) and time.monotonic() < deadline:
         time.sleep(POLL_PERIOD_S)
+    return awaited

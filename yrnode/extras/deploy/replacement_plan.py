@@ -12,7 +12,7 @@ Batch = tuple[str, ...]
 
 
 @dataclass(frozen=True)
-class Situation:
+class RoleHealth:
     """The roles of the nodes, and which of them work."""
 
     groups: Mapping[str, Collection[str]] = field(default_factory=dict)
@@ -27,15 +27,21 @@ class Situation:
     idle_groups: frozenset[str] = frozenset()
     """Groups that will not serve in new containers either, such as those that an operator has stopped."""
 
+    def list_affected_groups(self, nodes: Collection[str]) -> list[str]:
+        """Return the groups of these nodes that serve before or after a replacement."""
+        found = (name for name, own in self.groups.items() if not set(own).isdisjoint(nodes))
+        return [name for name in found if name in self.ready_groups or name not in self.idle_groups]
+
     def list_groups(self, nodes: Collection[str]) -> list[str]:
         """Return the groups of these nodes that have to serve after a replacement."""
-        found = (name for name, own in self.groups.items() if not set(own).isdisjoint(nodes))
-        return [name for name in found if name not in self.idle_groups]
+        return [name for name in self.list_affected_groups(nodes) if name not in self.idle_groups]
 
-    def after_replacing(self, nodes: Collection[str]) -> Situation:
+    def after_replacing(self, nodes: Collection[str]) -> RoleHealth:
         return replace(
             self,
-            ready_groups=self.ready_groups.union(self.list_groups(nodes)),
+            ready_groups=self.ready_groups.difference(self.list_affected_groups(nodes)).union(
+                self.list_groups(nodes)
+            ),
             ready_members=self.ready_members | self.members.intersection(nodes),
             ready_routers=self.ready_routers | self.routers.intersection(nodes),
         )
@@ -61,26 +67,26 @@ class NodeChange:
     has_moves: bool = True
 
 
-def plan_rounds(changes: Sequence[NodeChange], situation: Situation, joined: Iterable[Sequence[str]]) -> list[Round]:
+def plan_rounds(changes: Sequence[NodeChange], health: RoleHealth, joined: Iterable[Sequence[str]]) -> list[Round]:
     """Return one round for each replica. `joined`: the sets of groups that have to change together."""
     # Stopped members of etcd may need each other for a quorum.
     unfinished = {change.name for change in changes if change.has_begun or not change.is_running}
-    links = [unfinished, *map(set, situation.groups.values())]
-    links += ({node for group in groups for node in situation.groups.get(group, ())} for groups in joined)
+    links = [unfinished, *map(set, health.groups.values())]
+    links += ({node for group in groups for node in health.groups.get(group, ())} for groups in joined)
 
     def get_priority(nodes: list[str]) -> tuple[bool, bool, bool]:
         """What is down anyway is first. A node without ranks cannot show that an image works, so it is last."""
-        groups = situation.list_groups(nodes)
-        return unfinished.isdisjoint(nodes), not groups, situation.ready_groups.issuperset(groups)
+        groups = health.list_groups(nodes)
+        return unfinished.isdisjoint(nodes), not groups, health.ready_groups.issuperset(groups)
 
     rounds = []
     for nodes in sorted(_join_nodes([change.name for change in changes], links), key=get_priority):
         batches = divide_into_batches(
-            [change for change in changes if change.name in nodes and change.has_moves], situation
+            [change for change in changes if change.name in nodes and change.has_moves], health
         )
-        outages = list_outages(batches, situation)
-        rounds.append(Round(tuple(nodes), batches, tuple(situation.list_groups(nodes)), tuple(outages)))
-        situation = situation.after_replacing(nodes)
+        outages = list_outages(batches, health)
+        rounds.append(Round(tuple(nodes), batches, tuple(health.list_groups(nodes)), tuple(outages)))
+        health = health.after_replacing(nodes)
     return rounds
 
 
@@ -93,37 +99,41 @@ def _join_nodes(nodes: Sequence[str], links: Iterable[set[str]]) -> list[list[st
     return [[node for node in nodes if node in part] for part in dict.fromkeys(parts.values())]
 
 
-def divide_into_batches(changes: Sequence[NodeChange], situation: Situation) -> tuple[Batch, ...]:
+def divide_into_batches(changes: Sequence[NodeChange], health: RoleHealth) -> tuple[Batch, ...]:
     """Running members of etcd and routers change one at a time, after the other nodes. Broken ones are first."""
-    with_role = situation.members | situation.routers
-    broken = (situation.members - situation.ready_members) | (situation.routers - situation.ready_routers)
+    with_role = health.members | health.routers
+    broken = (health.members - health.ready_members) | (health.routers - health.ready_routers)
     singles = [change.name for change in changes if change.is_running and change.name in with_role]
     others = tuple(change.name for change in changes if change.name not in singles)
     singles.sort(key=lambda node: node not in broken)
     return tuple(filter(None, [others, *((node,) for node in singles)]))
 
 
-def list_outages(batches: Sequence[Batch], situation: Situation) -> list[str]:
+def list_outages(batches: Sequence[Batch], health: RoleHealth) -> list[str]:
     """Return what fails if the groups of all these nodes stop, and the batches are then replaced in order."""
-    groups = situation.list_groups([node for batch in batches for node in batch])
-    serving = situation.ready_groups.difference(groups)
-    covered = {name for replicas in situation.replica_sets if serving.intersection(replicas) for name in replicas}
+    groups = health.list_affected_groups([node for batch in batches for node in batch])
+    serving = health.ready_groups.difference(groups)
+    covered = {name for replicas in health.replica_sets if serving.intersection(replicas) for name in replicas}
     outages = [f"no replica serves in place of {name}" for name in groups if name not in covered]
     # A router need not be ready while a group is missing.
     needs_router = serving and not outages
     for batch in batches:
-        has_quorum = 2 * len(situation.ready_members.difference(batch)) > len(situation.members)
-        if situation.members.intersection(batch) and not has_quorum:
+        has_quorum = 2 * len(health.ready_members.difference(batch)) > len(health.members)
+        if health.members.intersection(batch) and not has_quorum:
             outages.append(NO_QUORUM)
-        if needs_router and situation.routers.intersection(batch) and situation.ready_routers.issubset(batch):
+        if needs_router and health.routers.intersection(batch) and health.ready_routers.issubset(batch):
             outages.append(NO_ROUTER)
-        situation = situation.after_replacing(batch)
+        health = health.after_replacing(batch)
     return list(dict.fromkeys(outages))
 
 
-def list_unplanned_outages(planned: Round, batches: Sequence[Batch], situation: Situation) -> list[str]:
+def list_unplanned_outages(
+    planned: Round, batches: Sequence[Batch], health: RoleHealth, *, is_drained: bool = False
+) -> list[str]:
     """Return the outages of the remaining `batches` to which the operator has not agreed."""
     agreed = set(planned.outages)
     if agreed - {NO_QUORUM}:
         agreed.add(NO_ROUTER)
-    return [outage for outage in list_outages(batches, situation) if outage not in agreed]
+    outages = [outage for outage in list_outages(batches, health) if outage not in agreed]
+    # If the other replica fails after the drain, waiting would only make that outage longer.
+    return [outage for outage in outages if outage in (NO_QUORUM, NO_ROUTER) or not is_drained]

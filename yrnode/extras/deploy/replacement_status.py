@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from yrnode.extras.deploy.health import list_fenced_nodes
-from yrnode.extras.deploy.replacement_plan import Situation
+from yrnode.extras.deploy.replacement_plan import RoleHealth
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ETCD_COMPONENT, KEEPALIVED, RELAY, ROUTER
@@ -25,23 +25,24 @@ _COUNTED = {reason.value for reason in COUNTED_REASONS}
 _BLOCKING = {reason.value for reason in (*HOST_PROBLEMS, Reason.START_STUCK)}
 
 
-def build_situation(statuses: Mapping[str, StatusJson | None], idle: Collection[str] = ()) -> Situation:
+def build_health(statuses: Mapping[str, StatusJson | None], idle: Collection[str] = ()) -> RoleHealth:
     """`statuses`: of all nodes that are deployed. `idle`: further groups that need not serve."""
     present = {node: status for node, status in statuses.items() if status}
     if not present:
-        return Situation()
+        return RoleHealth()
     status = max(present.values(), key=lambda each: each["etcd"]["available"])
     places = status["component_nodes"]
     ranks = ((name.split("/")[1], node) for name in places if name.startswith("rank/") for node in places[name])
     groups = group_pairs(ranks)
     stopped = list_stopped_by_operator(status)
-    usable = statuses.keys() - stopped - set(list_fenced_nodes(status))
+    up = {node for node, each in status["nodes"].items() if each["state"] == "up"}
+    usable = (statuses.keys() | up) - stopped - set(list_fenced_nodes(status))
     routers = {
         node: own for node, own in present.items() if ROUTER in own["components"] and are_ready(own, *ROUTER_PARTS)
     }
     ready = (name for name, group in status["cluster_groups"].items() if name in groups and group["state"] == "ready")
     members = frozenset(places.get(ETCD_COMPONENT, ()))
-    return Situation(
+    return RoleHealth(
         groups,
         status["config"]["replica_sets"],
         members,
@@ -59,9 +60,10 @@ def are_ready(status: StatusJson, *names: str) -> bool:
 
 
 def list_unready(status: StatusJson | None) -> list[str]:
-    """Return the single components that do not work, for which a new container is therefore not to blame."""
+    """Return the single components that should run, but do not work."""
     components = status["components"].items() if status else ()
-    return [name for name, each in components if each["group"] is None and each["state"] != "ready"]
+    singles = ((name, each) for name, each in components if each["group"] is None)
+    return [name for name, each in singles if each["should_run"] and each["state"] != "ready"]
 
 
 def _is_routed(group: str, status: StatusJson) -> bool:

@@ -98,18 +98,23 @@ class Runtime:
             # That may have been the copy of a copy.
             self.remove_unused_copies()
 
-    def rename(self, old: str, new: str, policy: str, spec: ContainerSpec) -> None:
-        """Give a stopped container another name and another restart policy. It keeps its files."""
+    def try_restart_policy(self, name: str, policy: str) -> bool:
+        """Change the policy of a container. Return False with podman 4, which cannot do that."""
         try:
-            self.change("update", f"--restart={policy}", old)
+            self.change("update", f"--restart={policy}", name)
         except ProgramFailed:
-            # Podman 4 cannot change the policy of a container.
             if self.name != "podman":
                 raise
+            return False
+        return True
+
+    def rename(self, old: str, new: str, policy: str, spec: ContainerSpec) -> None:
+        """Give a stopped container another name and another restart policy. It keeps its files."""
+        if self.try_restart_policy(old, policy):
+            self.change("rename", old, new)
+        else:
             self._copy(old, new, policy, spec)
             self.change("rm", old)
-        else:
-            self.change("rename", old, new)
 
     def _copy(self, old: str, new: str, policy: str, spec: ContainerSpec) -> None:
         command = self.inspect("container", old)["Config"]["CreateCommand"]
