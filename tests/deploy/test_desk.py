@@ -7,7 +7,7 @@ import tarfile
 import pytest
 
 from tests.support.images import IMAGE, LIMITS, add_podman, needs_podman
-from tests.support.ssh_site import SshSite
+from tests.support.ssh_site import VENV, SshSite
 from tests.support.terminal import TerminalCommand
 from tests.support.waiting import wait_until
 
@@ -41,6 +41,24 @@ def test_the_files_of_a_host_with_a_container(site):
     assert host.sh("cd /root; yrnode apply 'my file.yaml' --dry-run").startswith("my file.yaml, compared with")
     name = shlex.quote(f"{TEXT}.tar.gz")
     assert "status.json" in host.sh(f"cd /root; yrnode collect {name}; tar -tf {name}")
+    second = host.run(f"{VENV}/bin/yrnode", "drain", "--dry-run", "--config", "/root/my file.yaml")
+    assert second.startswith("drain npu3: stops")
+
+
+def test_the_page_of_the_status_restores_the_terminal(site):
+    with type_command(site, "status", "--watch", "--node", "npu2") as terminal:
+        terminal.expect("SERVING")
+        terminal.type("\3")
+        terminal.expect("\x1b[?1049l")
+
+
+def test_a_password_for_sudo(site):
+    site.hosts["npu3"].sh("echo admin:of-a-test | chpasswd; echo 'admin ALL=(ALL) ALL' >/etc/sudoers")
+    (site.dir / "admin.yaml").write_text(str(site.read_file().changed({"nodes.npu3.ssh": "admin@npu3"})))
+    with type_command(site, "verify", "--all", "--node=npu3", "--config=admin.yaml") as terminal:
+        terminal.expect("password for sudo")
+        terminal.type("of-a-test\n")
+        assert (terminal.wait(), "3 of 3 ranks tested" in terminal.read()) == (0, True), terminal.read()
 
 
 @pytest.fixture(scope="module", params=["all run", "the first is dead"])

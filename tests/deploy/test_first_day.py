@@ -13,7 +13,7 @@ from tests.support.ssh_site import ADDRESS, MODEL, SshSite, copy_as_version
 from tests.support.steady_client import SteadyClient
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(900)]
-INIT, DEPLOY, *ON_A_HOST = list_commands("docs/tutorials/several-machines.md", blocks_only=True)
+INIT, DEPLOY, STATUS, VERIFY = list_commands("docs/tutorials/several-machines.md", blocks_only=True)
 VALUES = {"/models/GLM-5.2-w4a8": MODEL, "10.0.0.100": ADDRESS, "etcd=./etcd": f"etcd={ETCD}"}
 
 
@@ -42,7 +42,8 @@ def test_two_commands(site):
     assert first.systemctl("is-enabled", "yrnode") == "enabled"
     secret = first.sh("cd /etc/yrnode; runuser -u guest -- find . -type f ! -readable | sort")
     assert secret.split() == ["./certs/node.key", "./cluster.yaml"]
-    assert "4 of 4 ranks tested" in first.sh("; ".join(ON_A_HOST))
+    assert "SERVING" in site.operate(*STATUS.split()[1:]).stdout
+    assert "4 of 4 ranks tested" in site.operate(*VERIFY.split()[1:]).stdout
     assert "cluster.yaml equals revision 1" in site.operate("apply", "--dry-run").stdout
 
 

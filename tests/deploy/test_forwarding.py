@@ -121,6 +121,13 @@ def test_an_archive_is_written_here(install, words, path):
     assert run(command, "collect", path) == (2, "", f"{path} exists already; name another file\n")
 
 
+def test_the_variable_names_a_file_of_the_host(install, monkeypatch):
+    monkeypatch.setenv("YRNODE_CONFIG", "new.yaml")
+    Path("new.yaml").write_text("new")
+    assert run(install("print(open(sys.argv[2].removeprefix('--config=')).read())"), "apply") == (0, "new\n", "")
+    assert run(install("print(*sys.argv[1:])"), "help", "apply") == (0, "help apply\n", "")
+
+
 def test_a_directory_is_written_here(install):
     code, out, _ = run(install(REAL), "files", "new")
     assert (code, set(out.split())) == (0, set(map(str, Path("new").glob("*/*"))))

@@ -114,6 +114,18 @@ def locate_quickly(args: argparse.Namespace) -> DaemonLocation | None:
     return _locate_socket(file, run_dir)
 
 
+def has_run_here(file: str, node_name: str | None) -> bool:
+    """Whether a daemon on this host was started with the file. Names and directories may be another cluster's too."""
+    if _find_running_daemon(file, node_name):
+        return True
+    from yrnode.node.revisions.startup import find_local_config
+
+    try:
+        return find_local_config(file, node_name).saved.file == os.path.abspath(file)
+    except (UsageError, OSError):
+        return False
+
+
 def _locate_without_file(file: str, node_name: str | None) -> DaemonLocation | None:
     """From the running daemon, or else from the revisions that the last one has saved."""
     if location := _find_running_daemon(file, node_name):

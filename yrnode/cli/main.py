@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any, NoReturn
 
 from yrnode import __version__
-from yrnode.cli.away import find_distant_cluster
+from yrnode.cli.command_place import HOST_COMMAND, belongs_in_container, find_remote_cluster
 from yrnode.cli.help import EXAMPLES, explain_name, format_overview, list_keys
 from yrnode.compat.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, SeveralFailures, UsageError
@@ -129,10 +129,12 @@ def _run_command(argv: list[str]) -> int:
     except SystemExit as e:  # after --help
         return int(e.code or 0)
     try:
-        if file := find_distant_cluster(args):
-            from yrnode.cli.on_node import run_on_node
+        if file := find_remote_cluster(args):
+            from yrnode.cli.forwarding import run_on_node
 
             return run_on_node(args, argv, file)
+        if belongs_in_container(args):
+            os.execv(HOST_COMMAND, [HOST_COMMAND, *argv])  # noqa: S606  the words must not pass through a shell
         return int(args.run(args))
     except UsageError as e:
         raise _summarize_error(e, args) from None

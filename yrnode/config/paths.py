@@ -17,6 +17,8 @@ CONTROL_SOCKET = "yrnode.sock"
 INSTALL_DIR = Path("/usr/lib/yrnode")
 """Of the packages and of `yrnode deploy`. Each version has a directory in `venvs`, and `venv` links to one."""
 INSTALLED_COMMAND = INSTALL_DIR / "venv/bin/yrnode"
+COMMAND_SCRIPT = INSTALL_DIR / "in-container"
+"""The command `yrnode` of a host whose node is in a container."""
 PROGRAMS_DIR = INSTALL_DIR / "programs/bin"
 MAX_SOCKET_PATH_BYTES = 107
 _RUN_DIR = re.compile(r"^run_dir: *([\w./-]+) *(?:#.*)?$", re.MULTILINE)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.config.own_image import IMAGE_VARIABLE
-from yrnode.config.paths import DEFAULT_FILE, INSTALL_DIR, INSTALLED_COMMAND, PROGRAMS_DIR
+from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_FILE, INSTALL_DIR, INSTALLED_COMMAND, PROGRAMS_DIR
 from yrnode.extras.deploy import container_state as states
 from yrnode.extras.deploy.container_state import (
     CURRENT,
@@ -27,7 +27,6 @@ from yrnode.extras.deploy.runtime import NO_RESTART, RUNTIMES, Runtime, format_l
 from yrnode.extras.deploy.shell import Shell
 from yrnode.model.errors import CommandFailed
 
-COMMAND_SCRIPT = INSTALL_DIR / "in-container"
 _CONFIG_DIR = Path(DEFAULT_FILE).parent
 _SAVED_LINKS = PROGRAMS_DIR.with_name("replaced")
 """The links to yrnode and the programs of the replaced container. Another image may have another Python."""

@@ -13,9 +13,9 @@ from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories, list_node_groups
 from yrnode.config.own_image import IMAGE_FILE
-from yrnode.config.paths import CONTROL_SOCKET, INSTALL_DIR, INSTALLED_COMMAND
+from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALL_DIR, INSTALLED_COMMAND
 from yrnode.extras.deploy.bundles import YRNODE
-from yrnode.extras.deploy.container import COMMAND_SCRIPT, Container, NodePaths
+from yrnode.extras.deploy.container import Container, NodePaths
 from yrnode.extras.deploy.container_state import CURRENT, Move, list_return_moves
 from yrnode.extras.deploy.files import PUBLIC, File, list_named_files
 from yrnode.extras.deploy.host_command import build_host_command

@@ -12,9 +12,8 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CA, CERT, KEY
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile
-from yrnode.config.paths import DEFAULT_RUN_DIR, INSTALL_DIR
+from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_RUN_DIR, INSTALL_DIR
 from yrnode.extras.deploy import own_files
-from yrnode.extras.deploy.container import COMMAND_SCRIPT
 from yrnode.extras.deploy.files import SECRET, read_named_files
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.node import COMMAND, UNIT, DeployedNode

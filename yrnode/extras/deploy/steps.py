@@ -197,7 +197,7 @@ def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:
         if not troubles and is_serving(first) and (final := site.nodes[0].read_status("?traffic=1")):
             return final
         if reason := find_need_for_action(first):
-            raise CommandFailed(f"{reason}; see yrnode status on a node")
+            raise CommandFailed(f"{reason}; see yrnode status")
         if time.monotonic() > deadline:
             troubles = troubles or {site.nodes[0].name: first["service"]["headline"]}
             raise HostsFailed(

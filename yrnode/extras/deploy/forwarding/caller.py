@@ -21,7 +21,8 @@ from yrnode.model.errors import CommandFailed
 QUESTION_END = b"[y/N] "
 """The terminal is read only after this, so that a command takes no input that is meant for the shell."""
 _STDIN, _STDOUT, _STDERR = range(3)
-_VARIABLES = ("TERM", "COLORTERM", "NO_COLOR", "YRNODE_NODE")
+_VARIABLES = ("TERM", "COLORTERM", "NO_COLOR")
+"""They describe the terminal. The far end removes those that are missing here, since sudo sets TERM=unknown."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGWINCH)
 
 
@@ -44,7 +45,7 @@ class ForwardedCommand:
         """Return the exit code. `program`: the words that start yrnode at the far end."""
         self._runner.send(
             argv=[*program, *self._files.argv],
-            env={name: os.environ[name] for name in _VARIABLES if name in os.environ},
+            env={name: os.environ.get(name) for name in _VARIABLES},
             directory=self._files.directory,
             files=self._files.sent,
             can_ask=os.isatty(_STDIN),

@@ -58,7 +58,7 @@ def _find_positional(argv: Sequence[str]) -> int | None:
 class FileArguments:
     """`argv`: the command with the paths of the far end. Raises UsageError for a file that cannot be used here."""
 
-    def __init__(self, argv: Sequence[str]) -> None:
+    def __init__(self, argv: Sequence[str], default_config: str = "") -> None:
         self.argv, config = split_config(argv)
         self.sent: list[tuple[str, int, str]] = []
         """Each file with its name in the temporary directory, its mode and its content."""
@@ -66,12 +66,14 @@ class FileArguments:
         """Where the files belong that the command writes."""
         self._directory = f"/tmp/yrnode-{secrets.token_hex(8)}"  # noqa: S108  the runner creates it exclusively
         self._local_prefixes: dict[str, str] = {}
-        if argv and argv[0] in COMMANDS_WITH_PATH and {"-h", "--help", "--stream"}.isdisjoint(argv):
-            self._replace_positional()
-        if config and argv[0].startswith("-"):
-            # The command reports the wrong order.
+        # Help needs no file, and the command itself reports a wrong order of its words.
+        if not argv or argv[0].startswith("-") or argv[0] in ("help", "version") or {"-h", "--help"} & {*argv}:
             self.argv = list(argv)
-        elif config:
+            return
+        if argv[0] in COMMANDS_WITH_PATH and "--stream" not in argv:
+            self._replace_positional()
+        config = config or default_config
+        if config:
             path = os.path.abspath(config)
             self.argv.insert(1, f"--config={path if path.startswith(CONFIG_DIR) else self._send_file(config)}")
 

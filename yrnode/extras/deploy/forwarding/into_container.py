@@ -33,7 +33,7 @@ def main(runtime: str, container: str, program: str, *argv: str) -> int:
 
 def _run_in_container(runtime: str, container: str, program: str, argv: Sequence[str]) -> int:
     _open_standard_files()
-    files = FileArguments(argv)
+    files = FileArguments(argv, os.environ.get("YRNODE_CONFIG", ""))
     python = os.path.join(os.path.dirname(program), "python")
     command = [runtime, "exec", "-i", container, python, "-I", "-m", runner.__name__]
     # In its own session, the runtime gets no Ctrl-C, which it would not pass on.
@@ -43,7 +43,9 @@ def _run_in_container(runtime: str, container: str, program: str, argv: Sequence
         if not pipes.wait_for_greeting():
             # The runtime has printed the reason, such as a stopped container.
             return process.wait() or 1
-        return ForwardedCommand(pipes, files, f"the container {container}").run(program)
+        node = os.environ.get("YRNODE_NODE")
+        prefix = ["env", f"YRNODE_NODE={node}"] if node else []
+        return ForwardedCommand(pipes, files, f"the container {container}").run(*prefix, program)
 
 
 def _open_standard_files() -> None:

@@ -83,9 +83,10 @@ class _Command:
         self._outputs = {number: reader for number, (reader, _) in ends.items()}
         writers = [writer for _, writer in ends.values()]
         self._resize(*request["size"])
+        variables = {**os.environ, **request["env"]}
         self._process = subprocess.Popen(
             request["argv"],
-            env={**os.environ, **request["env"]},
+            env={name: value for name, value in variables.items() if value is not None},
             stdin=stdin,
             stdout=writers[0],
             stderr=writers[-1],

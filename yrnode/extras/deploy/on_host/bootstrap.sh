@@ -6,7 +6,7 @@ for candidate in "$named" python3 python3.12 python3.11 python3.13 python3.10 /u
     python=$(command -v -- "$candidate") && "$python" -I -c 'import sys; sys.exit(sys.version_info < (3, 7))' && break
     python=
 done
-[ -n "$python" ] || { echo "it has no Python 3.10 or later; install one, or name it with --python" >&2; exit 1; }
+[ -n "$python" ] || { echo "it has no Python 3.10 or later; install one, or name it with --python or deploy.python" >&2; exit 1; }
 sudo=
 if [ "$1" = root ] && [ "$(id -u)" != 0 ]; then
     sudo="sudo -n -H"

@@ -1,19 +1,24 @@
-"""Where a command runs if this machine is no node. Nothing here connects to another host."""
+"""Where a command runs if this machine is not a node. Nothing here connects to another host."""
 
+import contextlib
 import json
 import shlex
 import sys
 import threading
+from unittest.mock import Mock
 
 import pytest
 
 from tests.support.commands import call_yrnode
-from yrnode.cli.away import LOCAL_COMMANDS, find_distant_cluster
+from yrnode.cli import command_place
 from yrnode.cli.client import DaemonClient, DaemonUnreachable
+from yrnode.cli.command_place import LOCAL_COMMANDS, find_remote_cluster
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.extras.deploy.forwarding import node_search
 from yrnode.extras.deploy.on_host import agent
-from yrnode.model.errors import CommandFailed
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.revision import Revision
+from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 
 FILE = """cluster: lab
 state_dir: ./state
@@ -44,12 +49,13 @@ def file(tmp_path, monkeypatch):
     monkeypatch.delenv("YRNODE_NODE", raising=False)
     monkeypatch.setattr("yrnode.config.local_node.list_interfaces", dict)
     monkeypatch.setattr(DaemonClient, "get", refuse)
+    monkeypatch.setattr("socket.create_connection", Mock(side_effect=ConnectionRefusedError))
     return path
 
 
 def is_forwarded(line):
     verb, *words = line.split()
-    return bool(find_distant_cluster(create_parser(verb).parse_args(words)))
+    return bool(find_remote_cluster(create_parser(verb).parse_args(words)))
 
 
 @pytest.fixture
@@ -108,7 +114,7 @@ def create_status(node, fault):
     "line",
     [
         *("check --node a", "render --node a", "certs", "run --node a", "deploy", "probe live"),
-        *("collect --all --trial", "verify --trial --node a", "verify --node b"),
+        *("collect --all --trial", "verify --trial --node a"),
         *("status --node unknown", "status --config missing.yaml"),
     ],
 )
@@ -117,21 +123,47 @@ def test_commands_that_stay_here(line):
     assert set(LOCAL_COMMANDS) < COMMANDS.keys()
 
 
-@pytest.mark.parametrize(
-    ("line", "name", "text"),
-    [
-        ("status", "cluster.yaml", FILE.replace("192.0.2.", "127.0.0.")),
-        ("status", "state/node-name", "a"),
-        ("clean --node a", "state/yrnode.lock", ""),
-        ("kv-check --from b", "cluster.yaml", FILE.replace("/missing/dscli", sys.executable)),
-    ],
-    ids=["an address", "a saved name", "the lock of a daemon", "the SDK"],
-)
-def test_what_keeps_a_command_here(tmp_path, line, name, text):
-    (tmp_path / "state").mkdir()
+def save_node(file, started_with):
+    """Leave the files of a daemon that has run as node a."""
+    state = file.with_name("state")
+    state.mkdir()
+    (state / "node-name").write_text("a")
+    revision = Revision(1, file.read_text(), "a test", 0.0)
+    files = RevisionFiles(state)
+    files.save_text(revision)
+    files.save_state(SavedRevisions(revision.id, file=str(file.with_name(started_with)), node="a"))
+
+
+@pytest.mark.parametrize("started_with", ["cluster.yaml", "another.yaml"])
+def test_a_machine_without_the_address_is_a_node_only_of_its_own_file(file, started_with):
+    save_node(file, started_with)
+    assert is_forwarded("status") == is_forwarded("clean --node a") == (started_with != file.name)
+
+
+def test_with_an_invalid_file_this_machine_does_not_act_as_the_node(file):
+    file.write_text(f"{FILE}surprise: 1")
+    with pytest.raises(UsageError, match="surprise"):
+        is_forwarded("collect --node a")
+
+
+@pytest.mark.parametrize("line", ["verify --node b", "kv-check --from b"])
+def test_a_port_that_answers_needs_no_ssh(file, monkeypatch, line):
+    file.write_text(FILE.replace("/missing/dscli", sys.executable))
     assert is_forwarded(line)
-    (tmp_path / name).write_text(text)
+    monkeypatch.setattr("socket.create_connection", connect := Mock(return_value=contextlib.nullcontext()))
     assert not is_forwarded(line)
+    assert connect.call_args.args[0][0] == "192.0.2.2"
+
+
+def test_a_second_yrnode_on_a_host_uses_the_container_except_for_its_own_daemon(file, monkeypatch):
+    file.write_text(FILE.replace("192.0.2.", "127.0.0."))
+    monkeypatch.setattr("yrnode.config.local_node.list_interfaces", lambda: {"lo": ("127.0.0.1",)})
+    args = create_parser("drain").parse_args(["--node", "a"])
+    assert (find_remote_cluster(args), command_place.belongs_in_container(args)) == (None, False)
+    monkeypatch.setattr(command_place, "HOST_COMMAND", str(command_place.COMMAND_SCRIPT))
+    assert command_place.belongs_in_container(args)
+    save_node(file, file.name)
+    assert not command_place.belongs_in_container(args)
 
 
 def test_an_open_api_and_the_variable_need_no_ssh(monkeypatch):
@@ -182,7 +214,7 @@ def test_a_login_that_hangs_is_passed_over(run_away, monkeypatch):
         ("collect missing/a.tar.gz", {}, 2, "cannot be written"),
         ("collect a.zip", {}, 2, "does not end in .tar.gz"),
         ("drain a", {"a": DEAD}, 1, "drain has not run: a: no route"),
-        ("start a", {"a": DEAD}, 1, "name that with --node"),
+        ("start a", {"a": DEAD}, 1, "pass --node with a running node"),
         ("drain a", {"a": {"node": "b"}}, 1, "ssh leads to node b of cluster lab"),
         ("clean --node a", {"a": WRONG_HOST}, 1, "without the address 192.0.2.1"),
     ],

@@ -1,4 +1,4 @@
-"""Run a command on a node, from a machine that is none: which nodes may run it, and with which words."""
+"""Run a command on a node, from another machine: which nodes may run it, and with which words."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def _find_required_node(args: argparse.Namespace, cluster: Cluster) -> str:
         return target
     if _changes_one_node(args, cluster):
         advice = f"name it with --node: {shorten_names(list(cluster.nodes))}"
-        raise UsageError(f"{args.verb}: this changes one node, and this machine is none; {advice}")
+        raise UsageError(f"{args.verb}: this changes one node, and this machine is not a node; {advice}")
     return ""
 
 
@@ -121,5 +121,5 @@ def _explain_failure(args: argparse.Namespace, nodes: Sequence[SshNode]) -> Comm
     if len(nodes) > 1:
         return SeveralFailures(*lines, f"{args.verb} has not run: no node answers over ssh")
     is_target = args.verb in ("start", "stop") and args.target == nodes[0].name
-    advice = "; to let another node store the request, name that with --node" if is_target else ""
+    advice = "; to store the request anyway, pass --node with a running node" if is_target else ""
     return CommandFailed(f"{args.verb} has not run: {lines[0]}{advice}")
