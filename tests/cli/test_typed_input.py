@@ -19,7 +19,9 @@ def parse(command, *words):
 
 
 @pytest.mark.parametrize("option", ["hosts", "spare"])
-@pytest.mark.parametrize("words", ["--{0}=n1 --{0}=n2", "--{0} n1 n2", "--{0} n1, n2,", "--{0} n[1-2]"])
+@pytest.mark.parametrize(
+    "words", ["--{0}=n1 --{0}=n2", "--{0} n1 n2", "--{0} n1, n2,", "--{0} n[1-2]", "--{0} n{{1..2}}"]
+)
 def test_no_host_is_lost(option, words):
     args = parse("init", *words.format(option).split(), "--", "vllm", "serve")
     assert (expand_hosts(*getattr(args, option)), args.extra) == (["n1", "n2"], ["vllm", "serve"])

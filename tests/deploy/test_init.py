@@ -136,6 +136,14 @@ def test_a_pasted_connector_replaces_the_store():
     assert (group.args["kv-transfer-config"], group.kv_connector.ascend_store) == (connector, None)
 
 
+def test_the_file_of_vllm_is_read_or_named(tmp_path):
+    file = tmp_path / "vllm.yaml"
+    assert "overridden" in read_serve_line(["--config", str(file)]).notes[0]
+    file.write_text("tensor-parallel-size: 4")
+    line = read_serve_line(["--config", str(file)])
+    assert (line.tensor_parallel, line.notes) == (4, [])
+
+
 def test_only_missing_flags_are_named():
     notes = " ".join(advise_flags(recommend(1, words="--tool-call-parser glm47").groups["replica1"].args))
     assert re.findall(r"--([\w-]+)", notes) == ["enable-auto-tool-choice", "reasoning-parser", "trust-remote-code"]
@@ -205,6 +213,13 @@ def test_the_host_that_differs_is_named():
         "-- -pp 0",
         "-- --port 70000",
         "-- --port",
+        "--image=",
+        "-- --yes",
+        "-- A=1 --seed 1",
+        "-- --config out.yaml",
+        "-- --chat-template examples/a.jinja",
+        "-- 'vllm serve /m --served-model-name a > log 2>&1 &'",
+        "-- 'vllm serve /m --served-model-name \"$N\"'",
         "-- --image serving",
         "-- --data-par 2",
         "-- --additional-config {a:1}",
@@ -215,7 +230,7 @@ def test_the_host_that_differs_is_named():
     ],
 )
 def test_bad_input(tmp_path, words):
-    done = call_yrnode("init", "--model=/m", "--config", tmp_path / "c.yaml", *words.split())
+    done = call_yrnode("init", "--model=/m", "--config", tmp_path / "c.yaml", *shlex.split(words))
     assert (done.returncode, done.stderr.count("\n"), list(tmp_path.iterdir())) == (2, 1, [])
     assert "secret" not in done.stderr
 

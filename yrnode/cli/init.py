@@ -74,6 +74,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--example", metavar="NAME", help=f"fill the hosts into an example: {', '.join(_list_examples())}")
     add("extra", nargs="*", metavar="-- FLAG", help="the flags of the model's guide, or its whole line vllm serve …")
     add_host_options(parser, "what the hosts get; the file has it under deploy")
+    parser.set_defaults(image=None)
     parser.epilog = "It writes cluster.yaml in this directory, or the file of --config."
 
 
@@ -87,6 +88,9 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError(f"{file} exists; remove it, or name another file with --config")
     if not os.access(file.parent, os.W_OK):
         raise UsageError(f"{file} cannot be created; name another file with --config")
+    if args.image == "":
+        raise UsageError("--image is empty; name an image, or leave the option out")
+    args.image = args.image or ""
     hosts = [""] if args.hosts is None else expand_hosts(*args.hosts)
     spares = [] if args.spare is None else expand_hosts(*args.spare)
     if set(hosts) <= set(spares):
@@ -162,12 +166,19 @@ def _read_example(args: argparse.Namespace, hosts: int) -> str:
 def _read_line(args: argparse.Namespace) -> ServeLine:
     """Read the words after `--`, and complete them with the options."""
     line = read_serve_line(args.extra)
+    # Both programs have --config.
+    if options := [flag for flag in line.args if flag.replace("-", "_") in args and flag != "config"]:
+        raise UsageError(f"--{options[0]} is an option of init; write it before --")
+    notes = list(line.notes)
     if args.model and line.model not in ("", args.model):
-        line = replace(line, notes=[*line.notes, f"--model replaces {line.model}"])
+        notes.append(f"--model replaces {line.model}")
+    if (args.tensor_parallel and line.tensor_parallel) or (args.data_parallel and line.data_parallel):
+        notes.append("a parallel size is given twice, and the one after -- counts")
     # That is vLLM's default, on which the command's other sizes rely.
     default_tensor = 1 if line.is_sized else 0
     return replace(
         line,
+        notes=notes,
         tensor_parallel=line.tensor_parallel or args.tensor_parallel or default_tensor,
         data_parallel=line.data_parallel or args.data_parallel or 0,
     )
@@ -179,7 +190,7 @@ def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str]) -
     if not model:
         raise UsageError("--model is missing; name the directory of the weights on the hosts")
     if args.hosts and not os.path.isabs(model):
-        raise UsageError(f"--model {model}: write the absolute path that it has on the hosts")
+        raise UsageError(f"model {model}: write the absolute path that its directory has on the hosts")
     model = os.path.abspath(model)
     name = args.name or re.sub("[^a-z0-9.]+", "-", name_model(model).lower()).strip("-.")[:63] or "serving"
     if not re.fullmatch(NAME_PATTERN, name):

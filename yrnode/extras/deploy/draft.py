@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.layout import get_data_parallel_size
 from yrnode.config.validation import RESERVED_NAMES
 from yrnode.extras.deploy.findings import compare_inspections, merge_findings
 from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
@@ -67,7 +68,8 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
     shape = choose_shape(list(active.values()), choices.line)
     write = partial(write_recommendation, nodes, surveys, choices, shape)
     group = _parse_draft(write("")).groups["replica1"]
-    notes = [f"tensor_parallel is {shape.tensor_parallel} ({shape.note})", *choices.line.notes]
+    sizes = f"tensor_parallel is {shape.tensor_parallel} ({shape.note})"
+    notes = [f"{sizes}; a replica has the data-parallel size {get_data_parallel_size(group)}", *choices.line.notes]
     notes += advise_flags(group.args)
     if connector := describe_own_connector(choices.line):
         text = write("" if "yuanrong" in connector else "the connector in args")

@@ -13,11 +13,12 @@ _ADVICE = "write names such as npu1,admin@npu2 or 'npu[1-8]'"
 _NUMBERS = re.compile(r"\[(\d{1,6}(-\d{1,6})?(,\d{1,6}(-\d{1,6})?)*)\]", re.ASCII)
 _ADDRESS_RANGE = re.compile(r"(?P<user>.*@)?(?P<net>(?:\d+\.){3})(?P<first>\d+)-(?P=net)?(?P<last>\d+)")
 _WITH_PORT = re.compile(r"[^:/]+:\d{1,5}")
+_NAME_OF_LIST = re.compile(r"/|hosts|hostfile|nodes|\.(txt|list|lst|ini|cfg|conf|csv|ya?ml)$")
 
 
 def expand_hosts(*words: str) -> list[str]:
     """Return the names for ssh: `a,npu[08-10,12]` is a, npu08, npu09, npu10 and npu12."""
-    text = " ".join(words)
+    text = re.sub(r"\{(\d+)\.\.(\d+)\}", r"[\1-\2]", " ".join(words))
     hosts: list[str] = []
     ahead = list(filter(None, re.split(r"[,\s]+(?![^\[]*\])", text)))
     if not ahead:
@@ -41,8 +42,8 @@ def _reject_mistakes(word: str) -> None:
     if found := _ADDRESS_RANGE.fullmatch(word):
         spelling = found.expand(r"\g<user>\g<net>[\g<first>-\g<last>]")
         raise UsageError(f"{word!r} is no host; for a range, write {spelling!r}")
-    # A file such as `npu1` or `10.0.0.1` is named after its host.
-    if os.path.isfile(word) and not word[-1].isdigit():
+    # Any other file may be named after its host.
+    if os.path.isfile(word) and _NAME_OF_LIST.search(word):
         raise UsageError(f'{word!r} is a file; for the hosts in it write "$(cat {word})", for a host ssh://{word}')
     if not re.fullmatch(SSH_PATTERN, word) or ".." in word or "/" in word.removeprefix("ssh://"):
         raise UsageError(f"{word!r} is no host; {_ADVICE}")

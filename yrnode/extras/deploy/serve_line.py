@@ -33,7 +33,9 @@ _FLAGS_WITH_PATHS = (
     *("config", "chat-template", "tokenizer", "hf-config-path", "generation-config", "speculative-config"),
     *("tool-parser-plugin", "reasoning-parser-plugin", "lora-modules"),
 )
-_OPTIONS_OF_INIT = ("hosts", "address", "spare", "notify", "name", "image", "program", "packages", "container-option")
+_RELATIVE_PATH = re.compile(r"(\.\.?|~)/.*|(?!template_)\w[\w./-]*\.(jinja2?|py|ya?ml|pem|crt|key)")
+"""vLLM finds its own chat templates by names that begin with `template_`."""
+_QUOTED_OR_SYNTAX = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\$`])*"|(?P<syntax>[$`<>|&;#]\w*)""", re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,9 @@ def read_serve_line(words: Sequence[str]) -> ServeLine:
     start = next((at for at in range(len(words)) if find_serve_arguments(words[at:]) is not None), None)
     is_whole = start is not None
     env = _read_assignments(words[: start or 0])
-    flags = _parse_flags(words[start:] if is_whole else ("vllm", "serve", *words))
+    if not is_whole and words and (found := _ASSIGNMENT.fullmatch(words[0])):
+        raise UsageError(f"{found[1]} after -- is a variable; write vllm serve between the variables and the flags")
+    flags, notes = _parse_flags(words[start:] if is_whole else ("vllm", "serve", *words))
     model = flags.pop_text("model")
     if model and not is_whole and "/" not in model:
         raise UsageError(f"{model!r} belongs to no option of init, and to no flag of vllm serve")
@@ -80,9 +84,8 @@ def read_serve_line(words: Sequence[str]) -> ServeLine:
     port = _pop_count(flags, "port")
     rpc_port = _pop_count(flags, "data-parallel-rpc-port")
     tls = _pop_certificate(flags)
-    notes = _remove_placement(flags, env)
-    notes += (f"{name} is given twice; as in vLLM, the last value counts" for name in flags.repeated)
-    return ServeLine(
+    notes += _remove_placement(flags, env)
+    line = ServeLine(
         model=model,
         args=_format_args(flags),
         env=env,
@@ -97,25 +100,35 @@ def read_serve_line(words: Sequence[str]) -> ServeLine:
         tls=tls,
         notes=notes,
     )
+    if path := next(filter(_RELATIVE_PATH.fullmatch, _list_possible_paths(line)), None):
+        raise UsageError(f"{path} after -- is for vLLM; write the absolute path that it has on the hosts")
+    return line
 
 
 def list_named_paths(line: ServeLine) -> list[str]:
     """List the files and directories that its flags make vLLM or the relay read."""
+    return sorted({text for text in _list_possible_paths(line) if re.fullmatch("/[^:]+", text)})
+
+
+def _list_possible_paths(line: ServeLine) -> Iterator[str]:
     flags = parse_flags(line.args)
-    return sorted(set(_find_paths([line.tls, *map(flags.get, _FLAGS_WITH_PATHS)])))
+    return _list_texts([line.tls, *map(flags.get, _FLAGS_WITH_PATHS)])
 
 
-def _find_paths(value: object) -> Iterator[str]:
-    if isinstance(value, str) and (found := re.fullmatch(r"(?:[\w.-]+=)?(/[^:]+)", value)):
-        yield found[1]
+def _list_texts(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        # An adapter is written as NAME=PATH.
+        yield re.sub(r"^[\w.-]+=", "", value)
     elif isinstance(value, Mapping | list):
         for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _find_paths(item)
+            yield from _list_texts(item)
 
 
 def _split_words(words: Sequence[str]) -> tuple[str, ...]:
     """The command may be in quotes. If its lines were joined, each backslash has left a space."""
     if len(words) == 1 and not re.match(r"--[^\s=]+=", words[0]):
+        if syntax := next(filter(None, _QUOTED_OR_SYNTAX.findall(words[0])), None):
+            raise UsageError(f"{syntax!r} after -- needs a shell; write only the command, with its values")
         try:
             words = shlex.split(words[0].replace("\\\n", " "))
         except ValueError as e:
@@ -133,22 +146,25 @@ def _read_assignments(words: Sequence[str]) -> dict[str, str]:
     return env
 
 
-def _parse_flags(argv: tuple[str, ...]) -> ParsedFlags:
+def _parse_flags(argv: tuple[str, ...]) -> tuple[ParsedFlags, list[str]]:
+    """Return the flags, and notes for the operator."""
     notes = ImportNotes()
     flags = parse_serve_flags(StartedProcess(ALL_SCRIPTS, argv), notes)
     for note in notes.not_read:
         raise UsageError(f"{note.text!r} after --: {note.reason}")
     unclear = {note.text for note in notes.unresolved}
     for name, value in flags.items():
-        if name in _OPTIONS_OF_INIT:
-            raise UsageError(f"--{name} is an option of init; write it before --")
         if f"--{name}" in unclear:
             raise UsageError(f"--{name} after -- is an abbreviation; write the whole flag")
         if isinstance(value, str) and is_broken_json(value):
-            raise UsageError(f"--{name}: its value is no JSON; correct it, and put it in single quotes")
+            raise UsageError(f"--{name}: its value is not valid JSON; correct it, and put it in single quotes")
     if find_role(flags) != "both":
         raise UsageError("--kv-transfer-config is for prefill or decode alone; use --example, or yrnode import")
-    return flags
+    lines = [f"{name} is given twice; as in vLLM, the last value counts" for name in flags.repeated]
+    if "config" in flags and not notes.read:
+        effect = "so its sizes, port and served name are overridden; repeat them after --"
+        lines.append(f"the file of --config is not on this machine, {effect}")
+    return flags, lines
 
 
 def _format_args(flags: ParsedFlags) -> dict[str, Any]:
@@ -184,7 +200,7 @@ def _remove_placement(flags: ParsedFlags, env: dict[str, str]) -> list[str]:
     """Remove what yrnode sets for each rank, and return notes about it."""
     notes = []
     if host := flags.pop_text("host"):
-        notes.append(f"--host {host} is left out: the cluster listens on the hosts' network, at the URL of deploy")
+        notes.append(f"--host {host} is left out: all hosts of the network can reach the URL that deploy prints")
     with_ray = [name for name in (EXECUTOR_FLAG, "data-parallel-backend") if flags.get(name) == "ray"]
     removed = [f"--{name}" for name in (*_PLACEMENT_FLAGS, *with_ray) if flags.pop(name, None) is not None]
     removed += (name for name in _PLACEMENT_VARIABLES if env.pop(name, None) is not None)
