@@ -10,7 +10,7 @@ import pytest
 
 from tests.docs.test_docs_first_steps import list_commands
 from tests.support.ascend import RANK_ENV, SOURCE, find_installation
-from tests.support.etcd import ETCD
+from tests.support.etcd import ETCD, find_executable
 from tests.support.images import LIMITS, add_podman, build_image, needs_podman
 from tests.support.node import open_url
 from tests.support.ssh_site import ADDRESS, VENV, SshSite
@@ -56,7 +56,7 @@ def test_a_request_with_tools_is_answered(lab):
     with SshSite(VENV / "bin/yrnode") as site:
         for _ in range(2):
             add_lab_host(site, lab)
-        shutil.copy(ETCD, site.dir / "etcd")
+        shutil.copy(find_executable(ETCD), site.dir / "etcd")
         output = site.run(init[0], *(f"--container-option={option}" for option in LIMITS), *init[1:])
         assert "to correct first" not in output
         assert output.endswith(f"next: yrnode {shlex.join(deploy)}\n")
