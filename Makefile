@@ -76,7 +76,7 @@ chromium:
 
 podman:
 	-@{ command -v podman && command -v runc; } >/dev/null || \
-		{ apt-get -qq update && apt-get -qq -y install podman runc; } >/dev/null
+		{ apt-get -qq update && apt-get -qq -y --no-install-recommends install podman runc; } >/dev/null
 
 qemu:
 	@{ command -v qemu-system-aarch64 && command -v cpio && command -v debugfs; } >/dev/null || \
