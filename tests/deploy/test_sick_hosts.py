@@ -9,7 +9,7 @@ import pytest
 from tests.node.revisions.test_fenced_nodes import RANK, fence, let_return
 from tests.node.revisions.test_revision_status import read_status
 from tests.node.revisions.two_revisions import TwoRevisions
-from yrnode.extras.deploy import health
+from yrnode.extras.deploy import health, plan, steps
 from yrnode.extras.deploy.fleet import HostsFailed
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site
@@ -124,6 +124,24 @@ def test_a_deployment_ends_without_waiting_for_a_fenced_node(both, fenced, serve
     status = read_status(two)
     assert (health.is_serving(status) and not health.list_troubles(status)) is serves
     assert bool(health.find_need_for_action(status)) is not serves
+
+
+def test_a_key_that_the_fenced_node_cannot_read_is_refused_before_any_change():
+    old, new = (two := TwoRevisions({"deploy.image": "serving:2"})).loaded
+    file = SimpleNamespace(path="cluster.yaml", text=new.revision.text)
+    site = replace(create_site(status := read_status(two)), file=file, cluster=new.cluster, left_out={"c": "fenced"})
+    status["versions"]["reached"] = "0.3.0"
+    with pytest.raises(CommandFailed, match=r"deploy needs yrnode 0.4.0 on all nodes, also on c; .* --image"):
+        plan._reject_newer_settings(site, old.cluster, old.revision.text)
+    status["versions"]["reached"] = "0.4.0"
+    plan._reject_newer_settings(site, old.cluster, old.revision.text)
+
+
+def test_a_fence_that_does_not_end_leaves_its_node_out():
+    site = create_site(status := read_status(let_return(TwoRevisions({}))))
+    site.nodes[0].wait_for_daemon = lambda: status
+    steps._wait_for_returned_nodes(site, timeout_s=0.0)
+    assert list(site.left_out) == ["a"]
 
 
 def test_only_a_fence_excuses_a_rank():

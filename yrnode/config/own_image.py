@@ -7,13 +7,14 @@ from collections.abc import Mapping
 from yrnode.config.paths import INSTALL_DIR
 
 IMAGE_VARIABLE = "YRNODE_IMAGE"
+IMAGE_ID_VARIABLE = "YRNODE_IMAGE_ID"
 IMAGE_FILE = INSTALL_DIR / "image"
-"""Its first word is the image of a container that yrnode 0.3.0 has created without the variable."""
+"""Names the image of a container that yrnode 0.3.0 has created without the variable."""
 
 
 def read_own_image(environ: Mapping[str, str]) -> str:
     """Return its name, or an empty string if this is no container of `yrnode deploy`."""
     try:
-        return environ.get(IMAGE_VARIABLE) or IMAGE_FILE.read_text(errors="replace").strip().partition(" ")[0]
+        return environ.get(IMAGE_VARIABLE) or IMAGE_FILE.read_text(errors="replace").strip()
     except OSError:
         return ""

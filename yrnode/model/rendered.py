@@ -112,6 +112,8 @@ class RevisionView:
     """Those with which the revisions are rendered."""
     own_image: str = ""
     """The image of this node's container, if `yrnode deploy` has created that."""
+    own_image_id: str = ""
+    """Only shown, because hosts that have built the same image themselves differ in it."""
 
     @property
     def current_image(self) -> str:

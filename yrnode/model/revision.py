@@ -205,7 +205,7 @@ class RevisionReport:
 
     `current`: empty while it knows only its own file. `has_unapplied_file`: that file equals no revision. `start_s`:
     how long a start typically takes, for the groups whose first node it is. `replacements`: how many it follows.
-    `image`: that of its container, if known.
+    `image`, `image_id`: of its container, if known.
     """
 
     current: Name = ""
@@ -215,6 +215,7 @@ class RevisionReport:
     start_s: Mapping[Name, Count] = field(default_factory=dict)
     replacements: Count = 0
     image: Text = ""
+    image_id: Text = ""
 
     def __post_init__(self) -> None:
-        truncate_fields(self, "image")
+        truncate_fields(self, "image", "image_id")

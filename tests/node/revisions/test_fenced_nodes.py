@@ -15,13 +15,15 @@ from yrnode import __version__
 from yrnode.cli import rollout
 from yrnode.cli.status import format_text
 from yrnode.config import own_image
+from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.action import AcceptRequest, RemoveFence, SaveRollout
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import Fence, OperatorRequest
+from yrnode.model.cluster import Fence, NodeRegistration, OperatorRequest
 from yrnode.model.errors import RequestRejected
 from yrnode.model.flag_check import FlagCheck, FlagResult
+from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.revision import RevisionCheck, RolloutState
+from yrnode.model.revision import RevisionCheck, RevisionReport, RolloutState
 from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.policy.components.component import find_unready_dependencies
@@ -176,6 +178,12 @@ def test_the_status_shows_different_images(edits, images, notices):
     assert ("differs: image serving:1 instead of serving:2" in "\n".join(format_text(status))) is (images == "211")
 
 
+@pytest.mark.parametrize(("other_id", "lines"), [("aa", []), ("", []), ("bb", ["image bb instead of aa"])])
+def test_a_tag_that_names_two_images_is_a_difference(other_id, lines):
+    reports = (RevisionReport(image="serving:latest", image_id=each) for each in ("aa", other_id))
+    assert compare_nodes(*(NodeRegistration("", health=NodeHealth(revisions=each)) for each in reports)) == lines
+
+
 @pytest.mark.parametrize("edits", [NEW_IMAGE, {"bin.vllm": "/opt/vllm"}])
 def test_a_new_image_keeps_the_cached_blocks_as_a_new_vllm_does(edits):
     steps = preview_rollout(TwoRevisions(edits | FLAGS))["steps"]
@@ -193,6 +201,6 @@ def test_a_spare_with_another_image_gets_no_roles():
 def test_the_variable_names_the_image_before_the_file(tmp_path, monkeypatch):
     monkeypatch.setattr(own_image, "IMAGE_FILE", tmp_path / "image")
     assert own_image.read_own_image({}) == ""
-    own_image.IMAGE_FILE.write_text("serving:1 0123abcd\n")
+    own_image.IMAGE_FILE.write_text("serving:1\n")
     assert own_image.read_own_image({}) == "serving:1"
     assert own_image.read_own_image({own_image.IMAGE_VARIABLE: "serving:2"}) == "serving:2"

@@ -12,8 +12,10 @@ from yrnode.model.text import shorten_names
 def compare_nodes(own: NodeRegistration, other: NodeRegistration) -> list[str]:
     """Return one line for each difference. A value that only one node reports is not one."""
     values = [("version", other.version, own.version), ("protocol", other.protocol_version, own.protocol_version)]
-    if other.health.revisions.image and own.health.revisions.image:
-        values.append(("image", other.health.revisions.image, own.health.revisions.image))
+    there, here = other.health.revisions, own.health.revisions
+    images = (there.image_id, here.image_id) if there.image == here.image else (there.image, here.image)
+    if all(images):
+        values.append(("image", *images))
     values += [(name, other.facts.get(name, value), value) for name, value in own.facts.items()]
     return [f"{name} {theirs} instead of {ours}" for name, theirs, ours in values if theirs != ours]
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from yrnode.config.own_image import IMAGE_VARIABLE
+from yrnode.config.own_image import IMAGE_ID_VARIABLE, IMAGE_VARIABLE
 from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_FILE, INSTALL_DIR, INSTALLED_COMMAND, PROGRAMS_DIR
 from yrnode.extras.deploy import container_state as states
 from yrnode.extras.deploy.container_state import (
@@ -105,7 +105,11 @@ class Container:
 
     def _list_options(self, spec: ContainerSpec) -> list[str]:
         devices = self.runtime.host.connection.call(agent.find, *DEVICES)
-        return [*list_run_options(spec, devices), *self.environment.options, f"--env={IMAGE_VARIABLE}={spec.image}"]
+        image = (
+            f"--env={IMAGE_VARIABLE}={spec.image}",
+            f"--env={IMAGE_ID_VARIABLE}={states.shorten_id(spec.image_id)}",
+        )
+        return [*list_run_options(spec, devices), *self.environment.options, *image]
 
     def drop_unused_models(self, texts: Sequence[str]) -> None:
         """A new container does not inherit the mounts of models that none of these cluster files names."""

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def list_fenced_nodes(status: StatusJson) -> list[str]:
-    """With those that have returned, and still wait for their revision or their image."""
+    """Return the fenced nodes, also those that run again and still wait for their revision or their image."""
     fenced = [name for name, peer in status["peers"].items() if peer["fenced"]]
     # Only the targets show the fence of the node itself, and only since version 0.4.0.
     fenced += (node for target in status["config"]["targets"] for node in target.get("fenced_nodes", ()))

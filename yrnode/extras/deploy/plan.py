@@ -8,7 +8,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from yrnode import __version__
+from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.config.newer_settings import find_newer_settings
 from yrnode.extras.deploy.container_notes import describe_container_change, list_container_warnings
 from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.extras.deploy.node import DeployedNode
@@ -17,8 +19,9 @@ from yrnode.extras.deploy.replacement import ContainerRollout
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
-from yrnode.model.versions import is_before
+from yrnode.model.versions import FIRST_VERSION, is_before
 from yrnode.node.operator.apply import reject_fixed_changes
+from yrnode.programs.health_checks import list_check_versions
 
 if TYPE_CHECKING:
     from yrnode.interface.revisions import ChangeEffectJson
@@ -70,6 +73,8 @@ def build_plan(site: Site, *, is_unattended: bool) -> Plan:
         warnings.append(f"{stale}; this undoes the later changes")
     running = parse_for_host(used.text, f"revision {used.number}", is_stored=True)
     reject_fixed_changes(running, site.cluster, str(site.file.path), is_stopped=site.is_stopped)
+    if site.left_out:
+        _reject_newer_settings(site, running, used.text)
     members = [node for node in site.nodes if node.name in running.nodes]
     changes: list[ChangeEffectJson] = [
         {**format_config_change(c), "effect": ""} for c in diff_clusters(running, site.cluster)
@@ -91,9 +96,22 @@ def build_plan(site: Site, *, is_unattended: bool) -> Plan:
 
 
 def list_pending_targets(status: StatusJson | None) -> list[str]:
-    """Without those that need a fenced node."""
+    """Return the targets that a rollout would change now. It leaves out those that need a fenced node."""
     targets = status["config"]["targets"] if status else ()
     return list(dict.fromkeys(t["name"] for t in targets if t["pending"] and not t.get("fenced_nodes")))
+
+
+def _reject_newer_settings(site: Site, running: Cluster, running_text: str) -> None:
+    """Raise CommandFailed if `apply` would wait for the upgrade of a node that is left out."""
+    status = next((node.status for node in site.nodes if node.status), None)
+    reached = status["versions"]["reached"] if status and "versions" in status else FIRST_VERSION
+    checks = list_check_versions()
+    applied = find_newer_settings(running, running_text, reached, checks)
+    for setting, version in find_newer_settings(site.cluster, site.file.text, reached, checks).items():
+        if setting not in applied:
+            problem = f"{setting} needs yrnode {version} on all nodes, also on {shorten_names(list(site.left_out))}"
+            flags = ", and pass flags such as --image" if setting.startswith("deploy") else ""
+            raise CommandFailed(f"{site.file.path}: {problem}; until then, remove it from the file{flags}")
 
 
 def _find_problems(

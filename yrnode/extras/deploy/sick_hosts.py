@@ -32,7 +32,7 @@ def check_site(site: Site, *, allows_differences: bool) -> list[Finding]:
         site.leave_out(dict(find_odd_nodes(_collect_facts(site))))
     facts = _collect_facts(site)
     do_differ = any(find_odd_nodes(facts))
-    suspects = [node for node in site.nodes if (do_differ or _list_blockers(node)) and _is_serving(node)]
+    suspects = [node for node in site.nodes if (do_differ or _list_blockers(node)) and _is_in_use(node)]
     before = {name: found for name, found in run_on_all(suspects, _inspect_unchanged).items() if found}
     findings = merge_findings((node.machine, _reduce_findings(node, before.get(node.name))) for node in site.nodes)
     old, new = _split_facts(facts, collect_facts(before))
@@ -55,8 +55,8 @@ def _collect_facts(site: Site) -> Facts:
     return collect_facts({node.name: node.inspection for node in site.nodes})
 
 
-def _is_serving(node: DeployedNode) -> bool:
-    """Whether the node or its cluster serves."""
+def _is_in_use(node: DeployedNode) -> bool:
+    """Whether the node is healthy, or runs in a cluster that serves."""
     if node.status is None:
         return False
     return node.status["service"]["state"] in ("serving", "reduced") or not list_troubles(node.status)

@@ -121,23 +121,19 @@ def _apply_file(site: Site, node: DeployedNode, plan: Plan) -> None:
 
 
 def _list_sick_nodes(site: Site) -> set[str]:
-    """Their daemons may reject any revision, for a fault that the plan has named."""
+    """Return the nodes that may reject any revision, for a fault that the plan has named."""
     return {*site.left_out, *(n.name for n in site.nodes if any(f.blocks_start for f in n.inspection.findings))}
 
 
 def _wait_for_returned_nodes(site: Site, timeout_s: float) -> None:
-    """A rollout would leave them out until their fences have ended."""
-    first = site.nodes[0]
-
-    def list_awaited(status: StatusJson | None) -> list[str]:
-        fenced = list_fenced_nodes(status) if status else ()
-        return [node.name for node in site.nodes if node.name in fenced]
-
-    if awaited := ", ".join(list_awaited(first.status)):
-        site.report(f"{awaited}: waiting for the end of the fence")
-        first.wait_for_status(
-            lambda s: not list_awaited(s), timeout_s, lambda: f"{awaited}: still fenced; see yrnode status"
-        )
+    """Wait until the fences of the deployed nodes have ended. A rollout leaves out those that last."""
+    deadline = time.monotonic() + min(timeout_s, DAEMON_TIMEOUT_S)
+    names = {node.name for node in site.nodes}
+    while fenced := sorted(names.intersection(list_fenced_nodes(site.nodes[0].wait_for_daemon()))):
+        if time.monotonic() > deadline:
+            site.left_out.update(dict.fromkeys(fenced, "it runs, but is still fenced; see yrnode status"))
+            return
+        time.sleep(POLL_PERIOD_S)
 
 
 def _wait_for_etcd(nodes: Sequence[DeployedNode]) -> None:

@@ -50,6 +50,7 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
         start_s,
         revisions.replacements.count,
         revisions.own_image,
+        revisions.own_image_id,
     )
 
 
