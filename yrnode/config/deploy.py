@@ -25,7 +25,7 @@ def normalize_options(words: Iterable[str]) -> tuple[str, ...]:
         if _SEVERAL_OPTIONS.match(word):
             raise ValueError(f'"{word}" has several options; write each one by itself')
         if re.match(r"--?[A-Za-z]", word):
-            name, *value = re.split(r"=|\s+|(?<=^-[ve])", word, maxsplit=1)
+            name, *value = re.split(r"=|\s+|(?<=^-[ve])(?=.)", word, maxsplit=1)
             name = _LONG_NAMES.get(name, name)
             if name in _RESERVED_OPTIONS or re.fullmatch("-[it]*d[it]*", name):
                 raise ValueError(f"yrnode deploy decides on {name} itself; remove it")
