@@ -114,6 +114,7 @@ router:
   decode: decode
   args: {log-level: debug}
   env: {A: 1}
+deploy: {image: "serving:1", mounts: [/models], container_options: [--privileged], programs: {etcd: ./etcd}}
 warn_only: [NPUs, vLLM for prefill]
 checks:
   rank.canary: {period: 30s, timeout: 10s, failures: 2, successes: 1, mode: act}

@@ -16,7 +16,15 @@ from yrnode.model.errors import UsageError
 
 SCHEMA = Cluster.model_json_schema()
 # Keys that the author of the file chooses, by the key above them.
-NAMES = {"nodes": "n0", "groups": "serve", "ranks": "n0", "devices": "n0", "checks": "rank.canary", "env": "A"}
+NAMES = {
+    "programs": "etcd",
+    "nodes": "n0",
+    "groups": "serve",
+    "ranks": "n0",
+    "devices": "n0",
+    "checks": "rank.canary",
+    "env": "A",
+}
 NAMES |= {"per_rank": "0"}
 # A valid value of each required key.
 GOOD: dict[str, Any] = {
