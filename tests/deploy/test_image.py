@@ -28,6 +28,15 @@ def read_rank_variables(host):
     return set(host.run("podman", "exec", "yrnode", "cat", f"/proc/{pid}/environ").split("\0"))
 
 
+def kill_while_the_old_container_stops(site, name):
+    with site.start("deploy", "cluster.yaml", "--yes") as process:
+        try:
+            assert any(f"{name}: replacing the container" in line for line in process.stdout)
+            site.hosts[name].sh("until podman container exists yrnode-replaced; do sleep 0.2; done")
+        finally:
+            process.kill()
+
+
 def test_one_host_returns_from_a_broken_image_and_takes_a_good_one(site):
     host = add_podman(site.add_host())
     site.write_file({"deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
@@ -66,7 +75,7 @@ def test_a_broken_and_a_good_image_lose_no_request(site):
         assert (hosts[2].pids(), hosts[2].status()["config"]["revision"]) == (untouched, 1)
 
         site.change({"deploy.image": NEW_IMAGE})
-        site.deploy(kill_at="npu2: replacing the container")
+        kill_while_the_old_container_stops(site, "npu2")
         assert hosts[2].status()["config"]["images"].items() >= {("npu1", NEW_IMAGE), ("npu3", IMAGE)}
         site.deploy(kill_at="npu3: yrnode runs in")
         site.deploy()

@@ -141,6 +141,7 @@ class ContainerRollout:
             for position, batch in enumerate(batches):
                 if not self._list_broken(batch):
                     self._avoid_outage(planned, batches[position:], is_drained=True)
+                self._site.report(f"{', '.join(batch)}: starting the old container")
                 run_on_all(self._select(batch), DeployedNode.return_to_old_container)
                 run_on_all(self._select(batch), self._end_drain)
             self._wait_until_serving(planned, timeout_s)
