@@ -13,6 +13,7 @@ from tests.support.ssh_site import WITH_ETCD
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 BESIDE_OURS = ("/etc/yrnode", "/usr/lib/yrnode", "/var/lib/yrnode", "/var/lib/yrnode/etcd", "/var/log/yrnode")
+READ_DATA = "cd /var/lib/yrnode; cat ownership.key; stat -c %w etcd/member"
 
 
 def test_the_hosts_are_as_before(site):
@@ -61,10 +62,10 @@ def test_a_container_goes_and_its_data_is_used_again(site):
     site.write_file({"deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
     before = take_inventory(host)
     site.deploy()
-    data = host.run("cat", "/var/lib/yrnode/etcd-data.json")
+    data = host.sh(READ_DATA)
     assert "remove the container yrnode," in site.deploy("--remove")
     assert site.complete(site.deploy()) == 4
-    assert host.run("cat", "/var/lib/yrnode/etcd-data.json") == data
+    assert host.sh(READ_DATA) == data
     site.deploy("--remove", "--purge")
     assert list_changes(host, before) == set()
 
