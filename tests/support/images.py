@@ -28,7 +28,7 @@ _LIBRARY = os.path.dirname(os.__file__)
 _FAKE = ROOT / "yrnode/extras/fake_vllm"
 _VLLM = f"""#!{_PYTHON}
 import os, sys, fake.leader
-if os.environ["RELEASE"] == "broken" and "YRNODE_INSTANCE" in os.environ:
+if os.environ.get("RELEASE") == "broken" and "YRNODE_INSTANCE" in os.environ:
     sys.exit("RuntimeError: this image is broken")
 sys.exit(fake.leader.main(sys.argv[1:]))
 """
