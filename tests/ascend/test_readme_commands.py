@@ -39,7 +39,7 @@ def add_lab_host(site, lab):
 
 
 def read_commands():
-    """Return the words after `yrnode` of init and of deploy, with the values of the test."""
+    """Return the arguments after `yrnode` of init and of deploy, with the values of the test."""
     lines = (line for line in list_commands("README.md", blocks_only=True) if line.startswith("yrnode "))
     return [[VALUES.get(word, word) for word in shlex.split(line)[1:]] for line in lines]
 

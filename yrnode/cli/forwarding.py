@@ -1,4 +1,4 @@
-"""Run a command on a node, from another machine: which nodes may run it, and with which words."""
+"""Run a command on a node, from another machine: which nodes may run it, and with which arguments."""
 
 from __future__ import annotations
 

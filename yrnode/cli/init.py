@@ -164,7 +164,7 @@ def _read_example(args: argparse.Namespace, hosts: int) -> str:
 
 
 def _read_line(args: argparse.Namespace) -> ServeLine:
-    """Read the words after `--`, and complete them with the options."""
+    """Read the arguments after `--`, and complete them with the options."""
     line = read_serve_line(args.extra)
     # Both programs have --config.
     if options := [flag for flag in line.args if flag.replace("-", "_") in args and flag != "config"]:

@@ -1,4 +1,4 @@
-"""What the plan of a deployment says about containers."""
+"""The lines about containers in the plan of a deployment."""
 
 from __future__ import annotations
 

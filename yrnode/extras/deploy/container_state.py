@@ -22,7 +22,7 @@ _SHORT_ID = 12
 
 @dataclass(frozen=True)
 class ContainerRequest:
-    """What the cluster file and the command line ask for. `options` is None if the file lacks that key."""
+    """What the cluster file and the command line request. `options` is None if the file lacks that key."""
 
     image: str = ""
     options: tuple[str, ...] | None = None

@@ -1,4 +1,4 @@
-"""Read the words after `--` of `yrnode init`: flags of `vllm serve`, or a whole command from a model's guide."""
+"""Read the arguments after `--` of `yrnode init`: flags of `vllm serve`, or a whole command from a model's guide."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _QUOTED_OR_SYNTAX = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\$`])*"|(?P<syntax>[$
 
 @dataclass(frozen=True)
 class ServeLine:
-    """What the operator's words demand. A number is 0 if they do not have it."""
+    """What the operator's arguments demand. A number is 0 if they do not have it."""
 
     model: str = ""
     args: Mapping[str, Any] = field(default_factory=dict)

@@ -42,7 +42,7 @@ class ForwardedCommand:
         self._received = tempfile.SpooledTemporaryFile(CHUNK_BYTES)  # noqa: SIM115  `run` closes it
 
     def run(self, *program: str) -> int:
-        """Return the exit code. `program`: the words that start yrnode at the far end."""
+        """Return the exit code. `program`: the command that starts yrnode at the far end."""
         self._runner.send(
             argv=[*program, *self._files.argv],
             env={name: os.environ.get(name) for name in _VARIABLES},

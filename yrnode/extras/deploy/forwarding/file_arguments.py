@@ -28,7 +28,7 @@ _ARCHIVE_SUFFIX = ".tar.gz"
 
 
 def split_config(argv: Sequence[str]) -> tuple[list[str], str]:
-    """Return the words without `--config`, and its value."""
+    """Return the arguments without `--config`, and its value."""
     words: list[str] = []
     config = ""
     ahead = list(argv)
@@ -66,7 +66,7 @@ class FileArguments:
         """Where the files belong that the command writes."""
         self._directory = f"/tmp/yrnode-{secrets.token_hex(8)}"  # noqa: S108  the runner creates it exclusively
         self._local_prefixes: dict[str, str] = {}
-        # Help needs no file, and the command itself reports a wrong order of its words.
+        # Help needs no file, and the command itself reports a wrong order of its arguments.
         if not argv or argv[0].startswith("-") or argv[0] in ("help", "version") or {"-h", "--help"} & {*argv}:
             self.argv = list(argv)
             return
