@@ -62,6 +62,15 @@ def test_the_old_container_keeps_its_files_and_does_not_start_after_a_reboot(hos
     assert (host.sh("podman ps -aq"), host.sh("podman images -aq | sort")) == ("", images)
 
 
+def test_a_runtime_that_does_not_answer(host):
+    host.write_program("/usr/local/bin/docker", "exit 1")
+    with pytest.raises(CommandFailed, match="it lacks the image other:1; run podman pull"):
+        find(host, "other:1")
+    host.write_program("/usr/local/bin/podman", "exit 1")
+    with pytest.raises(CommandFailed, match="docker does not answer"):
+        find(host, IMAGE)
+
+
 def test_entry_points_and_a_moved_tag(host):
     build_image(host, "own:1", ENTRY_POINT, files={"/root/.bashrc": "echo hello; export LD_LIBRARY_PATH=/of/bashrc"})
     shell = carry_out(find(host, "own:1")).enter_running()
@@ -72,7 +81,5 @@ def test_entry_points_and_a_moved_tag(host):
     moved = find(host, "own:1")
     assert Move.CREATE in moved.moves
     assert "the entry point of own:1 has failed to run a command" in moved.environment.warning
-    with pytest.raises(CommandFailed, match="it lacks the image other:1"):
-        find(host, "other:1")
     with pytest.raises(CommandFailed, match="it lacks /templates of deploy"):
         find(host, "own:1", ("/templates",))

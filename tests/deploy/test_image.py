@@ -93,7 +93,7 @@ def test_a_container_of_the_last_release_keeps_its_options(site):
     host = add_podman(site.add_host())
     host.sh(f"mkdir /templates; echo chat >/templates/file; cp -r {MODEL} /models/next")
     build_image(host, "entry:1", ENTRY_POINT)
-    site.write_file({"router": REMOVED, "env": {"RELEASE": "any"}})
+    site.write_file({"router": REMOVED})
     flags = [f"--image={IMAGE}", *(f"--container-option={word}" for word in (*LIMITS, "-v", "/templates:/t:ro"))]
     site.deploy(*flags, program=build_release(VERSION_0_3_0) / "yrnode")
     host.sh("podman exec yrnode sh -c 'echo mine >/patch'")

@@ -199,13 +199,14 @@ def find_container(
         else:
             continue
         return Container(runtime, found, _build_goal(host, image, request, files, paths, found))
-    for runtime, _ in candidates:
-        # A runtime that does not answer seems to have no container and no image.
-        host.run(runtime.name, "ps", "-q")
+    # A runtime that does not answer seems to have no container and no image.
+    answering = [runtime.name for runtime, _ in candidates if host.query(runtime.name, "ps", "-q") is not None]
+    if candidates and not answering:
+        raise CommandFailed(f"{candidates[0][0].name} does not answer; start it there")
     if request.image and not candidates:
         raise CommandFailed(f"an image needs one of {', '.join(RUNTIMES)}; install it")
     if request.image:
-        name = candidates[0][0].name
+        name = answering[0]
         raise CommandFailed(f"it lacks the image {request.image}; run {name} pull or {name} load there")
     if request.options or request.mounts:
         raise CommandFailed("it has no container for the options and mounts under deploy; write deploy.image")
