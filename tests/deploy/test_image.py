@@ -40,7 +40,7 @@ def kill_while_the_old_container_stops(site, name):
 def test_one_host_returns_from_a_broken_image_and_takes_a_good_one(site):
     host = add_podman(site.add_host())
     site.write_file({"deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
-    site.deploy()
+    assert "mount a volume there" not in site.deploy()
     site.change({"deploy.image": BROKEN_IMAGE})
     assert "returned to the old container, which serves" in site.deploy(code=1)
     assert list_containers(host) == {"yrnode": f"{IMAGE} true always"}

@@ -30,6 +30,7 @@ from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.node_facts import collect_node_facts
 from yrnode.programs.vllm.preflight import model_files
+from yrnode.programs.vllm.preflight.fast_recovery import COMPILED_FILES
 
 
 @dataclass(frozen=True)
@@ -98,6 +99,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     node = request.node
     reject_other_host(cluster, node)
     state_dir = get_node_directories(cluster, node).state_dir
+    is_unmounted = request.is_in_image and not (cluster.restarts.compile_dir or state_dir).exists()
     try:
         pid = find_daemon(str(state_dir / LOCK_FILE))
         daemon = psutil.Process(pid) if pid else None
@@ -117,6 +119,9 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     # A daemon's host is not checked for a start, but the file may name other programs and weights than it runs.
     findings += [*check_programs(list_executables(context.host)), *model_files.check_model_access(context)]
     findings += unused_copies
+    if is_unmounted:
+        # The deployment creates and mounts the directory, so the temporary container shows the wrong file system.
+        findings = [finding for finding in findings if finding.name != COMPILED_FILES]
     models = {group.model for group in cluster.groups.values() if os.path.isabs(group.model)}
     return Inspection(
         findings=list(dict.fromkeys(apply_warn_only(findings, cluster))),
