@@ -48,11 +48,12 @@ def run(args: argparse.Namespace) -> int:
     file = read_file_to_run(args.file or args.config)
     with open_site(file, read_supplies(args, file.cluster.deploy), report, needs_all=False) as site:
         findings = check_site(site, allows_differences=args.allow_differences)
+        warnings = [*site.file.warnings, *(f.line for f in findings if f.severity is not Severity.BLOCKER)]
+        report(*(f"warning: {line}" for line in warnings))
         _reject_blockers(findings, "nothing was changed")
         plan = build_plan(site, is_unattended=args.yes)
-        warnings = [*site.file.warnings, *(finding.line for finding in findings), *plan.warnings]
         report(
-            *(f"warning: {line}" for line in warnings),
+            *(f"warning: {line}" for line in plan.warnings),
             *(_format_plan(site, plan) if plan.has_work else ["the hosts have this file and this yrnode"]),
         )
         result: DeploymentJson = {
@@ -62,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
                 {"nodes": list(r.nodes), "groups": list(r.groups), "outages": list(r.outages)}
                 for r in plan.replacement.rounds
             ],
-            "warnings": warnings,
+            "warnings": [*warnings, *plan.warnings],
             "left_out": site.left_out,
             "endpoints": [],
             "max_model_len": {},
