@@ -42,6 +42,8 @@ def summarize(planned):
         ("abc", {"members": "ab"}, "", "a !quorum, b !quorum, c"),
         ("abc", {"members": "", "routers": "b"}, "", "a, b !router, c"),
         ("abc", {"groups": "ab c", "routers": "ab"}, "", "a>b, c"),
+        ("abc", {"groups": "ab c", "routers": ""}, "", "a>b, c"),
+        ("abc", {"groups": "ab c", "routers": "ab", "members": ""}, "", "a>b, c"),
         ("abcde", {"groups": "abcde"}, "", "de>a>b>c !abcde"),
         ("abc", {"groups": "ab bc"}, "", "a>b>c !ab !bc"),
         ("ac", {"groups": "ab bc"}, "", "a, c"),
