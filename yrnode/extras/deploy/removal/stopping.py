@@ -44,7 +44,8 @@ def stop_node(deployment: HostDeployment, timeout_s: float) -> None:
     _stop_daemon(deployment, timeout_s)
     if _find_components(deployment) and not deployment.record.runtimes and host.list_existing(COMMAND):
         # Their daemon was killed, and only a daemon can prove which processes are its own.
-        argv = [COMMAND, "run", "--node", deployment.name]
+        # Without --init, a SIGTERM during its start would end it before it has adopted them.
+        argv = [COMMAND, "run", "--init", "--node", deployment.name]
         log = deployment.directories.log_dir / "yrnode.log"
         host.connection.call(agent.start_daemon, argv, {"PATH": SERVICE_PATH}, "/", log, _get_lock(deployment))
         _stop_daemon(deployment, timeout_s)
