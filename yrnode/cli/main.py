@@ -134,7 +134,7 @@ def _run_command(argv: list[str]) -> int:
 
             return run_on_node(args, argv, file)
         if belongs_in_container(args):
-            os.execv(HOST_COMMAND, [HOST_COMMAND, *argv])  # noqa: S606  the words must not pass through a shell
+            os.execv(HOST_COMMAND, [HOST_COMMAND, *argv])  # noqa: S606  no shell may expand the arguments
         return int(args.run(args))
     except UsageError as e:
         raise _summarize_error(e, args) from None
