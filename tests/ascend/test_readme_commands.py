@@ -40,7 +40,8 @@ def add_lab_host(site, lab):
 
 def read_commands():
     """Return the arguments after `yrnode` of init and of deploy, with the values of the test."""
-    lines = (line for line in list_commands("README.md", blocks_only=True) if line.startswith("yrnode "))
+    commands = list_commands("README.md", blocks_only=True)
+    lines = (line for line in commands if line.startswith(("yrnode init ", "yrnode deploy ")))
     return [[VALUES.get(word, word) for word in shlex.split(line)[1:]] for line in lines]
 
 
