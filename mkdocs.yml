@@ -44,6 +44,7 @@ nav:
       - reference/commands.md
       - reference/cluster-file.md
       - reference/init.md
+      - reference/import.md
       - reference/ranks.md
       - reference/hosts.md
       - reference/status.md
@@ -53,9 +54,11 @@ nav:
       - reference/metrics.md
       - reference/api.md
       - reference/checks.md
+      - reference/test-requests.md
       - reference/blockers.md
       - reference/failures.md
       - reference/limits.md
+      - reference/routers.md
       - reference/glossary.md
       - reference/deprecated.md
       - not-verified.md

@@ -1,4 +1,4 @@
-/* Lists the sections that contain every word of the query. Those with the words in their heading come first. */
+/* Lists the sections that contain every keyword of the query. Those with the words in their heading come first. */
 addEventListener("DOMContentLoaded", () => {
   const results = document.getElementById("mkdocs-search-results");
   if (!results) return;
@@ -16,8 +16,15 @@ addEventListener("DOMContentLoaded", () => {
     return article;
   }
 
+  /* A question finds the same as its keywords, and "starts" also finds "start". */
+  function listWords(query) {
+    const words = query.toLowerCase().split(/[\s,?"`…]+/).filter(Boolean);
+    const keywords = words.filter((word) => !/^(an?|the|is|are|do|does|i|my|to|how|what|which|why)$/.test(word));
+    return (keywords.length ? keywords : words).map((word) => word.replace(/^([a-z]{4,}?)(ies|ing|ed|s)$/, "$1"));
+  }
+
   function search() {
-    const words = input.value.toLowerCase().split(/\s+/).filter(Boolean);
+    const words = listWords(input.value);
     const score = ({location, title, text}) => words.reduce(
       (sum, word) => sum + 10 * count(title, word) + Math.min(5, count(text, word)),
       location.startsWith("reference/api") ? -20 : 0);

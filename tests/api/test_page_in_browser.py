@@ -376,16 +376,48 @@ async def test_an_advice_links_to_its_section_of_the_runbook(node, url):
         assert await list_texts(tab, "h2:target + p strong") == ["含义"]
 
 
-async def test_the_manual_is_searched_without_a_server(tmp_path):
-    subprocess.run([sys.executable, "-m", "mkdocs", "build", "-q", "-d", tmp_path], cwd=ROOT, check=True)
-    assert not re.findall(r'<(?:script|link)[^>]*"https?:', (tmp_path / "search.html").read_text())
+@pytest.fixture(scope="module")
+def search_page(tmp_path_factory):
+    site = tmp_path_factory.mktemp("manual")
+    subprocess.run([sys.executable, "-m", "mkdocs", "build", "-q", "-d", site], cwd=ROOT, check=True)
+    return site / "search.html"
+
+
+async def test_the_manual_is_searched_without_a_server(search_page):
+    assert not re.findall(r'<(?:script|link)[^>]*"https?:', search_page.read_text())
     async with chromium() as tab:
         await tab.size(1280, 900)
         for word, title in (("备用", "节点丢失"), ("spare", "A machine died: Spare nodes")):
-            await tab.go(f"{tmp_path.as_uri()}/search.html?q={word}")
+            await tab.go(f"{search_page.as_uri()}?q={word}")
             await tab.until(has_text("article a", title))
             await picture(tab, f"manual-{word}")
         await tab.run("document.querySelector('article a[href*=spare-nodes]').click()")
         await tab.until(has_text("h2:target", "Spare nodes"))
         await picture(tab, "manual-page")
         assert tab.errors == []
+
+
+QUERIES_BY_ANSWER = {
+    "0.23 and 0.26 get stuck": ("proxy stuck", "proxy 0.26", "why does the rank not return?"),
+    "workers: 1": ("proxy never starts", "proxy 0.35 does not start", "proxy workers"),
+    "may not work on Ascend": ("vllm-router prefill decode", "does vllm-router work with Mooncake?"),
+    "any unknown or abbreviated flag": ("which flags empty the cache?", "flag cache outage", "kv-cache-dtype"),
+    "resumption.off": ("how do I turn resumption on again?", "enable resumption", "it serves without resumption"),
+    "Remove disable-log-stats": ("not tested", '"not tested, because …"', "metrics count no lookups"),
+}
+
+
+async def test_the_first_three_results_of_a_search_have_the_answer(search_page):
+    read_sections = """[...document.querySelectorAll('article a')].slice(0, 3)
+        .map((link) => INDEX.docs.find((entry) => entry.location === link.getAttribute('href')).text).join(' ')"""
+    missed = []
+    async with chromium() as tab:
+        await tab.go(search_page.as_uri())
+        await tab.until(has_text("#mkdocs-search-results", "Sections found"))
+        for answer, queries in QUERIES_BY_ANSWER.items():
+            for query in queries:
+                await tab.run(f"document.getElementById('mkdocs-search-query').value = {query!r}")
+                await tab.run("document.getElementById('mkdocs-search-query').dispatchEvent(new Event('input'))")
+                if answer not in await tab.run(read_sections):
+                    missed.append(query)
+    assert missed == []

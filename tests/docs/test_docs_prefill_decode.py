@@ -1,4 +1,4 @@
-"""The cluster file of yrnode/extras/fake_vllm/README.md is valid, and fits the commands and the output there."""
+"""The cluster file for prefill and decode without an NPU is valid, and fits the commands of its guide."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import parse_cluster_file
 
-PAGE = "yrnode/extras/fake_vllm/README.md"
-TEXT = (ROOT / PAGE).read_text("utf-8")
+PAGE = "docs/guides/prefill-decode.md"
+TEXT = (ROOT / PAGE).read_text("utf-8").partition("## Try it without an NPU")[2]
 (CLUSTER_FILE,) = re.findall(r"```yaml\n(.*?)```", TEXT, re.DOTALL)
 
 
@@ -44,7 +44,7 @@ def test_the_edit_changes_only_decode() -> None:
 
 
 def test_the_real_parser_accepts_every_command_and_its_node_exists() -> None:
-    commands = [command for command in list_commands(PAGE, blocks_only=True) if command.startswith("yrnode ")]
+    commands = [line for line in list_commands(PAGE, blocks_only=True) if line.startswith("yrnode ") and line in TEXT]
     assert commands
     for command in commands:
         words = shlex.split(command.partition(" > ")[0])
