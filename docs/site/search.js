@@ -1,4 +1,4 @@
-/* Lists the sections that contain every keyword of the query. Those with the words in their heading come first. */
+/* Lists the sections that contain every keyword of the query. Those with the keywords in their heading come first. */
 addEventListener("DOMContentLoaded", () => {
   const results = document.getElementById("mkdocs-search-results");
   if (!results) return;
