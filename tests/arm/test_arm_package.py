@@ -10,7 +10,6 @@ import pytest
 
 from tests.arm.disk import DATASYSTEM_HOME, SITE_PACKAGES, WORK, add_file, build_system, copy_disk
 from tests.arm.emulator import EmulatedMachine
-from tests.support.known_faults import expect, known_fault
 from yrnode import __version__
 from yrnode.extras.deploy.wheels import hash_file
 
@@ -140,13 +139,11 @@ def test_it_serves_after_a_power_cut(machine, first_answer, power_cut):
     assert read_stream(machine) == first_answer
 
 
-@known_fault("events.jsonl is not synced, so a power cut loses the last events, and their numbers are used again")
 def test_the_last_event_survives_the_power_cut(machine, power_cut):
     same_number = [event for event in read_api(machine, "/events?since=0") if event["seq"] == power_cut["seq"]]
-    expect(same_number == [power_cut], same_number)
+    assert same_number == [power_cut]
 
 
-@known_fault("the time without power is unknown to the availability, which leaves it out")
 def test_the_hours_without_power_are_an_outage(machine, power_cut):
     availability = read_api(machine, "/availability")
-    expect(availability["not_serving"]["unplanned_s"] > OFF_S / 2, availability)
+    assert availability["not_serving"]["unplanned_s"] > OFF_S / 2, availability
