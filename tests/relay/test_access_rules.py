@@ -16,7 +16,7 @@ from yrnode.model.redaction import Redactor
 from yrnode.model.revision import Revision, RolloutState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.versions import FOURTH_VERSION, ClusterVersion
-from yrnode.node.findings import record_foreign_backends
+from yrnode.node.detectors import run_detectors
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import guards_by_default
 from yrnode.node.routing.access_rules import build_access_rules
@@ -191,6 +191,6 @@ async def test_a_foreign_backend_is_a_problem_while_the_router_has_it():
     state = TwoRevisions({}).state
     for urls in (("http://10.9.9.9:1",), ()):
         state.router = RouterStatus("vllm-router", "", {}, urls)
-        await record_foreign_backends(state, Mock())
-        messages = [found.cause.message for found in state.findings["foreign backends"].values()]
+        await run_detectors(state, Mock())
+        messages = [found.cause.message for found in state.problems["foreign backends"].values()]
         assert messages == [f"has a backend that yrnode has not added: {url}" for url in urls]

@@ -43,6 +43,17 @@ class Failure:
 
 
 @dataclass(frozen=True)
+class NodeProblem:
+    """A problem that this node has found. Its cause has the words of the program or tool that has reported it."""
+
+    cause: Cause
+    since: float
+    """Monotonic seconds."""
+    blocks: tuple[str, ...] = ()
+    """The groups and components that cannot recover while it lasts."""
+
+
+@dataclass(frozen=True)
 class ComponentView:
     """One component of this node: what should happen to it, and its present instance. Times are monotonic seconds."""
 
@@ -370,8 +381,8 @@ class NodeView:
     # `record_node_check`
     node_checks: Mapping[str, CheckHistory] = field(default_factory=dict)
     """Checks of the host, such as free disk space."""
-    # `record_findings`
-    findings: Mapping[str, Mapping[str, Failure]] = field(default_factory=dict)
+    # `report_problems`
+    problems: Mapping[str, Mapping[str, NodeProblem]] = field(default_factory=dict)
     """By source and subject. Only shown."""
     # TrafficWatch
     requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()

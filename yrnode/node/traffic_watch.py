@@ -12,10 +12,10 @@ from yrnode.config.layout import list_group_backends
 from yrnode.explain.status.traffic_history import TrafficHistory
 from yrnode.explain.status.uneven_replicas import find_uneven_replicas
 from yrnode.model.derived import derive_once
-from yrnode.model.snapshot import Failure
+from yrnode.model.snapshot import NodeProblem
 from yrnode.model.traffic import MAX_GAP_S, WINDOW_S, Traffic, sum_traffic
-from yrnode.node.findings import record_findings
 from yrnode.node.peer_traffic import PeerTraffic, compute_period_s
+from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 
@@ -44,7 +44,7 @@ class TrafficWatch:
     _others: Reports = field(default_factory=dict)
     _busy_at: dict[str, float] = field(default_factory=dict)
     _asked_at: float = -math.inf
-    _uneven: Mapping[str, tuple[Failure, float]] = field(default_factory=dict)
+    _uneven: Mapping[str, tuple[NodeProblem, float]] = field(default_factory=dict)
     """Each difference as it was first seen, and when it was last seen."""
 
     async def observe(self) -> None:
@@ -88,9 +88,9 @@ class TrafficWatch:
     def _compare_replicas(self, traffic: Mapping[str, Traffic]) -> None:
         now = time.monotonic()
         causes = find_uneven_replicas(traffic, self.state.create_snapshot(now)) if traffic else ()
-        found = {f"{cause.reason.value} {cause.component}": Failure(now, cause) for cause in causes}
+        found = {f"{cause.reason.value} {cause.component}": NodeProblem(cause, now) for cause in causes}
         # Each keeps its first figures, because every new text would be written to etcd.
         seen = {key: (self._uneven.get(key, (new,))[0], now) for key, new in found.items()}
         self._uneven = {key: known for key, known in self._uneven.items() if now - known[1] < MAX_GAP_S} | seen
-        lasting = {key: first for key, (first, last_at) in self._uneven.items() if last_at - first.at >= UNEVEN_S}
-        record_findings(self.state, self.events, "replicas", lasting)
+        lasting = {key: first for key, (first, last_at) in self._uneven.items() if last_at - first.since >= UNEVEN_S}
+        report_problems(self.state, self.events, "replicas", lasting)

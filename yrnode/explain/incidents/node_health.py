@@ -23,21 +23,18 @@ def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
     problems = [*_find_host_problems(snapshot), *health.problems]
     problems += _find_postponed_checks(snapshot)
     problems += _find_low_resources(snapshot)
-    problems += _list_findings(snapshot)
+    problems += _list_stored_problems(snapshot)
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     is_witness = snapshot.lost_machines and find_witness(snapshot) == snapshot.node_name
     losses = tuple(snapshot.lost_machines.values()) if is_witness else ()
     return replace(health, incidents=incidents, problems=sort_problems(problems), lost_machines=losses)
 
 
-def _list_findings(snapshot: Snapshot) -> Iterator[Problem]:
-    for finding in (finding for found in snapshot.findings.values() for finding in found.values()):
-        problem = create_problem(finding.cause, "", finding.at, snapshot)
-        if finding.cause.reason is Reason.RESTART_WITHHELD:
-            yield replace(problem, blocks=(finding.cause.component,))
-            continue
-        # A finding about a group is not about the node that has made it.
-        layout = snapshot.group_layouts.get(finding.cause.component)
+def _list_stored_problems(snapshot: Snapshot) -> Iterator[Problem]:
+    for stored in (stored for found in snapshot.problems.values() for stored in found.values()):
+        problem = create_problem(stored.cause, "", stored.since, snapshot, *stored.blocks)
+        # A comparison of groups is not about the node that has made it.
+        layout = None if stored.blocks else snapshot.group_layouts.get(stored.cause.component)
         yield replace(problem, cause=replace(problem.cause, node=layout.nodes[0])) if layout else problem
 
 

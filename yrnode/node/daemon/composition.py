@@ -23,7 +23,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.programs import name_etcdctl
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
-from yrnode.node import background, traffic_watch
+from yrnode.node import background, detectors, traffic_watch
 from yrnode.node.availability.recorder import AVAILABILITY_FILE, SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
@@ -39,7 +39,6 @@ from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.findings import record_foreign_backends, record_setbacks, record_withheld_restarts
 from yrnode.node.incidents import host_faults, host_watch
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
@@ -99,7 +98,6 @@ from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
 ETCD_TIMEOUT_S = 2.0
-WITHHELD_PERIOD_S = 1.0
 FILES_PERIOD_S = 5.0
 FILES_OFFSET_S = DAEMON_OFFSET_S + 0.25
 """Between the turns of the checks, when the event loop is idle."""
@@ -392,16 +390,14 @@ def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: Etc
     node.add_part(ReadAhead(node.state))
     start_times = StartTimeHistory(node.directories.state_dir / START_TIMES_FILE)
     start_file_task = partial(background.start_periodic_task, period_s=FILES_PERIOD_S, offset_s=FILES_OFFSET_S)
-    record_withheld = partial(record_withheld_restarts, node.state, node.events)
+    run_detectors = partial(detectors.run_detectors, node.state, node.events)
     # Separate tasks, so that instances are still recorded while the mount of the logs does not answer.
     node.add_tasks(
         start_file_task("logs", partial(limit_logs, node.state, runners, node.events, directory_monitor.disk_growth)),
         start_file_task("start times", partial(start_times.publish_times, node.state)),
         start_file_task("instance records", runners.save_records),
         start_file_task("start errors", partial(read_start_errors, node.state, node.events, runners)),
-        start_file_task("setbacks", partial(record_setbacks, node.state, node.events)),
-        start_file_task("foreign backends", partial(record_foreign_backends, node.state, node.events)),
-        background.start_periodic_task("withheld restarts", record_withheld, WITHHELD_PERIOD_S),
+        background.start_periodic_task("problems", run_detectors, detectors.PERIOD_S),
         start_file_task("instances", runners.maintain_instances),
         background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),
     )

@@ -10,9 +10,8 @@ from dataclasses import dataclass, field
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
-from yrnode.model.snapshot import Failure
-from yrnode.node.findings import record_findings
 from yrnode.node.incidents.host_faults import has_dead_mount
+from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.components.restart import HOST_CHECK
 from yrnode.programs.base.preflight import clock_sync
@@ -85,10 +84,10 @@ async def watch_host(
             await asyncio.to_thread(run_checks)
         explained = state.node_checks.get(HOST_CHECK, CheckHistory()).last_result.detail
         found = {
-            f.name: Failure(time.monotonic(), Cause(Reason.HOST_CHANGED, f"{f.name}: {f.message}", f.advice))
+            f.name: (Cause(Reason.HOST_CHANGED, f"{f.name}: {f.message}", f.advice))
             for check in checks
             for f in check.problems
             if f.message not in explained
         }
-        record_findings(state, events, "host", found)
+        report_problems(state, events, "host", found)
         await asyncio.sleep(PERIOD_S)

@@ -7,8 +7,8 @@ import time
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import RUNNING
-from yrnode.model.snapshot import ComponentView, Failure, Snapshot
-from yrnode.node.findings import record_findings
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.node.problems import report_problems
 from yrnode.node.runner.runner_set import RunnerSet
 from yrnode.node.state import NodeState
 from yrnode.policy.components.mounts import list_outages
@@ -27,8 +27,8 @@ async def read_start_errors(state: NodeState, events: EventLog, runners: RunnerS
         unit = view.restart_unit
         if awaited.get(unit) and unit not in found and (error := await _read_error(view, runners, snapshot)):
             message = f"has an error in its log, which may explain why {awaited[unit]} does not start"
-            found[unit] = Failure(snapshot.now, Cause(Reason.LOGGED_ERROR, message, error, view.name))
-    record_findings(state, events, "start errors", found)
+            found[unit] = Cause(Reason.LOGGED_ERROR, message, error, view.name)
+    report_problems(state, events, "start errors", found)
 
 
 def _find_stuck_group(name: str, snapshot: Snapshot) -> str:

@@ -10,9 +10,8 @@ from yrnode.config.cluster import Cluster
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
-from yrnode.model.snapshot import Failure
 from yrnode.model.traffic import sum_relay_counts
-from yrnode.node.findings import record_findings
+from yrnode.node.problems import report_problems
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
@@ -57,8 +56,8 @@ class RelayLink:
         if is_outdated != self.state.has_outdated_router:
             self.state.has_outdated_router = is_outdated
             cause = Cause(Reason.DEGRADED, "has another API key than a group until yrnode rollout ends", "", ROUTER)
-            found = {ROUTER: Failure(time.monotonic(), cause)} if is_outdated else {}
-            record_findings(self.state, self.events, "router key", found)
+            found = {ROUTER: cause} if is_outdated else {}
+            report_problems(self.state, self.events, "router key", found)
             self.state.wake.set()
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
@@ -73,16 +72,16 @@ class RelayLink:
             state.deadly_requests = requests
             now = time.monotonic()
             relay = get_entrance(state.create_snapshot(now))
-            problems = {request.fingerprint: Failure(now, _explain(request, relay)) for request in requests}
-            record_findings(state, self.events, "relay", problems)
+            problems = {request.fingerprint: _explain(request, relay) for request in requests}
+            report_problems(state, self.events, "relay", problems)
             state.wake.set()
 
     def _record_overload(self, reports: Sequence[RelayReport]) -> None:
         is_overloaded = any(report.get("is_overloaded") for report in reports)
         if is_overloaded != self.state.is_overloaded:
             self.state.is_overloaded = is_overloaded
-            problems = {"overload": Failure(time.monotonic(), OVERLOAD)} if is_overloaded else {}
-            record_findings(self.state, self.events, "overload", problems)
+            problems = {"overload": OVERLOAD} if is_overloaded else {}
+            report_problems(self.state, self.events, "overload", problems)
             self.state.wake.set()
 
 

@@ -1,0 +1,51 @@
+"""Find the problems that need no task of their own, because a snapshot or a count shows them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.layout import ROUTER
+from yrnode.model.snapshot import NodeProblem, Snapshot
+from yrnode.node.problems import FoundProblems, report_problems
+from yrnode.node.state import NodeState
+from yrnode.policy.withheld_restarts import find_withheld_restarts
+from yrnode.setbacks import list_setbacks
+from yrnode.telemetry.events import EventLog
+
+PERIOD_S = 1.0
+
+
+def detect_setbacks(snapshot: Snapshot) -> FoundProblems:
+    return {
+        subject: NodeProblem(Cause(Reason.DEGRADED, message, str(setback.error)), setback.first_at)
+        for subject, message, setback in list_setbacks(snapshot.now)
+    }
+
+
+def detect_withheld_restarts(snapshot: Snapshot) -> FoundProblems:
+    withheld = find_withheld_restarts(snapshot) if snapshot.settings.only_exits else {}
+    return {name: NodeProblem(cause, snapshot.now, (cause.component,)) for name, cause in withheld.items()}
+
+
+def detect_foreign_backends(snapshot: Snapshot) -> FoundProblems:
+    """One problem stands for all of them, because their number has no limit."""
+    if snapshot.router is None or not snapshot.router.unknown_backends:
+        return {}
+    message = f"has a backend that yrnode has not added: {', '.join(snapshot.router.unknown_backends)}"
+    return {ROUTER: Cause(Reason.FOREIGN_BACKEND, message, "it gets the prompts and keys of clients", ROUTER)}
+
+
+DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
+    "setbacks": detect_setbacks,
+    "withheld restarts": detect_withheld_restarts,
+    "foreign backends": detect_foreign_backends,
+}
+
+
+async def run_detectors(state: NodeState, events: EventLog) -> None:
+    snapshot = state.create_snapshot(time.monotonic())
+    for source, detect in DETECTORS.items():
+        with state.catch(source):
+            report_problems(state, events, source, detect(snapshot))
