@@ -29,7 +29,7 @@ LEVELS = (
     {"programs.base.spec", "programs.base.checks", "process.cleanup", "saved_file"},
     {"process", "runbook", "telemetry", "store"},
     {"config", "scheduling", "setbacks", "shipped", "threads", "timing"},
-    {"interface"},
+    {"interface", "synced_files"},
     {"explain"},
     {"policy"},
     {"model", "relay"},

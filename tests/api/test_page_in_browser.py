@@ -265,6 +265,7 @@ async def test_the_page_reconnects_to_a_new_daemon(tmp_path):
         assert "SERVING" not in await tab.run("document.title + document.querySelector('main').textContent")
         # A daemon that has lost its files numbers its events from 1 again.
         (tmp_path / "events.jsonl").unlink()
+        (tmp_path / "events.seq").unlink()
         second = FakeNodeHandle(tmp_path)
         second.events.emit("after", EventType.STARTING, START)
         api = ApiServer(second, "127.0.0.1", api.port, tmp_path / "run" / "y.sock")

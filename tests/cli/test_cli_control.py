@@ -138,6 +138,7 @@ async def test_the_daemon_records_who_has_removed_leftovers(node: FakeNodeHandle
 
 async def test_without_a_daemon_its_events_file_records_it(node: FakeNodeHandle, file: Path) -> None:
     first = node.events.emit("worker", EventType.STOPPING, START)
+    node.events.close()
     node.events.flush()
     await clean_leftover(file, "--yes")
     before, event = read_events(file.parent / "state" / EVENTS_FILE, 10)

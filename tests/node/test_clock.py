@@ -144,6 +144,7 @@ def test_events_keep_their_order_when_the_clock_is_set_back(tmp_path: Path, monk
         wall[0] = at
         log.emit("yrnode", EventType.TASK_FAILED, FAILURE)
     wall[0] = 0.0
+    log.close()
     log.flush()
     again = EventLog(tmp_path / "events.jsonl")
     again.emit("yrnode", EventType.TASK_FAILED, FAILURE)

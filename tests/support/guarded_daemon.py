@@ -28,7 +28,7 @@ _PATH_EVENT = re.compile(
     r"os\.(ch(dir|mod|own)|(sym)?link|(list|scan|mk|rm)dir|remove|rename|truncate|utime|\w+xattr|posix_spawn|system)"
 )
 _WITHOUT_EVENT = {
-    os: ("stat", "lstat", "fstat", "statvfs", "access", "readlink", "read", "write", "fsync", "mkfifo"),
+    os: ("stat", "lstat", "fstat", "statvfs", "access", "readlink", "read", "write", "fsync", "fdatasync", "mkfifo"),
     pwd: ("getpwnam", "getpwuid"),
     grp: ("getgrnam", "getgrgid"),
     ssl.SSLContext: ("load_verify_locations", "load_cert_chain"),

@@ -75,6 +75,7 @@ def test_the_numbers_continue_after_a_restart(path):
     first = EventLog(path)
     for _ in range(3):
         first.emit("etcd", EventType.STOPPING, KILLED, instance="i", generation=2)
+    first.close()
     first.flush()
     second = EventLog(path)
     assert second.list_events_after(0) == first.list_events_after(0)
@@ -99,7 +100,7 @@ def test_a_last_line_without_its_line_break_is_kept(path):
     emit(EventLog(path), EventType.STARTING)
     path.write_bytes(path.read_bytes().rstrip())
     emit(EventLog(path), EventType.READY)
-    assert [(e["seq"], e["type"]) for e in read_lines(path)] == [(1, "starting"), (2, "ready")]
+    assert [(e["seq"], e["type"]) for e in read_lines(path)] == [(1, "starting"), (10001, "ready")]
 
 
 @pytest.mark.parametrize(
@@ -125,7 +126,7 @@ def test_a_damaged_file_is_set_aside_and_its_events_are_kept(path, damage, caplo
     assert aside.read_bytes() == damaged
     assert str(aside) in caplog.text
     emit(restarted, EventType.READY)
-    assert [(e["seq"], e["type"]) for e in read_lines(path)] == [(1, "starting"), (2, "ready")]
+    assert [(e["seq"], e["type"]) for e in read_lines(path)] == [(1, "starting"), (10001, "ready")]
 
 
 def test_a_directory_in_the_place_of_the_file_is_set_aside(path):
@@ -138,7 +139,7 @@ def test_a_directory_in_the_place_of_the_file_is_set_aside(path):
 def test_the_file_is_rotated_at_its_maximum_size(path):
     log = EventLog(path, max_bytes=2000, keep=50)
     emit(log, cause=KILLED, count=200)
-    assert sorted(p.name for p in path.parent.iterdir()) == ["events.jsonl", "events.jsonl.1"]
+    assert sorted(p.name for p in path.parent.iterdir()) == ["events.jsonl", "events.jsonl.1", "events.seq"]
     assert all(0 < p.stat().st_size <= 2000 for p in path.parent.iterdir())
     found = read_events(path, 1000)
     assert get_numbers(found) == list(range(found[0].seq, 201)), "no event is missing between the two files"

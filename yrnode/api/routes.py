@@ -361,7 +361,7 @@ async def _get_events(request: web.Request) -> web.StreamResponse:
         return await event_streams.stream_events(request, events, _get_stream_start(request, None))
     since = min(parse_number(request, "since"), events.last_seq)
     wait_s = parse_number(request, "wait")
-    if wait_s and since == events.last_seq:
+    if wait_s and not events.list_events_after(since):
         await event_streams.wait_for_event(request, events, since, min(wait_s, MAX_EVENT_WAIT_S))
 
     def build_response() -> web.Response:
@@ -375,7 +375,8 @@ async def _get_stream(request: web.Request) -> web.StreamResponse:
     """Status, cache hit rates and events for the web page, whenever they change."""
     events = request.app[NODE].events
     shared = request.app[_SHARED_MESSAGES]
-    since = _get_stream_start(request, max(0, events.last_seq - web_page.INITIAL_EVENTS))
+    older = events.list_events_after(0)[: -web_page.INITIAL_EVENTS]
+    since = _get_stream_start(request, older[-1].seq if older else 0)
     return await event_streams.stream_events(request, events, since, shared)
 
 

@@ -128,6 +128,7 @@ def _record_event(summary: Iterable[str], scope: InventoryScope, args: argparse.
             cause = Cause(Reason.OPERATOR, f"clean by {user}: {text}")
             events = EventLog(scope.owner.state_dir / EVENTS_FILE)
             events.emit("yrnode", EventType.OPERATOR_CLEAN, cause)
+            events.close()
             events.flush()
     except (CommandFailed, UsageError) as e:
         print(f"clean: not recorded in the events: {e}", file=sys.stderr)

@@ -10,6 +10,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.layout import is_loopback
 from yrnode.model.errors import UsageError
+from yrnode.synced_files import replace_file
 
 NAME_FILE = "node-name"
 
@@ -63,7 +64,7 @@ def save_node_name(state_dir: Path, node: str) -> None:
     """Remember which node this host is. If that fails, its address identifies it."""
     if _read_node_name(state_dir) != node:
         with contextlib.suppress(OSError):
-            (state_dir / NAME_FILE).write_text(f"{node}\n")
+            replace_file(state_dir / NAME_FILE, f"{node}\n".encode(), 0o644)
 
 
 def _read_node_name(state_dir: Path) -> str:

@@ -7,7 +7,7 @@ from yrnode.model.incident import Affected, Incident, IncidentSummary, NodeTime
 
 RECORD_KEYS: dict[type, dict[str, Doc]] = {
     Event: {
-        "seq": Doc("the number of the event. It increases also if the clock is changed"),
+        "seq": Doc("the number of the event. It increases also if the clock is changed, and jumps after a crash"),
         "at": Doc("its time, in seconds since 1970"),
         "target": Doc("the component, group, node or incident"),
         "type": Doc("what happened"),

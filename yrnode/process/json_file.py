@@ -9,7 +9,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from yrnode.process.paths import open_fd, rename_aside
+from yrnode.process.paths import rename_aside
+from yrnode.synced_files import replace_file
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 """Enough for a request for each rank of a large cluster, with the longest texts."""
@@ -29,24 +30,6 @@ def write_json(path: Path, value: Any) -> None:
     if len(content) > MAX_FILE_BYTES:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), str(path))
     replace_file(path, content)
-
-
-def replace_file(path: Path, content: bytes, mode: int = 0o600) -> None:
-    """Like `write_json`, for any content."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    new_file = path.with_name(f".{path.name}.new")
-    try:
-        with open(new_file, "wb", opener=lambda path, flags: os.open(path, flags, mode)) as f:
-            f.write(content)
-            f.flush()
-            os.fsync(f.fileno())
-        os.replace(new_file, path)
-    except OSError:
-        with contextlib.suppress(OSError):
-            new_file.unlink()
-        raise
-    with open_fd(path.parent, os.O_RDONLY | os.O_DIRECTORY) as directory:
-        os.fsync(directory)
 
 
 def read_json(path: Path) -> dict[str, Any] | None:

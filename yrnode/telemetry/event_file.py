@@ -21,6 +21,8 @@ from yrnode.model.event import Event
 from yrnode.model.formats import FORMAT, FORMAT_KEY, restore_additions
 from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.setbacks import DROPS, FAILURES
+from yrnode.synced_files import replace_file, sync_directory
+from yrnode.telemetry.event_numbers import compute_reservation, read_reservation, save_reservation
 from yrnode.threads import Lane
 
 log = logging.getLogger("yrnode.events")
@@ -81,11 +83,20 @@ def read_selected_events(path: Path, count: int, is_selected: EventFilter) -> li
     return list(filter(None, map(_find_event, lines)))
 
 
+def _set_aside_unless_file(path: Path) -> None:
+    """Rename a directory or a broken link."""
+    if os.path.lexists(path) and not path.is_file():
+        number = next(i for i in range(1, 1000) if not os.path.lexists(f"{path}.corrupt-{i}"))
+        os.rename(path, f"{path}.corrupt-{number}")
+
+
 class EventFile:
-    """Appends events in the background. Never raises: at most `max_pending` events wait in memory."""
+    """Appends and syncs events in the background. Never raises: at most `max_pending` events wait in memory."""
 
     def __init__(self, path: Path, max_bytes: int, max_pending: int) -> None:
         self.path = path
+        self._reservation_path = path.with_suffix(".seq")
+        self._reservation = 0
         self._max_bytes = max_bytes
         self._pending: deque[bytes] = deque(maxlen=max_pending)
         self._pending_lock = threading.Lock()
@@ -97,33 +108,42 @@ class EventFile:
         """Repair the file, and return its last events, oldest first."""
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
-            if os.path.lexists(self.path) and not self.path.is_file():
-                # A directory or a broken link.
-                number = next(i for i in range(1, 1000) if not os.path.lexists(f"{self.path}.corrupt-{i}"))
-                os.rename(self.path, f"{self.path}.corrupt-{number}")
+            _set_aside_unless_file(self.path)
+            _set_aside_unless_file(self._reservation_path)
             if self.path.exists():
                 self._repair(count)
         except OSError as e:
             self._report_failure(e)
         return read_events(self.path, count)
 
+    def reserve_numbers(self, last_saved: int) -> int:
+        """Return the highest number that may have been used, and reserve the next ones. It blocks."""
+        reserved = read_reservation(self._reservation_path)
+        last_used = compute_reservation(last_saved) if reserved is None else max(reserved, last_saved)
+        self._reservation = compute_reservation(last_used)
+        self._write_or_report()
+        return last_used
+
+    def release_numbers(self, last_used: int) -> None:
+        self._reservation = last_used
+        self._lane.submit(self._write_or_report)
+
     def _repair(self, count: int) -> None:
         """Complete or remove a last line that was cut by a crash. If other lines are damaged, set the file aside and
         continue with its valid events in a new one."""
-        complete, newline, last = self.path.read_bytes().rpartition(b"\n")
-        lines = complete.split(b"\n")[-count:] if complete else []
-        valid = [line for line in lines if _find_event(line)]
-        if len(valid) < len(lines):
-            aside = self.path.with_name(self.path.name + ".corrupt")
-            os.replace(self.path, aside)
-            self.path.touch(0o640)
-            self.path.write_bytes(b"".join(line + b"\n" for line in valid))
-            log.warning("%s had damaged lines; it was moved to %s, and its valid events were kept", self.path, aside)
-        elif _find_event(last):
+        content = self.path.read_bytes()
+        *lines, last = content.split(b"\n")
+        if _find_event(last):
+            lines.append(last)
             with self.path.open("ab") as f:
                 f.write(b"\n")
         elif last:
-            os.truncate(self.path, len(complete) + len(newline))
+            os.truncate(self.path, len(content) - len(last))
+        if not all(map(_find_event, lines[-count:])):
+            aside = self.path.with_name(self.path.name + ".corrupt")
+            replace_file(aside, content, 0o640)
+            replace_file(self.path, b"".join(line + b"\n" for line in lines if _find_event(line)), 0o640)
+            log.warning("%s had damaged lines; it was moved to %s, and its valid events were kept", self.path, aside)
 
     def append(self, event: Event, *, for_first_version: bool) -> None:
         line = format_event_line(event, for_first_version=for_first_version)
@@ -132,16 +152,20 @@ class EventFile:
                 self._lost += 1
                 DROPS.add("events", f"{self.path} cannot be written")
             self._pending.append(line)
+        self._reservation = compute_reservation(event.seq)
         self._lane.submit(self._write_or_report)
 
     def flush(self) -> None:
         self._lane.flush()
 
     def _write_or_report(self) -> None:
-        delayed = len(self._pending) - 1
+        delayed = max(0, len(self._pending) - 1)
         try:
             with FAILURES.attempt("save its events", OSError):
-                self._write_pending()
+                try:
+                    save_reservation(self._reservation_path, self._reservation)
+                finally:
+                    self._write_pending()
         except OSError as e:
             self._report_failure(e)
             return
@@ -151,33 +175,40 @@ class EventFile:
             self._lost = 0
 
     def _write_pending(self) -> None:
+        """Write the events that wait now. Later ones have their own call, so a flood does not delay the sync."""
+        with self._pending_lock:
+            lines = deque(self._pending)
+        while lines:
+            self._fill_file(lines)
+            if lines:
+                os.replace(self.path, get_rotated_path(self.path))
+
+    def _fill_file(self, lines: deque[bytes]) -> None:
+        """Move lines to the file until it has its maximum size, and sync it."""
         # Opened each time, so that a file that was moved or removed is created again. Events are rare.
-        fd = self._open()
-        try:
+        fd = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, fd)
+            # A full disk may have taken the first lines.
+            stack.callback(os.fdatasync, fd)
             size = os.fstat(fd).st_size
-            while self._pending:
-                line = self._pending[0]
-                if size and size + len(line) > self._max_bytes:
-                    os.replace(self.path, get_rotated_path(self.path))
-                    rotated = fd
-                    fd = self._open()
-                    os.close(rotated)
-                    size = 0
+            if not size:
+                sync_directory(self.path.parent)
+            while lines and (not size or size + len(lines[0]) <= self._max_bytes):
+                line = lines.popleft()
                 if os.write(fd, line) < len(line):
                     os.ftruncate(fd, size)
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                 size += len(line)
-                with self._pending_lock:
-                    if self._pending[0] is line:
-                        self._pending.popleft()
-                    else:
-                        # Newer events have displaced it while it was written.
-                        self._lost -= 1
-        finally:
-            os.close(fd)
+                self._remove_pending(line)
 
-    def _open(self) -> int:
-        return os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
+    def _remove_pending(self, line: bytes) -> None:
+        with self._pending_lock:
+            if self._pending[0] is line:
+                self._pending.popleft()
+            else:
+                # Newer events have displaced it while it was written.
+                self._lost -= 1
 
     def _report_failure(self, error: OSError) -> None:
         if not self._failing:

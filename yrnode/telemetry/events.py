@@ -34,7 +34,7 @@ class EventLog:
     """To be used from the event loop's thread only. Never raises or waits because of a disk.
 
     `path`: the events file, None for memory only. It and its predecessor have at most `max_bytes` each. `keep`: the
-    number of events in memory. The sequence numbers continue those of the file.
+    number of events in memory. The sequence numbers continue those of the file, with a gap after a crash.
     """
 
     def __init__(
@@ -47,8 +47,9 @@ class EventLog:
         self._redact = redact or Redactor()
         self._file = EventFile(path, max_bytes, keep) if path else None
         self._events: deque[Event] = deque(self._file.load(keep) if self._file else (), maxlen=keep)
-        self.last_seq = max((e.seq for e in self._events), default=0)
-        """The newest event's number, 0 before the first."""
+        last_saved = max((e.seq for e in self._events), default=0)
+        self.last_seq = self._file.reserve_numbers(last_saved) if self._file else 0
+        """The highest number that may have been used, 0 before the first event."""
         self.cluster_version = FIRST_VERSION
         """The node may still return to this version, which then has to read the file."""
         self._subscribers: set[asyncio.Event] = set()
@@ -89,8 +90,13 @@ class EventLog:
             subscriber.set()
         return event
 
+    def close(self) -> None:
+        """Save in the background that no event follows, so that the next daemon continues without a gap."""
+        if self._file:
+            self._file.release_numbers(self.last_seq)
+
     def flush(self) -> None:
-        """Wait until the events are in the file, for a limited time. Called in a thread."""
+        """Wait until the events are on the disk, for a limited time. Called in a thread."""
         if self._file:
             self._file.flush()
 
@@ -121,21 +127,24 @@ class EventLog:
         try:
             while True:
                 wake.clear()
-                for event in self.list_events_after(last_sent):
-                    skipped = event.seq - last_sent - 1
-                    # After 0 means all events that there are, so none is skipped.
-                    if skipped > 0 and last_sent > 0:
-                        message = f"{skipped} events, because this subscriber was too slow"
-                        skipping = EventType.EVENTS_SKIPPED
-                        yield Event(event.seq - 1, event.at, "yrnode", skipping, Reason.START.value, message)
+                events = self.list_events_after(last_sent)
+                # After 0 means all events that there are, so none is skipped.
+                if len(events) == self._events.maxlen and 0 < last_sent < events[0].seq - 1:
+                    yield _describe_skipped(last_sent, events[0])
+                for event in events:
                     last_sent = event.seq
                     yield event
-                if last_sent == self.last_seq:
+                if not events:
                     yield None
                     with suppress(asyncio.TimeoutError):
                         await asyncio.wait_for(wake.wait(), IDLE_PERIOD_S)
         finally:
             self._subscribers.discard(wake)
+
+
+def _describe_skipped(last_sent: int, oldest: Event) -> Event:
+    message = f"up to {oldest.seq - last_sent - 1} events, because this subscriber was too slow"
+    return Event(oldest.seq - 1, oldest.at, "yrnode", EventType.EVENTS_SKIPPED, Reason.START.value, message)
 
 
 def build_journal_fields(event: Event) -> dict[str, str]:

@@ -29,9 +29,10 @@ from yrnode.model.json_text import parse_object
 from yrnode.process import json_file, process_table
 from yrnode.process.cleanup.shared_memory import remove_instance_memory
 from yrnode.process.launch import InstanceOwner
-from yrnode.process.paths import get_owner, list_directory, open_fd
+from yrnode.process.paths import get_owner, list_directory
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, find_segment
 from yrnode.store.codec import dump_record, is_newer
+from yrnode.synced_files import replace_file, sync_directory
 
 log = logging.getLogger("yrnode.migration")
 
@@ -104,7 +105,7 @@ def _convert_files(owner: InstanceOwner) -> None:
         else:
             json_file.write_json(path.with_name(_get_new_name(path, state_dir)), value)
     for path, events in event_files.items():
-        json_file.replace_file(path, encode_events(events), 0o640)
+        replace_file(path, encode_events(events), 0o640)
     for name in _RENAMED:
         # Moved, because a file that could not be read has no copy.
         with contextlib.suppress(FileNotFoundError):
@@ -133,11 +134,9 @@ def _back_up(state_dir: Path, paths: list[Path]) -> None:
     backup = state_dir / BACKUP_DIR
     backup.mkdir(mode=0o700, exist_ok=True)
     for path in paths:
-        json_file.replace_file(backup / path.relative_to(state_dir), read_file(path))
+        replace_file(backup / path.relative_to(state_dir), read_file(path))
     # A power cut must not keep a converted file, but lose the directory with its copy.
-    for directory in (backup, state_dir):
-        with open_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as fd:
-            os.fsync(fd)
+    sync_directory(state_dir)
 
 
 def _remove_instance_records(owner: InstanceOwner) -> None:

@@ -217,6 +217,7 @@ def _open_node(cluster: Cluster, library: RevisionLibrary, stack: AsyncExitStack
     directories = layout.get_node_directories(cluster, state.node_name)
     persisted_state = PersistedState(directories.state_dir)
     events = EventLog(directories.state_dir / "events.jsonl", redact=state.redact)
+    stack.callback(events.close)
     keys = ClusterKeys(cluster.cluster)
     credentials = load_credentials(cluster)
     store = connect(cluster, timeout_s=ETCD_TIMEOUT_S, credentials=credentials)

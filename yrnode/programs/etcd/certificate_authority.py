@@ -12,6 +12,7 @@ from pathlib import Path
 
 from yrnode.config.etcd import CA, CERT, CERTIFICATE_DNS_NAME, KEY
 from yrnode.model.errors import UsageError
+from yrnode.synced_files import sync_directory
 
 CA_KEY = "ca.key"
 SHARED = "all"
@@ -110,7 +111,10 @@ def _write_atomically(path: Path, content: bytes, mode: int) -> None:
     with open(descriptor, "wb") as stream:
         stream.write(content)
         os.fchmod(descriptor, mode)
+        stream.flush()
+        os.fsync(descriptor)
     os.replace(temporary, path)
+    sync_directory(path.parent)
 
 
 def _run_openssl(command: str, *args: object, cwd: str | None = None) -> bytes:

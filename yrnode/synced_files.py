@@ -1,0 +1,40 @@
+"""Write files so that they survive a power cut. All calls block, and may raise OSError."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+
+def replace_file(path: Path, content: bytes, mode: int = 0o600) -> None:
+    """Replace the file as a whole. If that fails, the previous file is unchanged."""
+    _create_directory(path.parent)
+    new_file = path.with_name(f".{path.name}.new")
+    try:
+        with open(new_file, "wb", opener=lambda path, flags: os.open(path, flags, mode)) as f:
+            f.write(content)
+            f.flush()
+            os.fsync(f.fileno())
+        os.replace(new_file, path)
+    except OSError:
+        with contextlib.suppress(OSError):
+            new_file.unlink()
+        raise
+    sync_directory(path.parent)
+
+
+def sync_directory(path: Path) -> None:
+    """Sync the names of its entries, which the sync of a new or renamed file does not cover."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def _create_directory(path: Path) -> None:
+    if not path.exists():
+        _create_directory(path.parent)
+        path.mkdir(exist_ok=True)
+        sync_directory(path.parent)
