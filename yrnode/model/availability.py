@@ -7,7 +7,9 @@ from typing import Annotated
 
 from annotated_types import Gt, Lt
 
+from yrnode.model.cause import Reason
 from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import END, Count, Name, Text, WallTime
 
 SUSPECTED = 1
@@ -79,3 +81,16 @@ class History(Extensible):
     @property
     def until(self) -> float:
         return self.intervals[-1].until if self.intervals else 0.0
+
+
+@dataclass(frozen=True)
+class Downtime(Extensible):
+    """A time around the absence of a node's daemon in which none of its ranks, or no router, had a process.
+
+    It is on the clock of the history.
+    """
+
+    since: WallTime
+    until: WallTime
+    tier: Tier
+    reason: Reason

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
+from yrnode.model.availability import Downtime
 from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
@@ -98,6 +99,7 @@ class NodeRegistration:
     ladder: LadderReport = field(default_factory=LadderReport)
     secret: Name = field(default="", repr=False)
     """With this credential the daemon administers the routers of other nodes."""
+    downtimes: tuple[Downtime, ...] = ()
 
     def __post_init__(self) -> None:
         facts = {truncate_text(name): truncate_text(value) for name, value in self.facts.items()}

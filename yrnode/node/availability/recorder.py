@@ -7,12 +7,16 @@ import contextlib
 import logging
 import math
 import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from yrnode.explain.availability import sharing
+from yrnode.explain.availability.downtimes import find_outages
 from yrnode.explain.availability.journal import CUT_OFF, MAX_DETECTION_S, Observation, add_observation
+from yrnode.explain.availability.present_roles import collect_roles
 from yrnode.explain.availability.timeline import (
     continue_timeline,
     cut_timeline,
@@ -20,8 +24,9 @@ from yrnode.explain.availability.timeline import (
     merge_timelines,
     shift_timeline,
 )
-from yrnode.model.availability import History, ServingLevel, Timeline
+from yrnode.model.availability import Downtime, History, ServingLevel, Timeline
 from yrnode.model.snapshot import Snapshot
+from yrnode.node.availability.downtime_log import RECORD_PERIOD_S, DowntimeLog
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.saved_file import SavedFile
@@ -35,7 +40,7 @@ log = logging.getLogger("yrnode.node")
 AVAILABILITY_FILE = "availability.json"
 SYNC_PERIOD_S = 1.0
 SAVE_PERIOD_S = 60.0
-"""If all nodes lose their power, at most this time before becomes unknown."""
+"""Between two saves of the history while nothing changes."""
 SETTLE_S = 15.0
 """The first observations of a new daemon may be outdated, so the recorder writes again after this time."""
 MIN_READ_PERIOD_S = 5.0
@@ -49,28 +54,46 @@ class _LocalHistory:
     """What this node knows: its own journal, and its copy of the shared history.
 
     `journal`: in monotonic seconds. `epoch_s`: the clock of the history minus the monotonic clock.
-    `corrects_from`: on the recorder, where its own part of the history begins.
+    `corrects_from`: on the recorder, where its own part of the history begins. `outages`: those that follow from
+    the downtimes of the nodes. They count only where nothing was observed.
     """
 
     copy: History
     epoch_s: float
     journal: Timeline = ()
     corrects_from: float = math.inf
+    outages: Timeline = ()
 
     def build_timeline(self) -> Timeline:
         own = shift_timeline(self.journal, self.epoch_s)
-        return limit_timeline(merge_timelines(continue_timeline(self.copy.intervals, own), own, self.corrects_from))
+        observed = merge_timelines(continue_timeline(self.copy.intervals, own), own, self.corrects_from)
+        outages = cut_timeline(self.outages, since=observed[0].since) if observed else ()
+        return limit_timeline(merge_timelines(observed, outages))
+
+    def convert_time(self, monotonic: float) -> float:
+        """Return it on the clock of the history."""
+        return max(0.0, round(monotonic + self.epoch_s, 3))
 
 
 class AvailabilityRecorder:
     """`add_observation` is called on each reconcile, and `synchronize` once per `SYNC_PERIOD_S`."""
 
-    def __init__(self, node_state: NodeState, store: HistoryStore, path: Path) -> None:
+    def __init__(
+        self,
+        node_state: NodeState,
+        store: HistoryStore,
+        state_dir: Path,
+        publish_downtimes: Callable[[tuple[Downtime, ...]], None],
+    ) -> None:
         self._node_state = node_state
         self._store = store
-        self._file = SavedFile(path, History)
+        self._publish_downtimes = publish_downtimes
+        self._file = SavedFile(state_dir / AVAILABILITY_FILE, History)
         # etcd and the other nodes have the same history.
         saved = self._file.load(partial(log.warning, "the saved availability is ignored: %s")) or History()
+        self._downtime_log = DowntimeLog(state_dir, saved, node_state.create_snapshot(time.monotonic()))
+        self._downtimes: Mapping[str, tuple[Downtime, ...]] = {}
+        saved = _extend_history(saved, self._downtime_log.last_record.observed_at)
         self._local = _LocalHistory(saved, node_state.wall_offset_s + saved.offset_s)
         self._keep_clock_ahead()
         self._stored = StoredHistory()
@@ -79,7 +102,7 @@ class AvailabilityRecorder:
         self._vacant_since: float | None = None
         self._lock = asyncio.Lock()
         self._lane = Lane()
-        self._read_at = self._paused_until = self._saved_at = self._cut_off_at = -math.inf
+        self._read_at = self._paused_until = self._saved_at = self._recorded_at = self._cut_off_at = -math.inf
         self._changed_at = time.monotonic()
         self._shared_outline: object = None
         self._saved_outline: object = None
@@ -118,20 +141,44 @@ class AvailabilityRecorder:
     def _outline(self) -> object:
         """It changes with everything but the passing of time. An interval counts once it has a length."""
         recent = (interval for interval in self._local.journal[-3:] if round(interval.duration_s, 2))
-        return [(interval.since, interval.level, interval.cause) for interval in recent], self._offset_s
+        return [(i.since, i.level, i.cause) for i in (*self._local.outages, *recent)], self._offset_s
 
     async def synchronize(self) -> None:
         snapshot = self._node_state.create_snapshot(time.monotonic())
+        self._follow_downtimes(snapshot)
         if not snapshot.cluster_synced:
             self._vacant_since = None
         elif self._is_exchange_due(snapshot):
             await self._exchange(snapshot)
-        outline = self._outline, self._stored.mod_revision
+        outline = self._outline, self._stored.mod_revision, self._downtime_log.idle_tiers
         if outline != self._saved_outline or snapshot.now - self._saved_at >= SAVE_PERIOD_S:
             self._saved_outline = outline
             self._saved_at = snapshot.now
             self._local = replace(self._local, journal=limit_timeline(self._local.journal))
             self._lane.submit(self._write_file, self._local, self._offset_s)
+            self._save_record()
+        elif snapshot.now - self._recorded_at >= RECORD_PERIOD_S:
+            self._save_record()
+
+    def _follow_downtimes(self, snapshot: Snapshot) -> None:
+        now = self._local.convert_time(snapshot.now)
+        self._downtime_log.follow_components(snapshot, now)
+        own = self._downtime_log.downtimes
+        if snapshot.cluster_synced:
+            self._publish_downtimes(own)
+        published = {name: node.downtimes for name, node in snapshot.cluster.nodes.items() if node.downtimes}
+        downtimes = {**self._downtimes, **published, snapshot.node_name: own}
+        if downtimes != self._downtimes:
+            self._downtimes = downtimes
+            # Another node may have booted with a clock that is ahead.
+            outages = cut_timeline(find_outages(downtimes, collect_roles(snapshot)), until=now)
+            self._local = replace(self._local, outages=outages)
+
+    def _save_record(self, *, has_ended: bool = False) -> Future[None]:
+        local = self._local
+        self._recorded_at = time.monotonic()
+        observed_at = local.convert_time(local.journal[-1].until) if local.journal else 0.0
+        return self._downtime_log.save_record(local.convert_time(self._recorded_at), observed_at, has_ended=has_ended)
 
     def _write_file(self, local: _LocalHistory, offset_s: float) -> None:
         """In a thread, since a long timeline takes time to build. The check of `state_dir` reports a full disk."""
@@ -257,7 +304,18 @@ class AvailabilityRecorder:
         self._daemons = daemons
 
     async def close(self) -> None:
-        await wait_until_done(self._lane.submit(self._write_file, self._local, self._offset_s), FLUSH_TIMEOUT_S)
+        snapshot = self._node_state.create_snapshot(time.monotonic())
+        self._downtime_log.follow_components(snapshot, self._local.convert_time(snapshot.now))
+        saves = self._lane.submit(self._write_file, self._local, self._offset_s), self._save_record(has_ended=True)
+        await asyncio.gather(*(wait_until_done(save, FLUSH_TIMEOUT_S) for save in saves))
+
+
+def _extend_history(saved: History, observed_at: float) -> History:
+    """Each change is saved at once, so the last interval has lasted until the last observation."""
+    if not saved.intervals or not 0 < observed_at - saved.until <= SAVE_PERIOD_S:
+        return saved
+    *earlier, last = saved.intervals
+    return replace(saved, intervals=(*earlier, replace(last, until=observed_at)))
 
 
 def _compute_read_period_s(snapshot: Snapshot) -> float:

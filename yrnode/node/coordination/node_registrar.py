@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from yrnode.model.availability import Downtime
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import NodeRegistration
@@ -101,6 +102,11 @@ class NodeRegistrar:
     def publish_facts(self, facts: NodeFacts) -> None:
         if facts != self.registration.facts:
             self.registration = replace(self.registration, facts=facts)
+            self.publish()
+
+    def publish_downtimes(self, downtimes: tuple[Downtime, ...]) -> None:
+        if downtimes != self.registration.downtimes:
+            self.registration = replace(self.registration, downtimes=downtimes)
             self.publish()
 
     def publish_ladder(self, report: LadderReport) -> None:

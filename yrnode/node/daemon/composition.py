@@ -24,7 +24,7 @@ from yrnode.config.programs import name_etcdctl
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background, detectors, traffic_watch
-from yrnode.node.availability.recorder import AVAILABILITY_FILE, SYNC_PERIOD_S, AvailabilityRecorder
+from yrnode.node.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
 from yrnode.node.coordination.address_monitor import start_address_checks
@@ -197,7 +197,7 @@ def build_node(
         routing,
         starts=node.add_part(StartTracker(state, node.directories.state_dir)),
         incidents=IncidentTracker(state, events),
-        recorder=_start_recorder(node),
+        recorder=_start_recorder(node, groups.registrar),
         engines=node.add_part(EngineMonitors(state, node.get_running_cluster, checks)),
         errors=step_errors,
     )
@@ -429,10 +429,10 @@ def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: Nod
         _publish_facts(registrar, context)
 
 
-def _start_recorder(node: _Node) -> AvailabilityRecorder:
+def _start_recorder(node: _Node, registrar: NodeRegistrar) -> AvailabilityRecorder:
     history = HistoryStore(node.store, node.keys.availability)
     recorder = node.add_part(
-        AvailabilityRecorder(node.state, history, node.directories.state_dir / AVAILABILITY_FILE)
+        AvailabilityRecorder(node.state, history, node.directories.state_dir, registrar.publish_downtimes)
     )
     node.add_tasks(background.start_periodic_task("availability", recorder.synchronize, SYNC_PERIOD_S))
     return recorder
