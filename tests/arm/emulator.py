@@ -8,6 +8,7 @@ import time
 from tests.support.waiting import scale
 
 REPLY_TIMEOUT_S = 1200
+REBOOT_S = 300
 _KERNEL_OPTIONS = (
     "console=ttyAMA0 rw panic=-1 loglevel=4 mitigations=off cryptomgr.notests"
     " systemd.mask=getty.target systemd.wants=agent.service"
@@ -62,7 +63,7 @@ class EmulatedMachine:
         self.run("(sleep 0.2; systemctl reboot) &")
         self._qemu.wait(scale(REPLY_TIMEOUT_S))
         self.cut_power()
-        self.boot(clock + 300)
+        self.boot(clock + REBOOT_S)
 
     def cut_power(self):
         """What the kernel has not sent to its disk is lost. The disk itself has no cache that could be lost."""

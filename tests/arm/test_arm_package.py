@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.arm.disk import DATASYSTEM_HOME, SITE_PACKAGES, WORK, add_file, build_system, copy_disk
-from tests.arm.emulator import EmulatedMachine
+from tests.arm.emulator import REBOOT_S, EmulatedMachine
 from yrnode import __version__
 from yrnode.extras.deploy.wheels import hash_file
 
@@ -123,6 +123,7 @@ def test_it_serves_after_a_reboot(machine, first_answer):
     wait_until_ready(machine)
     assert read_stream(machine) == first_answer
     assert "Deactivated successfully" in machine.run("journalctl -b -1 -u yrnode -o cat")
+    assert read_api(machine, "/availability")["not_serving"]["planned_s"] > REBOOT_S / 2
 
 
 def test_a_stream_outlasts_a_killed_rank(machine, first_answer):

@@ -89,7 +89,7 @@ class RevisionJson(TypedDict):
     applied_by: Annotated[str, Doc("the user and the node that applied it")]
     applied_at: Annotated[float, Doc("when, in seconds since 1970")]
     scripts_edited: Annotated[bool, Doc("a script of `env_from` was edited for it")]
-    changes: Annotated[list[ChangeJson] | None, Doc("the differences from the previous one in the list")]
+    changes: Annotated[list[ChangeJson] | None, Doc("the differences from the previous valid one in the list")]
     text: NotRequired[Annotated[str, Doc("the cluster file, redacted; not in the history")]]
     warnings: NotRequired[Annotated[list[str], Doc("its doubtful values, each with its line; not in the history")]]
 

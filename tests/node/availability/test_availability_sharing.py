@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from tests.node.revisions.two_revisions import TwoRevisions
+from yrnode import threads
 from yrnode.explain.availability import sharing
 from yrnode.explain.availability.journal import Observation
 from yrnode.explain.availability.report import select_window
 from yrnode.model.availability import AGREED, SUSPECTED, History, IntervalCause, ServingLevel
 from yrnode.model.cluster import ClusterState, NodeRegistration
-from yrnode.node.availability import recorder
+from yrnode.model.layout import GroupLayout
+from yrnode.node.availability import downtime_log, recorder
 from yrnode.node.state import NodeState
 from yrnode.store import codec
 from yrnode.store.availability import HistoryStore
@@ -44,7 +48,8 @@ class OneKey:
 
 
 class Site:
-    """`cut`: what the nodes without etcd observe. `skews`: how far their wall clocks are ahead."""
+    """`cut`: what the nodes without etcd observe. `skews`: how far their wall clocks are ahead.
+    `fields`: further ones for the state of a node that starts."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -53,20 +58,33 @@ class Site:
         self.nodes: dict[str, tuple[NodeState, recorder.AvailabilityRecorder, str]] = {}
         self.cut: dict[str, Observation] = {}
         self.skews: dict[str, float] = {}
+        self.boot = "first"
+        self.downtimes: dict[str, tuple] = {}
+        self.fields: dict[str, object] = {}
 
     def start(self, *names: str) -> None:
         for name in names:
             state = NodeState({}, node_name=name, wall_offset_s=WALL + self.skews.get(name, 0.0))
-            created = recorder.AvailabilityRecorder(state, HistoryStore(self.etcd, "key"), self.directory / name)
+            vars(state).update(self.fields)
+            publish = partial(self.downtimes.__setitem__, name)
+            publish(())
+            created = recorder.AvailabilityRecorder(
+                state, HistoryStore(self.etcd, "key"), self.directory / name, publish
+            )
             self.nodes[name] = state, created, f"{name}{self.now}"
 
     def power_off(self, *names: str) -> None:
         for name in names:
-            self.nodes.pop(name)[1]._lane.flush()
+            del self.nodes[name]
+        threads.POOL.shutdown()
 
     async def run(self, seconds: int, observation: Observation = UP) -> None:
         for _ in range(seconds):
-            present = {name: NodeRegistration(node[2]) for name, node in self.nodes.items() if name not in self.cut}
+            present = {
+                name: NodeRegistration(node[2], downtimes=self.downtimes[name])
+                for name, node in self.nodes.items()
+                if name not in self.cut
+            }
             for name, (state, own, _) in self.nodes.items():
                 skew_s = self.skews.get(name, 0.0)
                 state.wall_offset_s = WALL + skew_s
@@ -91,6 +109,7 @@ class Site:
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     made = Site(tmp_path)
     monkeypatch.setattr(recorder, "time", SimpleNamespace(monotonic=lambda: made.now))
+    monkeypatch.setattr(downtime_log, "identify_boot", lambda: made.boot)
     return made
 
 
@@ -181,10 +200,40 @@ async def test_the_history_returns_after_etcd_has_lost_it(site: Site, value: byt
     await site.run(10)
     site.start("b")
     await site.run(20)
-    # It was last saved just after the end of the outage.
     saved_until = codec.decode_as(History, site.etcd.kv.value).intervals[2].until - WALL - 1000
-    assert 50 <= saved_until < 80
+    assert 80 - downtime_log.RECORD_PERIOD_S <= saved_until < 80
     await site.expect(*OUTAGE, (saved_until, "unknown"), (100, "serving"))
+
+
+@pytest.mark.parametrize(("last_boot", "level"), [("second", "not-serving"), ("first", "unknown")])
+async def test_a_gap_is_an_outage_once_all_replicas_return_from_a_boot(
+    site: Site, last_boot: str, level: str
+) -> None:
+    rank = TwoRevisions({}).state.components["rank/blue/0"]
+    rank = replace(rank, spec=replace(rank.spec, group=None))
+    site.fields = {"components": {rank.name: rank}, "group_layouts": {n: GroupLayout((n,)) for n in "ab"}}
+    site.start("a", "b")
+    await site.run(33)
+    site.power_off("a", "b")
+    site.fields["components"] = {rank.name: replace(rank, pid=None)}
+    # The first node waits for etcd, and loses its power again.
+    site.cut["a"] = Observation(ServingLevel.UNKNOWN)
+    for site.boot in ("second", "third"):
+        site.now += 5000
+        site.start("a")
+        await site.run(100)
+        if site.boot == "second":
+            site.power_off("a")
+    site.cut.clear()
+    site.boot = last_boot
+    site.start("b")
+    await site.run(30)
+    site.start("new")
+    await site.run(30)
+    await site.expect((0, "serving"), (32, level), (10233, "serving"))
+    writes = site.etcd.writes
+    await site.run(60)
+    assert site.etcd.writes == writes
 
 
 async def test_a_clock_that_is_set_changes_no_duration(site: Site) -> None:

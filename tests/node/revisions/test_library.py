@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from yrnode.model.incident import NodeTime
 from yrnode.model.replacement import Machine, Replacement, Replacements
 from yrnode.model.revision import Revision
 from yrnode.model.snapshot import Connection
+from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
@@ -75,3 +77,14 @@ def test_the_wait_for_the_first_start_of_etcd_is_no_outage(tmp_path: Path, node:
     snapshot = state.create_snapshot(state.etcd_status_since + 60)
     snapshot = replace(snapshot, router_connections=refused, may_use_address=True)
     assert describe_headline(build_overview(snapshot).headline).startswith(("STARTING", "UNKNOWN: etcd unreachable"))
+
+
+async def test_the_history_compares_no_revision_with_a_replaced_one(tmp_path: Path) -> None:
+    library = open_library(tmp_path, "a", write_text(tmp_path))
+    library.files.save_text(Revision(1, write_text(tmp_path, spares=[])))
+    library.files.save_text(Revision(2, write_text(tmp_path, restarts={"max_delay": "7s"})))
+    sync = SimpleNamespace(library=library, trusts_etcd=False)
+    replaced, first, second = await describe_revisions(sync, HistoryRequest())
+    assert first["id"] == library.current.revision.id
+    assert (replaced["changes"], first["changes"]) == (None, None)
+    assert [change["key"] for change in second["changes"]] == ["restarts.max_delay"]

@@ -8,6 +8,7 @@ from dataclasses import replace
 from yrnode.explain.availability.journal import CUT_OFF, Observation
 from yrnode.explain.availability.present_roles import collect_roles
 from yrnode.explain.availability.single_points import RiskEffect, find_single_points
+from yrnode.explain.incidents.additions import is_being_added
 from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.headline import Headline, ServingState, describe_parts
 from yrnode.explain.incidents.overview import Overview
@@ -191,7 +192,7 @@ def _is_fault(name: str, part: HeadlinePart, has_incident: bool, snapshot: Snaps
         return True
     if part.condition is Condition.STARTING:
         # A ready replica is not in the router.
-        return bool(part.detail)
+        return bool(part.detail) and not is_being_added(name, part, snapshot)
     if part.condition is Condition.RESTARTING:
         return has_incident or not part.detail
     nodes = _list_router_nodes(name, snapshot)

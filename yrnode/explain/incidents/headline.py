@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
+from yrnode.explain.incidents.additions import is_being_added
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Snapshot
@@ -56,10 +57,20 @@ def list_required_groups(groups: Mapping[str, HeadlinePart], layout: RouterLayou
     return tuple(required)
 
 
-def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> Headline:
-    """`parts`: the serving groups and the router. Without a router, every group is required."""
+def _list_required_parts(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> list[str]:
+    """Without a router, every group is required. While one model serves, another that is being added is not."""
     layout = snapshot.router_layout
-    required = (*list_required_groups(parts, layout), ROUTER) if layout.nodes else tuple(parts)
+    required = [*list_required_groups(parts, layout), ROUTER] if layout.nodes else list(parts)
+    working = [name for name in required if parts[name].condition in WORKING]
+    if not working or not layout.can_answer_with(working):
+        return required
+    return [name for name in required if not is_being_added(name, parts[name], snapshot)]
+
+
+def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> Headline:
+    """`parts`: the serving groups and the router."""
+    layout = snapshot.router_layout
+    required = _list_required_parts(parts, snapshot)
     for state, conditions in _STATES.items():
         if found := {name: parts[name] for name in required if parts[name].condition in conditions}:
             is_outage = state in (ServingState.NOT_SERVING, ServingState.STOPPED)

@@ -157,12 +157,19 @@ def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
     """Those whose router lacks a ready group although enough are ready. Until then, it may wait with its start."""
     layout = snapshot.router_layout
     present = routers.list_present_routers(snapshot).items()
-    lacking = {node: set(layout.groups) - set(found.health.routed_groups or ()) for node, found in present}
+    lacking = {node: _list_lacking_groups(found.health, snapshot) for node, found in present}
     if not any(lacking.values()):
         return []
     ready = {name for name in layout.groups if _is_ready_for_requests(name, snapshot)}
     runs = {node for node, found in present if routers.should_run(found)}
     return [node for node in lacking if node in runs and ready & lacking[node] and layout.can_answer_with(ready)]
+
+
+def _list_lacking_groups(health: NodeHealth, snapshot: Snapshot) -> set[str]:
+    """During a rollout the routers differ, and each needs only the groups of its own revision."""
+    reported = health.revisions.components.get(ROUTER)
+    own = snapshot.revisions.get_router_layout(reported.rollout.revision) if reported else None
+    return set((own or snapshot.router_layout).groups) - set(health.routed_groups or ())
 
 
 def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:

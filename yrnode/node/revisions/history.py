@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
@@ -54,13 +54,14 @@ async def find_revision(sync: RevisionSync, number: int) -> Revision:
 
 
 async def describe_revisions(sync: RevisionSync, request: HistoryRequest) -> list[RevisionJson]:
-    """Each revision has its text, and its changes from the previous one in the list."""
+    """Each revision has its text, and its changes from the previous one in the list. A replaced one precedes none."""
     revisions = [await find_revision(sync, number) for number in request.numbers[:2]] or await list_revisions(sync)
     return await asyncio.to_thread(lambda: list(_describe(sync, revisions, with_text=bool(request.numbers))))
 
 
-def _describe(sync: RevisionSync, revisions: Iterable[Revision], *, with_text: bool) -> Iterator[RevisionJson]:
+def _describe(sync: RevisionSync, revisions: Sequence[Revision], *, with_text: bool) -> Iterator[RevisionJson]:
     previous = None
+    valid = {revision.number: revision.id for revision in revisions}
     renderer = sync.library.renderer
     for revision in revisions:
         cluster = None
@@ -84,4 +85,5 @@ def _describe(sync: RevisionSync, revisions: Iterable[Revision], *, with_text: b
             described["text"] = redact_yaml(redact_yaml(revision.text, redact_own), sync.node_state.redact)
             described["warnings"] = [sync.node_state.redact(redact_own(line)) for line in warnings]
         yield described
-        previous = cluster
+        if revision.id == valid[revision.number]:
+            previous = cluster
