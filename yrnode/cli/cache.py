@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon, read_response
+from yrnode.cli.peer_client import PeerError
 from yrnode.cli.table import format_table, print_result
 from yrnode.explain.status.cache_stats import CACHE_PROBLEMS, MAX_WINDOW_S, MIN_WINDOW_S, CacheCounts, sum_counts
 from yrnode.model.errors import CommandFailed, UsageError
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 5.0
 MAX_PARALLEL_QUERIES = 16
+_COMMAND = "cache --all"
 _OPEN_PORT = "set api.listen to an address that other nodes can reach"
 _RATES = ("local_win", "ext_win", "eff_win", "local_total", "ext_total", "eff_total")
 
@@ -90,12 +92,13 @@ def _query_other_nodes(client: DaemonClient, args: argparse.Namespace, path: str
         if not api:
             return {"error": "its yrnode is not registered, see yrnode status"}
         try:
-            return dict(PeerClient(cluster, "cache --all", _OPEN_PORT).get(node, path, TIMEOUT_S))
+            return dict(PeerClient(cluster, _COMMAND, _OPEN_PORT).get(node, path, TIMEOUT_S))
         except (UsageError, CommandFailed) as e:
             # An open port also works without certificates, without root, and with earlier versions.
             answer = _query_node(f"{cluster.cluster}/{node}", api, addresses[node], path)
             is_closed = is_loopback(api.rpartition(":")[0].strip("[]")) and not is_loopback(addresses[node])
-            return {"error": str(e).partition(": ")[2]} if is_closed and "error" in answer else answer
+            reason = e.reason if isinstance(e, PeerError) else str(e).removeprefix(f"{_COMMAND}: ")
+            return {"error": reason} if is_closed and "error" in answer else answer
 
     with ThreadPoolExecutor(MAX_PARALLEL_QUERIES) as pool:
         return dict(zip(addresses, pool.map(query, addresses), strict=True))

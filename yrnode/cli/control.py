@@ -12,7 +12,7 @@ from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.table import print_json, print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
-from yrnode.model.text import sanitize_text
+from yrnode.model.text import QUESTION_END, sanitize_text
 from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S
 
@@ -203,6 +203,6 @@ def require_confirmation(args: argparse.Namespace, verb: str, question: str) -> 
         return
     if not sys.stdin.isatty():
         raise UsageError(f"{verb}: stdin is not a terminal; pass --yes to confirm")
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    print(f"{question} {QUESTION_END}", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandFailed(f"{verb}: cancelled")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.card_text import format_block, format_cards
 from yrnode.api.cards import MAX_OF_ONE_KIND, CardWriter
+from yrnode.model.cause import Reason
 from yrnode.model.text import sanitize_text, shorten_names
 from yrnode.model.versions import is_before
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson, VersionsJson
 
 WRITER = CardWriter()
+_POSTPONING = (Reason.ETCD_UNAVAILABLE, Reason.ETCD_DATA_LOST, Reason.NODES_DIFFER)
 _OLD_DAEMON = "this node's daemon is still yrnode 0.1.0; restart yrnode to upgrade it"
 
 
@@ -55,7 +57,7 @@ def describe_versions(versions: VersionsJson) -> Iterator[str]:
 def _describe_own_node(status: StatusJson) -> Iterator[str]:
     if status["shutting_down"]:
         yield "yrnode is shutting down"
-    if any(problem["message"] == status["etcd"]["postponed_reason"] for problem in status["problems"]):
+    if any(problem["kind"] in _POSTPONING for problem in status["problems"]):
         # The first effect is the detail of that problem.
         yield from status["etcd"]["postponed"][1:]
     if drain := status["drain"]:

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from yrnode.api.timestamps import format_age, format_local_time
-from yrnode.cli.table import format_bytes, format_seconds, format_table
+from yrnode.cli.table import ExactTitle, format_bytes, format_seconds, format_table
 from yrnode.model.cause import Reason
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import CACHE_GROUP
@@ -167,7 +167,7 @@ def build_component_table(status: StatusJson, names: Iterable[str]) -> StatusTab
         if failure and datetime.fromisoformat(failure["at"]) > recent_since and not component["reason"]:
             detail.append(f"last failure at {format_local_time(failure['at'], now)}: {failure['message']}")
         rows.append((name, component["state"], format_age(component["since"], now), "; ".join(detail)))
-    return StatusTable((f"components of {status['node']}", "state", "since", "detail"), rows)
+    return StatusTable((ExactTitle(f"COMPONENTS OF {status['node']}"), "state", "since", "detail"), rows)
 
 
 def describe_component(name: str, status: StatusJson) -> list[str]:

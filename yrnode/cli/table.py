@@ -27,10 +27,12 @@ def print_warnings(warnings: Iterable[str]) -> None:
         print(f"warning: {sanitize_text(warning)}", file=sys.stderr)
 
 
+class ExactTitle(str):
+    """A title that keeps its case, because it contains a name."""
+
+
 def format_title(title: str) -> str:
-    """Upper case, except for the name in "COMPONENTS OF a"."""
-    subject, separator, name = title.partition(" of ")
-    return f"{subject}{separator}".upper() + name
+    return title if isinstance(title, ExactTitle) else title.upper()
 
 
 def format_table(titles: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:

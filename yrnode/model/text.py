@@ -4,6 +4,9 @@ from collections.abc import Sequence
 
 MAX_NAMES = 8
 """Of more names, only the first ones and a count are shown. The JSON has them all."""
+WARNING_MARK = "warning: "
+QUESTION_END = "[y/N] "
+"""A command that is forwarded, also by another version, gets the terminal's input only after this."""
 
 
 def sanitize_text(value: object) -> str:

@@ -13,9 +13,8 @@ from yrnode.extras.deploy.on_host.inspection import Inspection
 from yrnode.model.blockers import name_flag_check
 from yrnode.model.grouping import group_pairs
 from yrnode.programs import node_differences
-from yrnode.programs.base.preflight import programs
-from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, Severity
-from yrnode.programs.vllm.preflight import yuanrong_backend
+from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.programs.vllm.preflight import ascend_versions, npus, yuanrong_backend
 
 MAX_DIFFERENCES = 5
 """Of one node. A wrong model has hundreds."""
@@ -29,6 +28,7 @@ _SOURCES = {
     "bin.dscli": "pip install openyuanrong-datasystem beside vLLM, or write datasystem: false",
     "bin.vllm": "install vllm-ascend, write its path as bin.vllm, or write deploy.image",
 }
+_OF_HARDWARE = (npus.NAME, npus.LINKS, npus.ADDRESSES, ascend_versions.CANN, ascend_versions.DRIVER)
 _OF_IMAGE = (yuanrong_backend.ASCEND, yuanrong_backend.SDK, yuanrong_backend.PAIR, "transformers", "bin.dscli")
 
 
@@ -49,7 +49,8 @@ def _is_shown(finding: Finding, is_trial: bool) -> bool:
     """A trial also shows what was read of the hardware, and whether vLLM has checked the flags."""
     if finding.severity not in (Severity.OK, Severity.NOT_APPLICABLE) or (is_trial and finding.is_unchecked):
         return True
-    return is_trial and (UNVERIFIED_ON_HARDWARE in finding.needed or finding.name.startswith(name_flag_check("")))
+    is_reading = finding.severity is Severity.OK and finding.name in _OF_HARDWARE
+    return is_trial and (is_reading or finding.name.startswith(name_flag_check("")))
 
 
 def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:
@@ -59,9 +60,9 @@ def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:
 
 
 def _advise(finding: Finding, machine: StagedMachine) -> Finding:
-    subject = finding.message.partition(":")[0] if finding.name == programs.NAME else finding.name
+    subject = finding.missing_key or finding.name
     advice = finding.advice
-    if subject in _SOURCES and finding.message.endswith("in PATH"):
+    if subject in _SOURCES and finding.was_searched:
         download = format_download_command("vllm-router", machine.platform)
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
     if machine.container and subject in _OF_IMAGE:

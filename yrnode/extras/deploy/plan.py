@@ -18,7 +18,7 @@ from yrnode.extras.deploy.on_host.inspection import UsedRevision, differ_beyond_
 from yrnode.extras.deploy.replacement import ContainerRollout
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import CommandFailed
-from yrnode.model.text import shorten_names
+from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.model.versions import FIRST_VERSION, is_before
 from yrnode.node.operator.apply import reject_fixed_changes
 from yrnode.programs.health_checks import list_check_versions
@@ -85,7 +85,7 @@ def build_plan(site: Site, *, is_unattended: bool) -> Plan:
         file = ready[0].machine.put(site.file.path.name, site.file.text.encode())
         compared = json.loads(ready[0].run_yrnode("apply", file, "--dry-run", "-o", "json"))
         changes = compared["changes"]
-        warnings += [line.removeprefix("warning: ") for line in compared["warnings"] + compared["replacements"]]
+        warnings += [line.removeprefix(WARNING_MARK) for line in compared["warnings"] + compared["replacements"]]
     has_other_changes = bool(pending) or differ_beyond_deploy(used.text, site.file.text)
     replacement = ContainerRollout(site, running, has_other_changes=has_other_changes)
     if replacement.rounds and has_other_changes:

@@ -29,6 +29,7 @@ from yrnode.model.replacement import find_successors
 from yrnode.model.revision import CurrentRevision, Effect, Revision, get_number, name_revision
 from yrnode.model.secrets import REDACTED
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.text import WARNING_MARK
 from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.revisions.history import find_revision, list_revisions
@@ -116,7 +117,7 @@ async def apply_revision(
             "revision": new.revision.number if is_changed else current.revision.number,
             "compared": _describe_compared(stored) if stored else None,
             "changes": changes,
-            "warnings": [f"warning: {state.redact(line)}" for line in doubts] + exposed + warnings,
+            "warnings": [WARNING_MARK + state.redact(line) for line in doubts] + exposed + warnings,
             "replacements": await asyncio.to_thread(_describe_replacements, sync.library, new.revision),
             "older_revision": None if request.number else _find_older_revision(known, current.revision, request.text),
         }
@@ -141,7 +142,7 @@ async def _check_storage(sync: RevisionSync, new: LoadedRevision, file: str) -> 
     with contextlib.suppress(StoreError):
         is_stored = await sync.store.read_revision(current.revision.id) is not None
         if is_stored and await asyncio.to_thread(_is_as_exposed, new, current, problem):
-            return [f"warning: {file}: {problem}"]
+            return [f"{WARNING_MARK}{file}: {problem}"]
     raise UsageError(f"{file}: {problem}")
 
 

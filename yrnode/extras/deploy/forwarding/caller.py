@@ -17,9 +17,8 @@ from typing import Any
 from yrnode.extras.deploy.forwarding.file_arguments import FileArguments
 from yrnode.extras.deploy.forwarding.runner import CHUNK_BYTES, MessagePipes, write_all
 from yrnode.model.errors import CommandFailed
+from yrnode.model.text import QUESTION_END
 
-QUESTION_END = b"[y/N] "
-"""The terminal is read only after this, so that a command takes no input that is meant for the shell."""
 _STDIN, _STDOUT, _STDERR = range(3)
 _VARIABLES = ("TERM", "COLORTERM", "NO_COLOR")
 """They describe the terminal. The far end removes those that are missing here, since sudo sets TERM=unknown."""
@@ -97,7 +96,8 @@ class ForwardedCommand:
     def _show_output(self, number: int, data: bytes) -> None:
         self._unwritten[number] += data
         self._last_bytes = (self._last_bytes + data)[-len(QUESTION_END) :]
-        is_question = self._last_bytes == QUESTION_END and os.isatty(_STDIN)
+        # Only an answer is read, so that a command takes no input that is meant for the shell.
+        is_question = self._last_bytes == QUESTION_END.encode() and os.isatty(_STDIN)
         if is_question:
             self._poll.register(_STDIN, select.POLLIN)
         # A file is not announced before it has arrived.

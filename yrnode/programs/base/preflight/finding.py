@@ -56,6 +56,10 @@ class Finding:
     """How a blocker can be made a warning, or why it has become one."""
     is_unchecked: bool = False
     """The check was left out or gave no result, so it may have missed a blocker."""
+    missing_key: str = ""
+    """The key of the cluster file whose program is missing."""
+    was_searched: bool = False
+    """That key has no path, so the program was searched in PATH."""
 
     @classmethod
     def summary(cls, name: str, message: str) -> Finding:

@@ -26,11 +26,13 @@ def check_programs(executables: Iterable[Executable]) -> list[Finding]:
             resolve_program(executable.argv, executable.env.get("PATH"))
         except UsageError:
             program = executable.argv[0]
-            where = "" if "/" in program else " in PATH"
+            was_searched = "/" not in program
+            where = " in PATH" if was_searched else ""
             place = "under bin: " if executable.key.startswith("bin.") else ""
             advice = f"install it, or correct its path {place}in the cluster file"
             message = f"{executable.key}: there is no program {program}{where}"
-            found.append(replace(Finding.start_blocker(NAME, message, "", advice), component=executable.component))
+            blocker = replace(Finding.start_blocker(NAME, message, "", advice), component=executable.component)
+            found.append(replace(blocker, missing_key=executable.key, was_searched=was_searched))
     return found or [Finding.summary(NAME, "all found")]
 
 

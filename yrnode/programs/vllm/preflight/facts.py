@@ -12,6 +12,9 @@ from yrnode.programs.base.preflight.query import NoResult
 from yrnode.programs.vllm.preflight import ascend_versions, model_files, python_packages
 from yrnode.programs.vllm.preflight.kv_settings import HASH_SEED_VARIABLE
 
+MODEL_FACT = "model "
+"""The beginning of the names of the models' digests. Nodes of other versions publish the same names."""
+
 
 def collect_facts(context: PreflightContext) -> dict[str, str]:
     """This runs the ranks' Python."""
@@ -35,8 +38,8 @@ def _compute_model_digests(cluster: Cluster, node: str) -> dict[str, str]:
         path = Path(group.model)
         if path.is_absolute() and path.is_dir():
             with contextlib.suppress(OSError):
-                digests[f"model of {name}"] = model_files.compute_model_digest(path)
+                digests[f"{MODEL_FACT}of {name}"] = model_files.compute_model_digest(path)
                 # Replicas have other names, so they are compared by the directory.
                 if sum(other.model == group.model for other in cluster.groups.values()) > 1:
-                    digests[f"model in {path}"] = digests[f"model of {name}"]
+                    digests[f"{MODEL_FACT}in {path}"] = digests[f"{MODEL_FACT}of {name}"]
     return digests
