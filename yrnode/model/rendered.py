@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from yrnode.model.group import GroupRecord
 from yrnode.model.layout import RELAY, ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.replacement import Replacement, Replacements, SpareSettings
@@ -104,8 +105,8 @@ class RevisionView:
     has_unapplied_file: bool = False
     has_outdated_file: bool = False
     """This node's cluster file is an earlier revision, or cannot be read."""
-    former_groups: frozenset[str] = frozenset()
-    """Groups that this node has left. An etcd that is restored from a copy may name it as their node again."""
+    former_groups: Mapping[str, GroupRecord] = field(default_factory=dict)
+    """The last records of the groups that this node has left. A restored etcd may name it as their node again."""
     check_limits: Mapping[str, Mapping[str, CheckLimits]] = field(default_factory=dict)
     """By component and check: the limits that act."""
     replacements: Replacements = field(default_factory=Replacements)

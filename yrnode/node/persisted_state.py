@@ -6,7 +6,7 @@ do not wait for that: a disk that is full or does not answer must not prevent a 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -31,6 +31,7 @@ REQUESTS_FILE = "operator-requests.json"
 VERSION_FILE = "cluster-version.json"
 LADDER_FILE = "remedies.json"
 BACKENDS_FILE = "router-backends.json"
+GROUPS_DIR = "groups"
 T = TypeVar("T", bound=Extensible)
 
 
@@ -90,6 +91,12 @@ class PersistedState:
             return None
         return replace(view, **{name: value for name, value in vars(saved).items() if hasattr(view, name)})
 
+    def load_former_groups(self, present: Collection[str]) -> dict[str, GroupRecord]:
+        """Return the last records of the other groups in which this node has taken part."""
+        paths = (path for path in (self._dir / GROUPS_DIR).glob("*.json") if path.stem not in present)
+        saved = {path.stem: self._read(path, _SavedGroup) for path in paths}
+        return {name: group.record for name, group in saved.items() if group and group.clean_generation}
+
     def save_etcd_data(self, etcd_data_id: str, restoring: bool) -> Future[None]:
         """`restoring`: nodes may still be restoring records that etcd has lost."""
         return self._write(self._dir / ETCD_DATA_FILE, _SavedEtcdData(etcd_data_id, restoring))
@@ -147,7 +154,7 @@ class PersistedState:
         return self._files.setdefault(path, SavedFile(path, kind))
 
     def _get_group_path(self, name: str) -> Path:
-        return self._dir / "groups" / f"{name}.json"
+        return self._dir / GROUPS_DIR / f"{name}.json"
 
     def _read(self, path: Path, kind: type[T]) -> T | None:
         """Return None if there is no file, or an invalid one, which is renamed."""

@@ -240,12 +240,6 @@ def _list_wanted_blocks(cluster: RevisionCluster, group: str) -> set[tuple[int, 
     return {(file.model, file.block_format)}
 
 
-def waits_for_removed_group(cluster: RevisionCluster, detail: str) -> bool:
-    """A known fault, which `test_changes.py` shows. Random histories tolerate it, so that they can find others."""
-    removed = cluster.etcd.state.records.keys() - cluster.file.groups.keys()
-    return "an empty cache" in detail and bool(removed) and cluster.ledger.is_etcd_restored
-
-
 def _waits_for_operator(cluster: RevisionCluster, group: str) -> bool:
     """Whether a node names a group that really has the device, or really has other blocks or no worker."""
     state = cluster.etcd.state
@@ -253,8 +247,6 @@ def _waits_for_operator(cluster: RevisionCluster, group: str) -> bool:
         if any(f"used by {g}" in report.detail and node in cluster.list_processes(g) for g in cluster.groups):
             return True
         if "the same keys" in report.detail and len(cluster.ledger.blocks | _list_wanted_blocks(cluster, group)) > 1:
-            return True
-        if waits_for_removed_group(cluster, report.detail):
             return True
         if "worker" in report.detail and group != CACHE:
             workers = cluster.get_file(state.records[CACHE].record.rollout.revision).groups[CACHE]

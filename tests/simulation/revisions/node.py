@@ -66,6 +66,9 @@ class RevisionNode(SimulatedNode):
         rendered = self._render(self.loaded, current.id)
         state.revisions = RevisionView(current.id, not saved.current, rendered, rollouts=saved.rollouts)
         installation.install_saved_revisions(state, saved.installed, self.cluster.now)
+        left = (group for name, group in self.saved_groups.items() if name not in state.groups)
+        former = {group.name: group.record for group in left if group.clean_generation}
+        state.revisions = replace(state.revisions, former_groups=former)
         return state
 
     def _render(self, loaded: dict[str, Revision], current: str) -> dict[str, RenderedRevision]:

@@ -6,19 +6,15 @@ YRNODE_SIM_SEED=<seed> pytest tests/simulation/revisions -k replay
 from __future__ import annotations
 
 import os
-import re
 from functools import partial
 
 import pytest
 
-from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import Mutant
-from tests.simulation.revisions import invariants
 from tests.simulation.revisions.faults import FAULTS, STEP_FAULTS, simulate_new_models, simulate_seed
 from tests.simulation.revisions.mutants import MUTANTS
 from tests.simulation.revisions.steps import Step
 from tests.simulation.seeds import check_mutant, choose_seeds, count_outcomes
-from tests.support.known_faults import expect, known_fault
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -65,16 +61,6 @@ RARE_SEEDS = {
 @pytest.mark.parametrize("seed", RARE_SEEDS, ids=RARE_SEEDS.get)
 def test_rare_sequences(seed: int) -> None:
     run_seeds([seed])
-
-
-@known_fault("no node restores the record of a removed group, so its blocks count as cached until the cache restarts")
-def test_a_group_starts_without_an_operator_after_a_restore_of_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(invariants, "waits_for_removed_group", lambda *_: False)
-    try:
-        simulate_seed(1220)
-    except InvariantViolation as violation:
-        expect(not re.match(r"M: \w+ does not start: .*an empty cache", str(violation)), violation)
-        raise
 
 
 def test_replay() -> None:

@@ -48,6 +48,8 @@ def restore_node(node_state: NodeState, persisted_state: PersistedState, runners
         with node_state.catch(f"fault reports of {group.name}"):
             saved = fault_reports.add_missing_members(saved, node_state.create_snapshot(time.monotonic()))
         node_state.restore_group(saved)
+    former = persisted_state.load_former_groups(node_state.groups)
+    node_state.revisions = replace(node_state.revisions, former_groups=former)
     _set_start_deadlines(node_state)
     stopped, requests = persisted_state.load_requests()
     # This node may no longer have a component.

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import KnownNames
-from yrnode.model.group import GroupKind
+from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
 from yrnode.model.rendered import RenderedRevision, RevisionView
@@ -161,10 +161,8 @@ def _list_component_nodes(revisions: RevisionView) -> dict[str, tuple[str, ...]]
 def add_group(state: NodeState, name: str, now: float) -> None:
     """Add the group without members, or update its layout."""
     if name not in state.groups:
-        stored = state.cluster.records.get(name)
         kind = GroupKind.CACHE if state.revisions.has_tier(name, Tier.CACHE) else GroupKind.SERVING
-        record = stored.record if stored else create_first_record()
-        state.restore_group(GroupView(name, record, (), kind, record_read_at=now))
+        state.restore_group(GroupView(name, _choose_record(state, name), (), kind, record_read_at=now))
         state.update_desired_groups()
     group = state.groups[name]
     layout = state.group_layouts.get(name)
@@ -173,10 +171,24 @@ def add_group(state: NodeState, name: str, now: float) -> None:
         state.restore_group(replace(group, **{key: getattr(layout, key) for key in keys}))
 
 
+def _choose_record(state: NodeState, name: str) -> GroupRecord:
+    """A restored etcd may lack the stop of a removed group, and with it the cache that has got its last blocks."""
+    stored = state.cluster.records.get(name)
+    if stored is None:
+        return create_first_record()
+    revisions = state.revisions
+    former = revisions.former_groups.get(name)
+    if former is None or former.state is GroupState.RUNNING or revisions.get_layout(revisions.current, name):
+        return stored.record
+    has_lost_stop = state.node_name in stored.record.nodes and stored.record.order < former.order
+    return former if has_lost_stop else stored.record
+
+
 def _remove_group(state: NodeState, name: str) -> None:
     if name in state.groups and not state.groups[name].write_pending:
         if state.groups[name].clean_generation:
-            state.revisions = replace(state.revisions, former_groups=state.revisions.former_groups | {name})
+            former = {**state.revisions.former_groups, name: state.groups[name].record}
+            state.revisions = replace(state.revisions, former_groups=former)
         state.groups = {other: group for other, group in state.groups.items() if other != name}
         _uninstall_target(state, name)
 

@@ -72,7 +72,7 @@ def _may_be_restored(name: str, snapshot: Snapshot) -> bool:
 
 
 def _exists(name: str, revision: str, is_routed: bool, snapshot: Snapshot) -> bool:
-    """A group that the current revision does not have exists until it is stopped."""
+    """A group that the current revision does not have exists until it is stopped, also in etcd."""
     revisions = snapshot.revisions
     group = snapshot.groups.get(name)
     record = get_group_record(name, snapshot)
@@ -82,6 +82,9 @@ def _exists(name: str, revision: str, is_routed: bool, snapshot: Snapshot) -> bo
         return True
     if record is None or (revision in revisions.rendered and revisions.get_layout(revision, name) is None):
         return revisions.get_layout(revision, name) is not None
+    stored = snapshot.cluster.records.get(name)
+    if stored is not None and stored.record.order < record.order:
+        return True
     has_ended = is_stopped(name, snapshot) and record.state is not GroupState.RUNNING
     return is_routed or not (has_ended or record.rollout.follows_current)
 
