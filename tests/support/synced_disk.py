@@ -69,8 +69,8 @@ def run_daemon():
     from yrnode.cli.main import main
 
     _, directory, boot_id, ahead_s, *sys.argv = sys.argv
-    mock.patch("time.time", lambda: time.time_ns() / 1e9 + float(ahead_s)).start()
-    mock.patch("yrnode.process.process_table.read_boot_id", lambda: boot_id).start()
+    time.time = lambda: time.time_ns() / 1e9 + float(ahead_s)
+    mock.patch("yrnode.process.process_table.read_boot_id", return_value=boot_id).start()
     with SyncedDisk(Path(directory)).record_syncs():
         return main()
 

@@ -230,7 +230,8 @@ async def test_a_gap_is_an_outage_once_all_replicas_return_from_a_boot(
     await site.run(30)
     site.start("new")
     await site.run(30)
-    await site.expect((0, "serving"), (32, level), (10233, "serving"))
+    # The last records before the cut were saved at 1, 11, 21 and 31 s.
+    await site.expect((0, "serving"), (31, level), (10233, "serving"))
     writes = site.etcd.writes
     await site.run(60)
     assert site.etcd.writes == writes
