@@ -17,7 +17,7 @@ from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy]
 
-BY_NAME = ("start-times.json", "rank-starts.json")
+BY_NAME = ("start-times.json", "rank-starts.json", "good-starts.json")
 """The keys of these files are names."""
 
 

@@ -22,7 +22,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.vllm.preflight.fast_recovery import check_compiled_files
 from yrnode.programs.vllm.spec import compiled_files
-from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
+from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables, keep_compile_dir, prepare_compile_dir
 
 ROOT, PREFIX = "VLLM_CACHE_ROOT", "PYTHONPYCACHEPREFIX"
 PACKAGES = "lib/python3.11/site-packages"
@@ -95,6 +95,54 @@ def test_the_three_versions_that_were_started_last_are_kept_and_those_in_use(tmp
     assert sorted(os.listdir(user_dir)) == ["notes", "vllm-1", "vllm-2", "vllm-3", "vllm-4.copy", "vllm-5"]
 
 
+@pytest.mark.parametrize("has_served", [True, False])
+def test_an_empty_directory_is_kept_only_if_the_group_serves(tmp_path: Path, has_served: bool) -> None:
+    rank = create_rank(tmp_path)
+    shared = prepare_compile_dir(rank)
+    create_file(graph := Path(shared[ROOT], "graph"))
+    earlier = prepare_compile_dir(rank, recompile=True)
+    keep_compile_dir(rank)
+    create_file(Path(earlier[ROOT], "graph"))
+
+    tried = prepare_compile_dir(rank, recompile=True)
+    assert {name: os.listdir(path) for name, path in tried.items()} == {name: [] for name in shared}
+    assert prepare_compile_dir(replace(rank, working_dir=tmp_path / "rank-other-0")) == shared
+    assert choose_compile_variables(rank) == tried
+    if has_served:
+        keep_compile_dir(rank)
+    used, unused = (tried, earlier) if has_served else (earlier, tried)
+    assert prepare_compile_dir(rank) == used
+    wait_until(lambda: not Path(unused[ROOT]).parent.exists())
+    assert graph.exists()
+
+
+def test_an_empty_directory_replaces_those_of_the_user_until_they_change(tmp_path: Path) -> None:
+    env = {ROOT: "/own", "XDG_CACHE_HOME": "/models", PREFIX: "/bytecode"}
+    rank = replace(create_rank(tmp_path), env=env, unset_env=("ASCEND_CACHE_PATH",))
+    tried = prepare_compile_dir(rank, recompile=True)
+    assert set(tried) == {ROOT, PREFIX, "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"}
+    keep_compile_dir(rank)
+    assert prepare_compile_dir(rank) == tried
+    assert ROOT not in prepare_compile_dir(replace(rank, env=env | {ROOT: "/new"}))
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_ignored"),
+    [
+        (("--compilation-config", '{"mode": 3, "cache_dir": "/c"}'), True),
+        (("--compilation-config.cache_dir", "/c"), True),
+        (("--compilation-config", "{}", "--download-dir", "/cache_dir"), False),
+    ],
+)
+def test_the_directory_of_a_flag_is_ignored_in_the_try(
+    tmp_path: Path, flags: tuple[str, ...], is_ignored: bool
+) -> None:
+    rank = create_rank(tmp_path)
+    rank = replace(rank, argv=(*rank.argv, *flags))
+    assert ("VLLM_DISABLE_COMPILE_CACHE" in prepare_compile_dir(rank, recompile=True)) == is_ignored
+    assert "VLLM_DISABLE_COMPILE_CACHE" not in prepare_compile_dir(rank)
+
+
 def test_another_user_has_a_private_directory_and_gains_nothing_by_links(tmp_path: Path) -> None:
     user = system_users()[0]
     with tmpfs("2g") as volume:
@@ -103,6 +151,7 @@ def test_another_user_has_a_private_directory_and_gains_nothing_by_links(tmp_pat
         )
         version = Path(prepare_compile_dir(rank)[ROOT]).parent
         assert (version.owner(), version.parent.stat().st_mode & 0o777) == (user, 0o700)
+        assert Path(prepare_compile_dir(rank, recompile=True)[ROOT]).parent.owner() == user
         (volume / "foreign").mkdir(0o755)
         version.rename(version.with_name("moved"))
         version.symlink_to(volume / "foreign")

@@ -7,7 +7,15 @@ EVENT_TYPE = "a-later-event"
 _NAMES = {"certainty": "a-later-certainty", "outcome": "a-later-outcome", "result": "a-later-result"}
 _TABLES = {
     *("facts", "accepted_requests", "flags", "components", "start_s", "installed", "rollouts", "digests"),
-    *("stopped_components", "operator_requests", "phases", "groups", "weights_changed_at"),
+    *(
+        "stopped_components",
+        "operator_requests",
+        "phases",
+        "groups",
+        "weights_changed_at",
+        "versions",
+        "fingerprints",
+    ),
 }
 """Their keys are names, not fields."""
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from yrnode.api.cards import CardWriter
-from yrnode.explain.incidents import chinese
+from yrnode.explain.incidents import chinese, start_advice
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
@@ -62,9 +62,11 @@ class ChineseCardWriter(CardWriter):
     def _describe_advice(self, advice: AdviceJson) -> str:
         values = {name: chinese.PLACES_ZH.get(value, value) for name, value in advice["values"].items()}
         template = chinese.PATTERN_ADVICE_ZH.get(values.get("pattern", "")) or chinese.ADVICE_ZH[advice["kind"]]
+        notes = values.get("notes", "").split()
         if error := KNOWN_ERRORS.get(values.get("error", "")):
             template = chinese.ERROR_ADVICE_ZH[values["error_form"]].replace("{advice}", template)
-            values |= {"meaning": error.meaning[1], "cure": error.cure[1]}
+            values |= {"meaning": error.meaning[1], "cure": error.choose_cure("served" in notes)[1]}
+        template += "".join(start_advice.NOTES[note][1] for note in notes if note in start_advice.NOTES)
         return self._fill_template(template, values)
 
     def _describe_notice(self, notice: NoticeJson) -> str:

@@ -52,6 +52,7 @@ RECORD_KEYS: dict[type, dict[str, Doc]] = {
         "detail": Doc("what was seen, such as the last line of a log"),
         "component": Doc("the component to which it happened"),
         "node": Doc("its node"),
+        "failed_starts": Doc("how many starts of the group have failed in a row without a fault of a host"),
         "worked_s": Doc("for a start that was still working, the limit that it has reached"),
         "stalled_s": Doc("for a hang that may have been long work, the limit that it has reached"),
         "exit_code": Doc("the exit code of the process"),

@@ -83,6 +83,7 @@ class Reason(OpenEnum):
     DEGRADED = "degraded"  # yrnode has dropped something, or fails to do something again and again
     START_STUCK = "start-stuck"  # a starting process answers, but one of its checks keeps failing
     LOGGED_ERROR = "logged-error"  # an error in a log that may explain such a start
+    FEATURE_FAILS = "feature-fails"  # a feature of a rank has not been seen to work, and its log has errors for it
     SLOW_REPLICA = "slow-replica"  # much slower than its equals under a like load
     IDLE_REPLICA = "idle-replica"  # without requests, while a replica has a queue
     DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
@@ -107,6 +108,7 @@ REASON_SUBSTITUTES = {
     Reason.DEGRADED: Reason.CHECK_WARNING,
     Reason.START_STUCK: Reason.CHECK_WARNING,
     Reason.LOGGED_ERROR: Reason.CHECK_WARNING,
+    Reason.FEATURE_FAILS: Reason.CHECK_WARNING,
     Reason.SLOW_REPLICA: Reason.CHECK_WARNING,
     Reason.IDLE_REPLICA: Reason.CHECK_WARNING,
     Reason.OVERLOAD: Reason.CHECK_WARNING,
@@ -143,6 +145,8 @@ FAILURE_REASONS = COUNTED_REASONS | {
     Reason.SERVICE_FAILED,
 }
 
+START_FAILURES = frozenset({Reason.START_FAILED, Reason.START_TIMEOUT})
+
 HOST_PROBLEMS = frozenset(
     {
         Reason.DEVICE_BUSY,
@@ -168,6 +172,7 @@ class Cause(Extensible):
     `is_symptom`: a fault of any other rank of the group has the same effect, such as a timeout.
     `still_answers`: the ranks still answer requests that do not need the external cache.
     `error`: the name of the error that a rank's output shows (`known_errors.py`).
+    `failed_starts`: of a group in a row, with this one, if nothing explains them (`policy/group/failed_starts.py`).
     """
 
     reason: Reason
@@ -182,6 +187,7 @@ class Cause(Extensible):
     still_answers: bool = False
     error: Name = ""
     worked_s: Delay = 0.0
+    failed_starts: Count = 0
 
     def __post_init__(self) -> None:
         truncate_fields(self, "message", "detail")

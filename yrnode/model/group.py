@@ -15,6 +15,7 @@ from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.limits import Count, Delay, Name, Port, Text, WallTime, truncate_fields
 from yrnode.model.revision import RolloutState
+from yrnode.model.start_history import StartHistory
 
 
 class GroupKind(str, Enum):
@@ -125,7 +126,7 @@ class PhaseReport:
     """The phase that a node has published. `detail`: what it waits for. `ended`: how the last generation ended
     there, while the record needs reports. `awaits_probes`, `fails_probes`: of the check `answers`, until the revision
     is the good one; a withheld restart also counts as failing. `is_stuck`: see `policy/ranks/stuck_starts.py`.
-    `is_working`: a starting member computes."""
+    `is_working`: a starting member computes. `history`: until the node is ready, to explain a failed start."""
 
     generation: Count
     phase: Phase
@@ -137,6 +138,7 @@ class PhaseReport:
     fails_probes: bool = False
     is_stuck: bool = False
     is_working: bool = False
+    history: StartHistory | None = None
 
     def __post_init__(self) -> None:
         truncate_fields(self, "detail")

@@ -16,6 +16,8 @@ class KnownError:
     """`codes`, separated by spaces, and the expression `text` identify it. `meaning`, `cure`: in English and Chinese.
 
     `is_victim`: the fault of another rank causes it. `prevents_start`: a start that fails of it fails again.
+    `is_hardware`: it shows a fault of the host. `host_cure`: replaces a cure that changes the group's settings, if
+    those have served on the host.
     """
 
     name: str
@@ -25,6 +27,11 @@ class KnownError:
     cure: tuple[str, str]
     is_victim: bool = False
     prevents_start: bool = False
+    is_hardware: bool = False
+    host_cure: tuple[str, str] | None = None
+
+    def choose_cure(self, has_served: bool) -> tuple[str, str]:
+        return self.host_cure if has_served and self.host_cure else self.cure
 
     @cached_property
     def pattern(self) -> re.Pattern[str]:
@@ -34,6 +41,19 @@ class KnownError:
         ]
         return re.compile("|".join(filter(None, [*(rf"{code}\b" for code in codes), self.text])), re.IGNORECASE)
 
+
+_FREE_NPUS = (
+    "look with npu-smi info for another process on its NPUs, or reset them",
+    "用 npu-smi info 查找占用其 NPU 的其他进程，或复位 NPU",
+)
+_RESTORE_SOFTWARE = (
+    "restore the driver, CANN and packages with which it has served",
+    "恢复此前正常服务时的驱动、CANN 和软件包",
+)
+_FIND_LATE_RANK = (
+    "look for a rank that is late, and test its disks and the NPUs' network",
+    "排查启动较慢的 rank，并检查其磁盘和 NPU 网络",
+)
 
 PORT_IN_USE = KnownError(
     "port-in-use",
@@ -90,6 +110,7 @@ _TABLE = (
             "用 npu-smi 查看 ECC 计数，第二次出现时停用该 NPU",
         ),
         prevents_start=True,
+        is_hardware=True,
     ),
     KnownError(
         "hccl-buffer",
@@ -101,6 +122,7 @@ _TABLE = (
             "在该组的 env 中将 HCCL_BUFFSIZE 调至日志给出的大小",
         ),
         prevents_start=True,
+        host_cure=_RESTORE_SOFTWARE,
     ),
     KnownError(
         "driver-version",
@@ -112,6 +134,7 @@ _TABLE = (
             "安装日志给出的 HDK 版本，或去掉该配置，例如 decode 组的 ascend_store",
         ),
         prevents_start=True,
+        host_cure=_RESTORE_SOFTWARE,
     ),
     KnownError(
         "npu-port-down",
@@ -123,6 +146,7 @@ _TABLE = (
             "用 hccn_tool 查看链路状态，并检查线缆、光模块和交换机",
         ),
         prevents_start=True,
+        is_hardware=True,
     ),
     KnownError(
         "kernel-buffer",
@@ -134,6 +158,7 @@ _TABLE = (
             "安装与当前 vllm-ascend 配套的 triton-ascend，或关闭使用该算子的特性",
         ),
         prevents_start=True,
+        host_cure=_RESTORE_SOFTWARE,
     ),
     KnownError(
         "hccl-memory",
@@ -145,6 +170,7 @@ _TABLE = (
             "调低 gpu-memory-utilization 或 HCCL_BUFFSIZE，或减少该组的 rank 数",
         ),
         prevents_start=True,
+        host_cure=_FREE_NPUS,
     ),
     KnownError(
         "npu-streams",
@@ -157,6 +183,7 @@ _TABLE = (
             "通过 compilation-config 的 cudagraph_capture_sizes 减少捕获的图，或设置 enforce-eager",
         ),
         prevents_start=True,
+        host_cure=_FREE_NPUS,
     ),
     KnownError(
         "kv-cache-size",
@@ -168,6 +195,7 @@ _TABLE = (
             "调低 max-model-len、调高 gpu-memory-utilization，或为该 rank 分配更多 NPU",
         ),
         prevents_start=True,
+        host_cure=_FREE_NPUS,
     ),
     KnownError(
         "npu-memory",
@@ -179,6 +207,7 @@ _TABLE = (
             "调低 gpu-memory-utilization 或 max-num-batched-tokens；若权重放不下，请使用更多 NPU",
         ),
         prevents_start=True,
+        host_cure=_FREE_NPUS,
     ),
     KnownError(
         "hccl-resources",
@@ -190,6 +219,7 @@ _TABLE = (
             "结束该 NPU 上的其他进程、减少捕获的图，或调低 gpu-memory-utilization",
         ),
         prevents_start=True,
+        host_cure=_FREE_NPUS,
     ),
     KnownError(
         "hccl-settings",
@@ -201,6 +231,7 @@ _TABLE = (
             "在所有节点上使用相同的 CANN、HCCL 环境变量和 rank table，并修正日志指出的值",
         ),
         prevents_start=True,
+        host_cure=_RESTORE_SOFTWARE,
     ),
     KnownError(
         "hccl-leftover",
@@ -220,6 +251,7 @@ _TABLE = (
             "确认所有 rank 均已启动，并用 hccn_tool 检查 NPU 网络；若个别 rank 启动较慢，调大 HCCL_CONNECT_TIMEOUT",
         ),
         is_victim=True,
+        host_cure=_FIND_LATE_RANK,
     ),
     KnownError(
         "hccl-timeout",
@@ -269,6 +301,10 @@ _TABLE = (
             "修正节点的 devices 或该组的 tensor_parallel，并将所有 NPU 挂载到容器",
         ),
         prevents_start=True,
+        host_cure=(
+            "check that npu-smi info and the container still show all NPUs",
+            "确认 npu-smi info 和容器中仍能看到所有 NPU",
+        ),
     ),
     KnownError(
         "device-unavailable",
@@ -281,6 +317,7 @@ _TABLE = (
             "用 npu-smi 检查健康状态，确认未被其他容器占用且驱动与 CANN 配套；仍无效则复位该 NPU",
         ),
         prevents_start=True,
+        is_hardware=True,
     ),
     KnownError(
         "npu-exception",
@@ -303,6 +340,7 @@ _TABLE = (
             "安装与当前 vllm-ascend 配套的 CANN 和算子包，并确认该 NPU 支持此模型",
         ),
         prevents_start=True,
+        host_cure=_RESTORE_SOFTWARE,
     ),
     KnownError(
         "library",
@@ -315,6 +353,7 @@ _TABLE = (
             "安装配套版本，并在 env_from 中列出 CANN 和 NNAL 的 set_env.sh",
         ),
         prevents_start=True,
+        host_cure=_RESTORE_SOFTWARE,
     ),
     KnownError(
         "architecture",
@@ -327,6 +366,7 @@ _TABLE = (
             "安装支持该模型的版本；若模型自带代码，请设置 trust-remote-code",
         ),
         prevents_start=True,
+        host_cure=_RESTORE_SOFTWARE,
     ),
     KnownError(
         "model-files",
@@ -339,6 +379,7 @@ _TABLE = (
             "修正该组的 model，或挂载、复制完整的模型目录",
         ),
         prevents_start=True,
+        host_cure=("check the mount and the file that the error names", "检查报错所指的文件及其挂载点"),
     ),
     KnownError(
         "network-interface",
@@ -350,6 +391,7 @@ _TABLE = (
             "修正节点的 address，或 GLOO_SOCKET_IFNAME 和 HCCL_SOCKET_IFNAME",
         ),
         prevents_start=True,
+        host_cure=("restore that interface and its address", "恢复该网卡及其地址"),
     ),
     KnownError(
         "lost-peer",
@@ -374,6 +416,7 @@ _TABLE = (
             "确认所有 rank 均已启动；若模型较大，调大 VLLM_ENGINE_READY_TIMEOUT_S",
         ),
         is_victim=True,
+        host_cure=_FIND_LATE_RANK,
     ),
     KnownError(
         "step-timeout",
@@ -385,6 +428,7 @@ _TABLE = (
             "排查报错不同的 rank；若单步确实耗时较长，调大 VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS",
         ),
         is_victim=True,
+        host_cure=_FIND_LATE_RANK,
     ),
     NATIVE_CRASH,
     PROCESS_DIED,

@@ -12,6 +12,7 @@ from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, Chec
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
 from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.etcd_member import EtcdSearch
+from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.incident import DeadlyRequest, FaultReport, Incident, IncidentSummary, NodeTime
 from yrnode.model.layout import GroupLayout, RouterLayout
@@ -27,6 +28,7 @@ from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import Backend, DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
+from yrnode.model.start_history import StartHistory
 from yrnode.model.traffic import RelayCounts
 from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
@@ -91,6 +93,7 @@ class ComponentView:
     ready_at: float | None = None
     start_duration_s: float | None = None
     checks: Mapping[str, CheckHistory] = field(default_factory=dict)
+    features: Mapping[Feature, FeatureEvidence] = field(default_factory=dict)
     last_failure: Failure | None = None
     failure_count: int = 0
     restart_count: int = 0
@@ -433,6 +436,9 @@ class NodeView:
     """yrnode's own background tasks that have failed and not recovered yet."""
     # StartTimeHistory; its `ranks`: StartTracker
     start_times: StartTimes = field(default_factory=StartTimes)
+    # GoodStarts
+    start_histories: Mapping[str, StartHistory] = field(default_factory=dict)
+    """By group, if it has served on this node with its present settings. Only shown."""
     # ReadAhead
     weights: Mapping[str, WeightStatus] = field(default_factory=dict)
     """By group. Only shown."""

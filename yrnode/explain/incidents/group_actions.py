@@ -43,7 +43,8 @@ def _find_incident(action: WriteRecords, group: GroupView, snapshot: Snapshot) -
 def _join_incident(record: GroupRecord, first: str, incident: Incident) -> GroupRecord:
     """A coupled group keeps an incident of its own."""
     own = record.incident if record.incident and record.incident.name != incident.name else None
-    return replace(record, cause=coupling.create_cause(first, incident.name), incident=own or incident)
+    cause = coupling.create_cause(first, incident.name, record.cause.failed_starts)
+    return replace(record, cause=cause, incident=own or incident)
 
 
 def decide_action(group: GroupView, snapshot: Snapshot) -> WriteRecords | PublishPhase | None:

@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from yrnode.explain.incidents import start_advice
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, ERROR_ADVICE, AdviceTemplate
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 from yrnode.explain.status.operation_progress import SLOW_START_FACTOR, OperationProgress
-from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
+from yrnode.model.cause import HOST_PROBLEMS, START_FAILURES, Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import Affected, IncidentSummary, NodeTime, Problem
-from yrnode.model.known_errors import KNOWN_ERRORS, is_victim
+from yrnode.model.known_errors import KNOWN_ERRORS, START_REJECTED, is_victim
 from yrnode.model.layout import ETCD_COMPONENT, is_group_member
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.repetition import Repetition
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.start_history import StartHistory
 from yrnode.policy import published_health
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.spares import automatic
@@ -68,16 +70,22 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
     progress = [_get_progress(affected, summary, snapshot) for affected in summary.affected]
     is_first_start = last_attempt is None and progress[0].operation == "start"
     cause = obstacle.cause if obstacle else _mark_as_past(last_attempt or incident.culprits[0], is_first_start)
+    failure = _select_explaining_cause(last_attempt, incident.culprits[0])
+    start = failure if last_attempt is None or failure.reason in START_FAILURES else last_attempt
+    history = start_advice.find_history(target.name, start, record, snapshot) if record else None
+    if history is not None and cause.reason is Reason.CONFIGURATION:
+        # The same command line was accepted before, so the cluster file needs no correction.
+        cause = replace(cause, reason=Reason.RESTART_LIMIT)
     advice = create_advice(cause, snapshot, target.name)
     if obstacle is not None and cause.reason is Reason.OPERATOR:
         advice = replace(advice, action_needed=True)
     if record is not None and (obstacle is None or cause.reason in (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)):
-        failure = _select_explaining_cause(last_attempt, incident.culprits[0])
         # An operator's restart and a rollout reset the count, and may have brought the cure. A record without the
         # incident has not counted it yet.
         is_counted = record.failures > 0 or record.incident is None
         is_retried = is_counted and record.state is not GroupState.FAILED
-        advice = _explain_error(advice, failure, is_retried)
+        advice = _explain_error(advice, failure, is_retried, has_served=history is not None)
+        advice = _add_history(advice, start.node, history, record.cause.failed_starts)
     estimates = [p.typical_s - p.elapsed_s for p in progress if p.typical_s is not None]
     is_known = obstacle is None and not advice.action_needed and len(estimates) == len(progress)
     if last_attempt is None and (repetition := snapshot.repetitions.get(incident.name)):
@@ -93,20 +101,32 @@ def _select_explaining_cause(last_attempt: Cause | None, culprit: Cause) -> Caus
     return culprit if is_symptom and culprit.error else last_attempt
 
 
-def _explain_error(advice: Advice, failure: Cause, is_retried: bool) -> Advice:
+def _explain_error(advice: Advice, failure: Cause, is_retried: bool, has_served: bool) -> Advice:
     """Add the meaning and the cure of a known error. If no restart can cure it, ask for the operator at once."""
     error = KNOWN_ERRORS.get(failure.error)
-    if error is None:
+    if error is None or (has_served and error is START_REJECTED):
         return advice
     form = "act" if advice.action_needed else "wait"
     values = advice.values
-    if is_retried and error.prevents_start and failure.reason in (Reason.START_FAILED, Reason.START_TIMEOUT):
+    if is_retried and error.prevents_start and failure.reason in START_FAILURES:
         form = "cannot-start"
         values = values | {"node": failure.node or "any node", "component": failure.component}
         commands = tuple(command.format(**values) for command in CANNOT_START.commands)
         advice = replace(advice, action_needed=True, commands=commands, runbook=CANNOT_START.runbook)
-    text = ERROR_ADVICE[form].format(**values, advice=advice.text, meaning=error.meaning[0], cure=error.cure[0])
+    cure = error.choose_cure(has_served)[0]
+    text = ERROR_ADVICE[form].format(**values, advice=advice.text, meaning=error.meaning[0], cure=cure)
     return replace(advice, text=text, values=values | {"error": error.name, "error_form": form})
+
+
+def _add_history(advice: Advice, node: str, history: StartHistory | None, failed_starts: int) -> Advice:
+    notes = list(start_advice.list_notes(history, failed_starts))
+    if not notes:
+        return advice
+    values = advice.values | {"notes": " ".join(notes)}
+    if history is not None:
+        values |= {"served_on": node, "changes": history.changes, "compile_dir": history.compile_dir}
+    texts = (start_advice.NOTES[note][0].format(**values) for note in notes)
+    return replace(advice, text="; ".join((advice.text, *texts)), values=values)
 
 
 def _choose_advice(usual: Advice, obstacle: Problem | None, for_repetition: Advice) -> Advice:

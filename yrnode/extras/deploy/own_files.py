@@ -19,7 +19,7 @@ _STATE_FILES = (
     *("answers.json", "availability.json", "cluster-version.json", "etcd-data.json", "etcd-member.json"),
     *("events.jsonl", "format-1", "format.json", "node-name", "notifications.json", "operator-requests.json"),
     *("ownership.key", "rank-starts.json", "remedies.json", "revisions.json", "router-backends.json"),
-    *("downtimes.json", "events.seq", "start-times.json", "yrnode.lock"),
+    *("downtimes.json", "events.seq", "good-starts.json", "start-times.json", "yrnode.lock"),
 )
 _DIGEST = "[0-9a-f]{12}"
 

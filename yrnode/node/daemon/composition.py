@@ -21,6 +21,7 @@ from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
 from yrnode.config.programs import name_etcdctl
+from yrnode.model import feature
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background, detectors, traffic_watch
@@ -40,6 +41,7 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.incidents import host_faults, host_watch
+from yrnode.node.incidents.feature_watch import FeatureWatch
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
 from yrnode.node.incidents.start_errors import read_start_errors
@@ -48,6 +50,7 @@ from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.persisted_state import PersistedState
+from yrnode.node.ranks.good_starts import GoodStarts
 from yrnode.node.ranks.read_ahead import ReadAhead
 from yrnode.node.ranks.standbys import Standbys
 from yrnode.node.ranks.start_tracker import StartTracker
@@ -184,6 +187,8 @@ def build_node(
     restore_node(state, node.persisted_state, runners, events)
     follow_revisions(state, time.monotonic())
     runners.follow_components()
+    feature_watch = FeatureWatch(state, metrics.cache_history)
+    node.add_tasks(background.start_periodic_task("features", feature_watch.read_ranks, feature.READ_PERIOD_S))
     _start_host_checks(node, revisions.validator, groups.registrar)
 
     supervisor = Supervisor(
@@ -196,6 +201,7 @@ def build_node(
         runners,
         routing,
         starts=node.add_part(StartTracker(state, node.directories.state_dir)),
+        good_starts=node.add_part(GoodStarts(state, node.directories.state_dir)),
         incidents=IncidentTracker(state, events),
         recorder=_start_recorder(node, groups.registrar),
         engines=node.add_part(EngineMonitors(state, node.get_running_cluster, checks)),

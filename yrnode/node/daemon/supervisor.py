@@ -25,6 +25,7 @@ from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.decisions import decide_actions
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.operator.operator_requests import list_stop_requests
+from yrnode.node.ranks.good_starts import GoodStarts
 from yrnode.node.ranks.start_tracker import StartTracker
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.revision_sync import RevisionSync
@@ -65,6 +66,7 @@ class Supervisor:
     incidents: IncidentTracker
     recorder: AvailabilityRecorder
     starts: StartTracker
+    good_starts: GoodStarts
     engines: EngineMonitors
     errors: StepErrors
 
@@ -158,6 +160,8 @@ class Supervisor:
             self.engines.follow_groups(snapshot)
         with catch("start phases"):
             self.starts.observe_ranks(self.node_state.create_snapshot(now))
+        with catch("good starts"):
+            self.good_starts.observe_groups(snapshot)
         with catch("incidents"):
             self.metrics.observe_restarts(self.incidents.update_incidents(snapshot), snapshot)
         with catch("node health"):

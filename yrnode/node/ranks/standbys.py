@@ -24,7 +24,7 @@ from yrnode.process.launch import HandOver, InstanceOwner, LaunchError
 from yrnode.process.standby import Standby
 from yrnode.programs.datasystem.worker_memory import read_budget
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
-from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
+from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python
 
 log = logging.getLogger("yrnode.node")
@@ -93,7 +93,7 @@ class Standbys:
         if not snapshot.cluster_synced or self._attempted.get(rank) == attempt:
             return
         self._attempted[rank] = attempt
-        spec = replace(spec, env={**prepare_compile_dir(spec), **spec.env})
+        spec = replace(spec, env={**spec.env, **choose_compile_variables(spec)})
         if change := standby.describe_change(spec):
             standby.end_process(change)
         if standby.record is None and (problem := _start_standby(standby, spec, snapshot)):

@@ -22,6 +22,8 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
     """Return what this node should publish for its part of the group."""
     phase, detail = _determine_phase(group, snapshot)
     report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail)
+    if phase is not Phase.READY:
+        report = replace(report, history=snapshot.start_histories.get(group.name))
     if phase is Phase.STARTING:
         is_working = group.kind is GroupKind.SERVING and any(
             map(start_limit.is_working, snapshot.list_members(group))

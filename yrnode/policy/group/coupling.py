@@ -27,12 +27,14 @@ def build_records(group: GroupView, record: GroupRecord, snapshot: Snapshot) -> 
 
 def create_following_record(old: GroupRecord, first: str, origin: GroupRecord) -> GroupRecord:
     """Return the next record of a group that restarts with the group `first`, whose next record is `origin`."""
-    record = old.begin_next_generation(GroupState.STOPPING, create_cause(first, origin.cause.message))
+    cause = create_cause(first, origin.cause.message, origin.cause.failed_starts)
+    record = old.begin_next_generation(GroupState.STOPPING, cause)
     return replace(record, began_at=origin.began_at)
 
 
-def create_cause(first: str, why: str) -> Cause:
-    return Cause(Reason.COUPLED, f"restarts with {first} ({why})")
+def create_cause(first: str, why: str, failed_starts: int) -> Cause:
+    """Coupled groups share the count of failed starts, or each would end the other's try with empty directories."""
+    return Cause(Reason.COUPLED, f"restarts with {first} ({why})", failed_starts=failed_starts)
 
 
 def find_coupled_records(names: Iterable[str], snapshot: Snapshot) -> dict[str, GroupRecord]:

@@ -34,7 +34,7 @@ from yrnode.policy.cluster import cluster_sync, operator_requests, protocol, rep
 from yrnode.policy.cluster.versions import find_lowest_version
 from yrnode.policy.cluster.writes import write_records
 from yrnode.policy.components import cache, cached_blocks, component, etcd_nodes, phase, remedy_steps, restart
-from yrnode.policy.group import cache_nodes, coupling, prerequisites, serving
+from yrnode.policy.group import cache_nodes, coupling, failed_starts, prerequisites, serving
 from yrnode.policy.ranks import engine_recovery, stall_limit
 from yrnode.policy.revisions import group_revision, trial
 from yrnode.policy.revisions.current import choose_current
@@ -245,6 +245,7 @@ def _restart_or_fail_group(group: GroupView, cause: Cause, snapshot: Snapshot) -
         decision = replace(decision, delay_s=max(restart.RETRY_DELAY_S, delay_s))
     if decision.delay_s is None:
         return _fail_group(group, decision.cause, snapshot, decision.failure_count)
+    cause = failed_starts.count_failed_start(group, cause, snapshot)
     return _restart_group(group, cause, snapshot, failures=decision.failure_count, backoff_s=decision.delay_s)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from yrnode import threads
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS
 from yrnode.model.spec import ComponentSpec
+from yrnode.policy.group.failed_starts import must_recompile
 from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process.instance import Instance
 from yrnode.process.paths import open_regular
@@ -43,10 +44,11 @@ class RankHooks(DeviceHooks):
         self._extra_arguments = prepare_stack_dumps(self._view.spec)
         fault = self._view.last_fault
         self._extra_arguments += prepare_resumption(self._view.spec, fault.cause if fault else None)
-        self._extra_env = prepare_compile_dir(self._view.spec)
+        group = self._context.node_state.groups.get(self._view.restart_unit)
+        self._extra_env = prepare_compile_dir(self._view.spec, group is not None and must_recompile(group.record))
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
-        return replace(spec, argv=(*spec.argv, *self._extra_arguments), env={**self._extra_env, **spec.env})
+        return replace(spec, argv=(*spec.argv, *self._extra_arguments), env={**spec.env, **self._extra_env})
 
     def observe_instance(self, instance: Instance) -> None:
         self._lockstep = threads.POOL.submit(works_in_lockstep, instance.spec.arguments)

@@ -9,6 +9,7 @@ not part of the component's spec. The files are code that the rank runs, so user
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import logging
 import os
@@ -26,6 +27,8 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process import process_table
 from yrnode.process.paths import list_directory, make_passable, open_regular
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.vllm.spec.recompilation import OwnDirectories
+from yrnode.setbacks import DROPS
 
 log = logging.getLogger("yrnode.node")
 
@@ -38,7 +41,7 @@ VARIABLES = {
     "ascend": ("ASCEND_CACHE_PATH",),
     BYTECODE: ("PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"),
 }
-"""By subdirectory. yrnode sets the first variable, unless the rank has any of them."""
+"""By subdirectory. yrnode sets the first variable, unless the rank has any of them and has not had to recompile."""
 KEPT_VERSIONS = 3
 MIN_FREE_BYTES = 1024**3
 TIMEOUT_S = 10.0
@@ -46,53 +49,92 @@ _PACKAGES = ("vllm", "vllm_ascend", "torch", "torch_npu")
 _SAMPLE_MODULES = ("vllm/v1/engine/core.py", "torch/__init__.py", "transformers/__init__.py")
 """Every start imports them."""
 _REJECTED_BY_CANN = re.compile(r"[^\w./-]")
+_CACHE_DIR_FLAG = re.compile(r" (?:--compilation.config|-cc)\b(?:(?! -).)*\bcache.dir\b")
 _LANES: defaultdict[tuple[str, Path], threads.Lane] = defaultdict(threads.Lane)
 
 
-def prepare_compile_dir(spec: ComponentSpec) -> dict[str, str]:
-    """Return the variables to add to the environment, none if the directory cannot be used. Called in a thread."""
+def prepare_compile_dir(spec: ComponentSpec, recompile: bool = False) -> dict[str, str]:
+    """Return the variables for a start, none if the directory cannot be used. Called in a thread.
+
+    `recompile`: they name an empty directory.
+    """
     if spec.compile_dir is None:
         return {}
-    creating = _LANES[spec.name, spec.compile_dir].submit(_create_directories, spec, spec.compile_dir)
+    creating = _LANES[spec.name, spec.compile_dir].submit(_create_directories, spec, spec.compile_dir, recompile)
     problem = creating.exception() if wait([creating], TIMEOUT_S).done else f"no answer within {TIMEOUT_S:g} s"
     if problem is None:
         return creating.result()
     log.warning("%s starts without %s and may compile again: %s", spec.name, KEY, problem)
+    if recompile:
+        DROPS.add("tries with an empty directory for compiled files", f"{KEY}: {problem}")
     return {}
 
 
 def choose_compile_variables(spec: ComponentSpec) -> dict[str, str]:
     """The variables that a start would get now. Creates nothing."""
-    if spec.compile_dir is None:
+    top = spec.compile_dir
+    if top is None:
         return {}
     try:
-        return _plan_directories(spec, spec.compile_dir)[1]
+        return threads.call_with_timeout(lambda: _list_variables(spec, _choose_directory(spec, top)), TIMEOUT_S) or {}
     except OSError:
         return {}
 
 
-def _plan_directories(spec: ComponentSpec, top: Path) -> tuple[Path, dict[str, str]]:
-    """The directory of the installed version, and the variables that name its parts. OSError if it is unusable."""
+def keep_compile_dir(spec: ComponentSpec) -> None:
+    """The rank's group serves. If it has started with an empty directory, its later starts use that too."""
+    if spec.compile_dir is None:
+        return
+    kept = None
+    with contextlib.suppress(OSError), use_rights_of(spec.account):
+        kept = _get_own_directories(spec, _name_directory(spec, spec.compile_dir)).keep_tried()
+    if kept:
+        log.warning("%s keeps its compiled files in %s from now on: the earlier ones may be damaged", spec.name, kept)
+
+
+def _name_directory(spec: ComponentSpec, top: Path) -> Path:
+    return top / f"uid-{spec.account.uid if spec.account else os.geteuid()}" / _name_version(list_package_dirs(spec))
+
+
+def _choose_directory(spec: ComponentSpec, top: Path) -> Path:
+    """The directory of the installed version. OSError if it is unusable."""
     if problem := find_unusable(top, spec, MIN_FREE_BYTES // 10):
         raise OSError(problem)
     with use_rights_of(spec.account):
-        package_dirs = _list_package_dirs(spec)
-        directory = top / f"uid-{spec.account.uid if spec.account else os.geteuid()}" / _name_version(package_dirs)
+        directory = _name_directory(spec, top)
         # A version that was compiled before needs little more space.
         if not os.path.exists(directory) and (problem := find_unusable(top, spec)):
             raise OSError(problem)
+    return directory
+
+
+def _get_own_directories(spec: ComponentSpec, directory: Path) -> OwnDirectories:
+    """The name differs between clusters that share a mount, and changes when the user chooses other directories."""
+    chosen = [spec.env.get(name) for names in VARIABLES.values() for name in names]
+    digest = hashlib.sha256(ascii((spec.url, chosen)).encode()).hexdigest()[:8]
+    return OwnDirectories(directory / f"{spec.working_dir.name}-{digest}")
+
+
+def _list_variables(spec: ComponentSpec, directory: Path) -> dict[str, str]:
+    with use_rights_of(spec.account):
+        own = _get_own_directories(spec, directory).find_present()
         # With the variable, Python ignores installed bytecode. Once used, the directory is complete.
-        needs_bytecode = os.path.exists(directory / BYTECODE) or _lacks_bytecode(package_dirs)
+        needs_bytecode = os.path.exists(directory / BYTECODE) or _lacks_bytecode(list_package_dirs(spec))
     variables = {}
     for part, names in VARIABLES.items():
-        is_chosen = names[0] in spec.unset_env or any(name in spec.env for name in names)
-        if not is_chosen and (part != BYTECODE or needs_bytecode):
-            variables[names[0]] = str(directory / part)
-    return directory, variables
+        is_needed = part != BYTECODE or needs_bytecode or names[0] in spec.env
+        is_chosen = own is None and any(name in spec.env for name in names)
+        if is_needed and not is_chosen and names[0] not in spec.unset_env:
+            variables[names[0]] = str((own or directory) / part)
+    if own is not None and _CACHE_DIR_FLAG.search(" ".join(spec.arguments)):
+        # No variable moves the directory of this flag, but vLLM can ignore its content.
+        variables["VLLM_DISABLE_COMPILE_CACHE"] = "1"
+    return variables
 
 
-def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
-    directory, variables = _plan_directories(spec, top)
+def _create_directories(spec: ComponentSpec, top: Path, recompile: bool) -> dict[str, str]:
+    directory = _choose_directory(spec, top)
+    own = _get_own_directories(spec, directory)
     make_passable(top)
     directory.parent.mkdir(0o700, exist_ok=True)
     if spec.account is not None:
@@ -101,9 +143,13 @@ def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
         directory.mkdir(exist_ok=True)
         _get_mark(directory).touch()
         os.utime(directory)
-        for path in variables.values():
+        own.begin_start(recompile)
+        unused = own.list_unused()
+    variables = _list_variables(spec, directory)
+    with use_rights_of(spec.account):
+        for path in filter(os.path.isabs, variables.values()):
             Path(path).mkdir(exist_ok=True)
-    threads.POOL.submit(_remove_old_versions, spec, directory)
+    threads.POOL.submit(lambda: _remove_directories(spec, [*unused, *_list_old_versions(spec, directory)]))
     return variables
 
 
@@ -138,7 +184,7 @@ def _is_shared(path: Path, *, may_be_sticky: bool) -> bool:
     return path.lstat().st_uid not in (0, os.geteuid()) or bool(is_writable and not is_sticky)
 
 
-def _list_package_dirs(spec: ComponentSpec) -> list[Path]:
+def list_package_dirs(spec: ComponentSpec) -> list[Path]:
     """Where the program probably finds its packages. The Python of a virtual environment is a link out of it."""
     # A wrapper such as numactl may precede it.
     words = (word for word in spec.program if "=" not in word and Path(word).name.startswith(("python", "vllm")))
@@ -175,12 +221,17 @@ def _get_mark(directory: Path) -> Path:
     return directory / f".yrnode-{directory.name}"
 
 
-def _remove_old_versions(spec: ComponentSpec, present: Path) -> None:
-    """Keep those that were started last, and those in use. After an error, the next start tries again."""
+def _list_old_versions(spec: ComponentSpec, present: Path) -> list[Path]:
+    """All but those that were started last."""
     with use_rights_of(spec.account):
         own = {path for path in present.parent.glob("vllm-*") if _get_mark(path).exists()}
         others = sorted(own - {present}, key=lambda path: -path.lstat().st_mtime)
-    for path in others[KEPT_VERSIONS - 1 :]:
+    return others[KEPT_VERSIONS - 1 :]
+
+
+def _remove_directories(spec: ComponentSpec, paths: Sequence[Path]) -> None:
+    """Keep those in use. After an error, the next start tries again."""
+    for path in paths:
         if not _is_mapped(path):
             with use_rights_of(spec.account):
                 shutil.rmtree(path, ignore_errors=True)

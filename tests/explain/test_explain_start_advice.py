@@ -1,0 +1,72 @@
+"""The advice on a failed start does not blame settings that have served on the host."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from tests.policy.incident_snapshots import change_cluster, cluster, fault, get_status, stopping
+from tests.policy.snapshots import ME
+from yrnode.api.chinese_cards import ChineseCardWriter
+from yrnode.model.cause import Reason
+from yrnode.model.group import GroupState
+from yrnode.model.known_errors import KNOWN_ERRORS
+from yrnode.model.revision import RolloutState
+from yrnode.model.start_history import StartHistory
+from yrnode.policy.components import phase
+
+SAME = StartHistory(compile_dir="/compiled")
+REJECTED = fault(ME, reason=Reason.START_FAILED, error="start-rejected")
+
+
+def advise(report, history=SAME, served_on=ME, **fields):
+    s = cluster(stopping(report, **{"failures": 1, **fields}), ended=(report,))
+    served = replace(s, start_histories={"serve": history})
+    reports = dict(s.cluster.phase_reports("serve"))
+    reports[served_on] = replace(phase.build_report(s.groups["serve"], served), ended=reports[served_on].ended)
+    s = change_cluster(served if served_on == ME else s, reports_by_group={"serve": reports})
+    return get_status(s)["incidents"][0]["advice"]
+
+
+@pytest.mark.parametrize("node", [ME, "n1"])
+@pytest.mark.parametrize("error", ["", *sorted(KNOWN_ERRORS.keys() - {"port-in-use"})])
+def test_no_error_is_blamed_on_the_settings(error, node):
+    text = advise(fault(node, reason=Reason.START_FAILED, error=error), served_on=node)["text"]
+    assert f"has served on {node}" in text
+    assert not re.search(r"\b(arguments|lower|raise|correct|set|fewer|env_from|switch off)\b", text)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"served_on": "n1"}, {"failures": 0, "rollout": RolloutState(returned_from="2-ab")}],
+    ids=["another host", "another revision"],
+)
+def test_only_the_history_of_the_failed_start_counts(fields):
+    text = advise(REJECTED, **fields)["text"]
+    assert "these arguments" in text
+    assert "has served" not in text
+
+
+@pytest.mark.parametrize(
+    ("history", "failed_starts", "english", "chinese"),
+    [
+        (SAME, 1, "was found; compiled files remain, as in /compiled", "/compiled"),
+        (SAME, 2, "this start gets an empty directory", "本次启动"),
+        (SAME, 3, "for compiled files has failed", "也已失败"),
+        (StartHistory(has_rebooted=True), 1, "has rebooted", "重启过"),
+        (StartHistory(changes="/{model}"), 1, "changed since: /{model}", "/{model}"),
+    ],
+)
+def test_it_names_what_has_changed_or_remained(history, failed_starts, english, chinese):
+    advice = advise(fault(ME, reason=Reason.START_FAILED, failed_starts=failed_starts), history)
+    assert english in advice["text"]
+    assert chinese in ChineseCardWriter()._describe_advice(advice)
+
+
+def test_a_command_line_that_was_accepted_before_needs_no_correction():
+    advice = advise(
+        fault(ME, reason=Reason.CONFIGURATION), StartHistory(changes="vllm 1 -> 2"), state=GroupState.FAILED
+    )
+    assert advice["action_needed"]
+    assert "vllm 1 -> 2" in advice["text"]
+    assert "cluster file" not in advice["text"]

@@ -1,0 +1,48 @@
+"""Read what the start of a rank depends on besides its revision. It runs no program, and reads no weights."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from yrnode.model.spec import ComponentSpec
+from yrnode.model.start_history import StartFacts
+from yrnode.model.versions import FIRST_VERSION
+from yrnode.process.paths import find_status, list_directory
+from yrnode.process.process_table import read_boot_id
+from yrnode.programs.vllm.preflight.ascend_versions import read_ascend_versions
+from yrnode.programs.vllm.spec.compiled_files import list_package_dirs
+
+_METADATA = ".dist-info"
+
+
+def read_start_facts(rank: ComponentSpec) -> StartFacts:
+    versions = {**read_ascend_versions(Path("/"), rank.env), **_read_packages(rank), "Linux": os.uname().release}
+    # Scripts of `env_from` may have changed them. Values can be secrets, and so are not kept.
+    env = rank.select_command(FIRST_VERSION).env
+    variables = {f"${name}": hashlib.sha256(os.fsencode(value)).hexdigest()[:4] for name, value in env.items()}
+    return StartFacts(read_boot_id(), versions, dict(_list_files(rank)) | variables)
+
+
+def _read_packages(rank: ComponentSpec) -> dict[str, str]:
+    """Those of vLLM and PyTorch are first, because only the first changes are shown."""
+    entries = [name for path in list_package_dirs(rank) for name in list_directory(path) if name.endswith(_METADATA)]
+    versions: dict[str, str] = {}
+    for entry in sorted(entries, key=lambda name: not name.startswith(("vllm", "torch"))):
+        name, _, version = entry.removesuffix(_METADATA).partition("-")
+        versions.setdefault(name, version)
+    return versions
+
+
+def _list_files(rank: ComponentSpec) -> Iterator[tuple[str, str]]:
+    """The files of the command line and of the model, each with its size and its time."""
+    paths = list(filter(os.path.isabs, rank.argv))
+    for model in filter(os.path.isabs, rank.arguments[1:2]):
+        paths += (os.path.join(model, name) for name in list_directory(model) if name.isprintable())
+    for path in paths:
+        status = find_status(path, follow_symlinks=True)
+        if status is not None and stat.S_ISREG(status.st_mode):
+            yield path, f"{status.st_size} {status.st_mtime_ns}"
