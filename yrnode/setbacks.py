@@ -6,24 +6,46 @@ import contextlib
 import threading
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 MIN_FAILURES = 3
 LASTING_S = 20.0
 """Attempts also fail for a few seconds when etcd elects a leader or a program ends, which other problems explain."""
 ABANDONED_S = 90.0
 """What is still needed is tried again within this time."""
+MIN_SERIES = 4
+"""Failures are frequent once they have begun this often, with successes in between."""
+RECOVERED_SUCCESSES = 50
+RECOVERED_S = 300.0
+"""Earlier failures are forgotten after so many successes in a row, or after this time with nothing but successes."""
 DROP_SHOWN_S = 600.0
 
 
 @dataclass(frozen=True)
 class Setback:
-    """`first_at`, `last_at`: monotonic seconds. `error`: the last one."""
+    """The recent failures or drops of one subject. Times are monotonic seconds."""
 
-    count: int
-    first_at: float
-    last_at: float
     error: Exception | str
+    """The last one, in the words of the program that has reported it."""
+    first_at: float
+    last_at: float = 0.0
+    count: int = 0
+    series: int = 0
+    """How often failures have begun. A success ends a series."""
+    series_since: float = 0.0
+    in_a_row: int = 0
+    successes: int = 0
+    """Since the last failure."""
+    tried_at: float = 0.0
+
+    @property
+    def failing_s(self) -> float:
+        """For how long every attempt has failed."""
+        return self.last_at - self.series_since if self.in_a_row else 0.0
+
+    @property
+    def is_frequent(self) -> bool:
+        return self.series >= MIN_SERIES and self.last_at - self.first_at >= LASTING_S
 
 
 class Setbacks:
@@ -37,11 +59,25 @@ class Setbacks:
     def add(self, subject: str, error: Exception | str, count: int = 1) -> Setback:
         now = time.monotonic()
         with self._lock:
-            previous = self.list_recent(now).get(subject) or Setback(0, now, now, error)
-            self._found[subject] = Setback(previous.count + count, previous.first_at, now, error)
+            found = self.list_recent(now).get(subject) or Setback(error, now)
+            if not found.in_a_row:
+                found = replace(found, series=found.series + 1, series_since=now, successes=0)
+            found = replace(found, count=found.count + count, in_a_row=found.in_a_row + count)
+            self._found[subject] = replace(found, error=error, last_at=now, tried_at=now)
             return self._found[subject]
 
     def end(self, subject: str) -> None:
+        """Record a success, which ends a series of failures."""
+        now = time.monotonic()
+        with self._lock:
+            found = self.list_recent(now).get(subject)
+            if found and found.successes + 1 < RECOVERED_SUCCESSES and now - found.last_at < RECOVERED_S:
+                self._found[subject] = replace(found, in_a_row=0, successes=found.successes + 1, tried_at=now)
+            else:
+                self.forget(subject)
+
+    def forget(self, subject: str) -> None:
+        """Drop failures that no longer matter, such as those of a process that has ended."""
         with self._lock:
             self._found.pop(subject, None)
 
@@ -51,18 +87,18 @@ class Setbacks:
 
     @contextlib.contextmanager
     def attempt(self, subject: str, *errors: type[Exception]) -> Iterator[None]:
-        """Count one of the `errors`, which is raised again. A success ends the count."""
+        """Count a success, or one of the `errors`, which is raised again."""
         try:
             yield
         except errors as e:
-            self.add(subject, str(e))
+            self.add(subject, str(e) or type(e).__name__)
             raise
         self.end(subject)
 
     def list_recent(self, now: float) -> dict[str, Setback]:
         """The oldest one is first."""
         with self._lock:
-            self._found = {name: found for name, found in self._found.items() if now - found.last_at < self._kept_s}
+            self._found = {name: found for name, found in self._found.items() if now - found.tried_at < self._kept_s}
             return dict(self._found)
 
 
@@ -79,13 +115,12 @@ def _round_count(count: int) -> str:
 
 
 def list_setbacks(now: float) -> Iterator[tuple[str, str, Setback]]:
-    """Each drop and each lasting failure, with its subject and its message."""
+    """Each drop and each lasting or frequent failure, with its subject and its message."""
     for subject, found in DROPS.list_recent(now).items():
         yield subject, f"yrnode has dropped {subject}: {_round_count(found.count)}", found
     for subject, found in FAILURES.list_recent(now).items():
-        if found.count >= MIN_FAILURES and found.last_at - found.first_at >= LASTING_S:
-            yield (
-                subject,
-                f"yrnode cannot {subject}: {_round_count(found.count)} attempts in a row have failed",
-                found,
-            )
+        if found.in_a_row >= MIN_FAILURES and found.failing_s >= LASTING_S:
+            count = _round_count(found.in_a_row)
+            yield subject, f"yrnode cannot {subject}: {count} attempts in a row have failed", found
+        elif found.is_frequent:
+            yield subject, f"yrnode often cannot {subject}: {_round_count(found.count)} attempts have failed", found

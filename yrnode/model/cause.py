@@ -67,6 +67,8 @@ class Reason(OpenEnum):
     ETCD_UNAVAILABLE = "etcd-unavailable"  # this node cannot read the shared state
     ETCD_MEMBERS_LOST = "etcd-members-lost"  # the machines of so many members are silent that etcd has no quorum
     ETCD_MOVED = "etcd-moved"  # a node outside of this node's `etcd.nodes` runs a later etcd than it uses
+    ETCD_OVERLOADED = "etcd-overloaded"  # etcd refuses requests, because it has too many
+    ETCD_ERRORS = "etcd-errors"  # etcd can be reached, but requests fail for another reason
     ETCD_FULL = "etcd-full"  # etcd rejects writes
     NOT_ROUTED = "not-routed"  # the router does not pass requests to a ready group
     NO_REMEDY = "no-remedy"  # requests through the router fail, and no further remedy is tried
@@ -94,6 +96,8 @@ class Reason(OpenEnum):
 
 REASON_SUBSTITUTES = {
     Reason.ETCD_MEMBERS_LOST: Reason.ETCD_UNAVAILABLE,
+    Reason.ETCD_OVERLOADED: Reason.ETCD_UNAVAILABLE,
+    Reason.ETCD_ERRORS: Reason.ETCD_UNAVAILABLE,
     Reason.ETCD_MOVED: Reason.ETCD_UNAVAILABLE,
     Reason.WRONG_IMAGE: Reason.REVISION_BLOCKED,
     Reason.NOT_ANSWERING: Reason.CHECK_WARNING,

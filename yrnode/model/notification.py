@@ -88,21 +88,10 @@ class SenderContact:
 
 
 @dataclass(frozen=True)
-class NotifyFault:
-    """`receiver`: empty if it concerns the connections between the senders. `since`: monotonic seconds."""
-
-    receiver: str
-    message: str
-    detail: str
-    since: float
-
-
-@dataclass(frozen=True)
 class NotifyStatus:
     """What the status and the metrics of this node show. `attempts`: of this daemon, by receiver and result."""
 
     is_active: bool = False
-    faults: tuple[NotifyFault, ...] = ()
     attempts: Mapping[tuple[str, str], int] = field(default_factory=dict)
 
 

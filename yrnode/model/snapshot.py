@@ -7,7 +7,7 @@ from dataclasses import FrozenInstanceError, dataclass, field, fields
 from enum import Enum
 from functools import cached_property
 
-from yrnode.model.cause import Cause
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
 from yrnode.model.engine_recovery import EnginePoll
@@ -34,6 +34,7 @@ from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 
 _NO_HISTORY = CheckHistory()
+ETCD_UNREACHABLE = Cause(Reason.ETCD_UNAVAILABLE, "etcd unreachable")
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,9 @@ class NodeProblem:
     """Monotonic seconds."""
     blocks: tuple[str, ...] = ()
     """The groups and components that cannot recover while it lasts."""
+    count: int = 0
+    failed_at: float = 0.0
+    """For a task of yrnode: its failures in a row, and the time of the last one."""
 
 
 @dataclass(frozen=True)
@@ -287,18 +291,6 @@ class StartTimes:
     outdated: frozenset[str] = frozenset()
 
 
-@dataclass(frozen=True)
-class TaskFailure:
-    """A failure of one of yrnode's own background tasks.
-
-    `count`: consecutive failures. `at`: the last one, in monotonic seconds. `error`: one line.
-    """
-
-    count: int
-    at: float
-    error: str
-
-
 @dataclass
 class NodeView:
     """What a node knows about itself and the cluster. `NodeState` changes these fields, and `Snapshot` freezes them.
@@ -314,6 +306,8 @@ class NodeView:
     # EtcdMonitor
     etcd_available: bool = False
     etcd_status_since: float = 0.0
+    etcd_error: Cause = ETCD_UNREACHABLE
+    """What to show while this node cannot use etcd. Its detail is the last error of a request."""
     etcd_failure: Failure | None = None
     """The end of the last outage of etcd, or its last loss of data."""
     write_rejection: WriteRejection | None = None
@@ -431,9 +425,6 @@ class NodeView:
     # ClockMonitor
     wall_offset_s: float = 0.0
     """The wall clock minus the monotonic clock."""
-    # BackgroundTasks, and StepErrors
-    failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
-    """yrnode's own background tasks that have failed and not recovered yet."""
     # StartTimeHistory; its `ranks`: StartTracker
     start_times: StartTimes = field(default_factory=StartTimes)
     # GoodStarts
@@ -460,6 +451,20 @@ class NodeView:
     """By node: since when its router has lacked a group that is ready."""
     repetitions: Mapping[str, Repetition] = field(default_factory=dict)
     """By incident, oldest first. Only shown."""
+
+    def find_problems(self, reason: Reason) -> dict[str, NodeProblem]:
+        """Return those of one kind, by subject."""
+        problems = (item for found in self.problems.values() for item in found.items())
+        return {subject: problem for subject, problem in problems if problem.cause.reason is reason}
+
+    @property
+    def failed_tasks(self) -> dict[str, NodeProblem]:
+        """yrnode's own tasks and steps that have failed and not recovered yet."""
+        return self.find_problems(Reason.INTERNAL_ERROR)
+
+    @property
+    def shown_rejection(self) -> WriteRejection | None:
+        return self.write_rejection or self.rejected_write
 
     def create_snapshot(self, now: float, jitter: float = 0.0) -> Snapshot:
         # Without the constructor, which checks every assignment: a reconcile takes several snapshots.
@@ -494,10 +499,6 @@ class Snapshot(NodeView, Moment):
     @property
     def is_fully_stopped(self) -> bool:
         return all(component.state is ComponentState.STOPPED for component in self.components.values())
-
-    @property
-    def shown_rejection(self) -> WriteRejection | None:
-        return self.write_rejection or self.rejected_write
 
     def to_node_time(self, monotonic: float) -> NodeTime:
         return NodeTime(self.node_name, min(max(0.0, round(monotonic + self.wall_offset_s, 3)), END - 1))

@@ -20,7 +20,8 @@ from typing import Any
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.limits import truncate_text
-from yrnode.model.snapshot import TaskFailure
+from yrnode.model.snapshot import NodeProblem
+from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.scheduling import DAEMON_OFFSET_S, wait_turn
 from yrnode.telemetry.events import EventLog
@@ -83,19 +84,16 @@ class BackgroundTasks:
         finally:
             self._set_failure(name, None)
 
-    def _set_failure(self, name: str, failure: TaskFailure | None) -> None:
-        others = {other: f for other, f in self._node_state.failed_tasks.items() if other != name}
-        self._node_state.failed_tasks = others if failure is None else {**others, name: failure}
+    def _set_failure(self, name: str, failure: NodeProblem | None) -> None:
+        report_problems(self._node_state, None, f"task {name}", {name: failure} if failure else {})
 
     def _handle_failure(self, name: str, error: BaseException | None, critical: bool) -> float | None:
         """Return the seconds until the task is started again, or None if the daemon restarts."""
         now = time.monotonic()
-        previous = self._node_state.failed_tasks.get(name)
-        text = self.describe_error(error)
-        count = previous.count + 1 if previous is not None else 1
-        self._set_failure(name, TaskFailure(count, now, text))
-        delay_s = compute_backoff(MIN_DELAY_S, MAX_DELAY_S, count)
-        may_restart = critical and previous is None and now - self._started_at >= MIN_UPTIME_S
+        failure = count_failure(self._node_state, name, self.describe_error(error), now)
+        self._set_failure(name, failure)
+        delay_s = compute_backoff(MIN_DELAY_S, MAX_DELAY_S, failure.count)
+        may_restart = critical and failure.count == 1 and now - self._started_at >= MIN_UPTIME_S
         restarts = may_restart and self._restart_daemon()
         next_step = "restarting yrnode; components keep running" if restarts else f"retrying in {delay_s:g} s"
         self._emit_failure(name, error, next_step, EventType.TASK_FAILED)
@@ -128,6 +126,13 @@ class BackgroundTasks:
         if self._events is not None:
             cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} failed: {self.describe_error(error)}; {next_step}")
             self._events.emit("yrnode", event, cause)
+
+
+def count_failure(state: NodeState, name: str, error: str, now: float) -> NodeProblem:
+    """Return the problem of a task or step that has failed once more."""
+    previous = state.failed_tasks.get(name)
+    cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} of yrnode failed", error)
+    return NodeProblem(cause, now, count=previous.count + 1 if previous else 1, failed_at=now)
 
 
 TASKS: ContextVar[BackgroundTasks] = ContextVar("tasks")

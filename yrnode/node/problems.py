@@ -27,7 +27,9 @@ def report_problems(state: NodeState, events: EventLog | None, source: str, foun
         problem = NodeProblem(new, time.monotonic()) if isinstance(new, Cause) else new
         since = previous.get(subject, problem).since
         present[subject] = replace(problem, cause=state.redact_cause(problem.cause), since=since)
-    state.problems = {**state.problems, source: present}
+    if present == previous:
+        return
+    state.problems = {name: problems for name, problems in {**state.problems, source: present}.items() if problems}
     if events is None:
         return
     for subject in sorted(present.keys() - previous.keys()):

@@ -43,10 +43,10 @@ class RejectedWrites(Setbacks):
     def find_lasting(self, now: float, grant_commands: Sequence[str]) -> WriteRejection | None:
         """Return the oldest write that is still rejected. `grant_commands`: give a role all rights that it needs."""
         for name, write in self.list_recent(now).items():
-            if write.last_at - write.first_at >= LASTING_S:
+            if write.failing_s >= LASTING_S:
                 is_denied = isinstance(write.error, StoreRejected) and write.error.code == PERMISSION_DENIED
                 advice = tuple(grant_commands) if is_denied else ()
-                return WriteRejection(write.first_at, f"{name}: {write.error}", advice, write.count)
+                return WriteRejection(write.series_since, f"{name}: {write.error}", advice, write.in_a_row)
         return None
 
 

@@ -16,6 +16,10 @@ class StoreUnavailable(StoreError):
     """A retry may succeed. Whether a put, delete or txn was applied is unknown, unless `was_not_sent` is true."""
 
 
+class StoreOverloaded(StoreUnavailable):
+    """etcd, or a proxy in front of it, refuses the request because it has too many."""
+
+
 class StoreClosed(StoreUnavailable):
     """This client was closed."""
 

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
+from yrnode.setbacks import ABANDONED_S, Setbacks
 from yrnode.store import wire
-from yrnode.store.errors import LeaseExpired, StoreUnavailable
+from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreError, StoreUnavailable
 from yrnode.store.operations import Alarm, Compare, KeyValue, Listing, Op, Status, TxnResult
 from yrnode.store.transport import EtcdTransport, WatchStream
+
+T = TypeVar("T")
+REQUESTS = "requests"
+"""The only subject of `Store.failures`."""
 
 
 class Store:
@@ -21,6 +27,21 @@ class Store:
 
     def __init__(self, transport: EtcdTransport) -> None:
         self._transport = transport
+        self.failures = Setbacks(ABANDONED_S)
+        """Without those of the status and the alarms, which a user of etcd may have no right to read."""
+
+    async def _observe(self, request: Awaitable[T]) -> T:
+        """Count the result here, because most callers only try again."""
+        try:
+            result = await request
+        except (LeaseExpired, HistoryCompacted):
+            # A healthy etcd gives these answers too.
+            raise
+        except StoreError as e:
+            self.failures.add(REQUESTS, e)
+            raise
+        self.failures.end(REQUESTS)
+        return result
 
     def set_suspended(self, suspended: bool) -> None:
         """A suspended client sends nothing: every call raises StoreUnavailable."""
@@ -32,36 +53,36 @@ class Store:
 
     async def get(self, key: str, *, keys_only: bool = False) -> KeyValue | None:
         """Read a key. Return None if it does not exist. `keys_only` leaves out the value, which may be large."""
-        return await self._transport.call(wire.get(key, keys_only=keys_only), idempotent=True)
+        return await self._observe(self._transport.call(wire.get(key, keys_only=keys_only), idempotent=True))
 
     async def list(self, prefix: str, *, store_version: int = 0) -> Listing:
         """Read all keys under a prefix, now or at an earlier store version (HistoryCompacted if etcd does not have
         it)."""
-        return await self._transport.call(wire.listing(prefix, store_version), idempotent=True)
+        return await self._observe(self._transport.call(wire.listing(prefix, store_version), idempotent=True))
 
     async def put(self, key: str, value: bytes, *, lease: int = 0) -> int:
         """Put a key and return the store version. Raises LeaseExpired if the lease does not exist."""
-        return await self._transport.call(wire.put(key, value, lease))
+        return await self._observe(self._transport.call(wire.put(key, value, lease)))
 
     async def txn(
         self, compares: Sequence[Compare], then: Sequence[Op] = (), otherwise: Sequence[Op] = ()
     ) -> TxnResult:
         """Execute `then` if every comparison holds, and `otherwise` if not, in one step."""
-        return await self._transport.call(wire.txn(compares, then, otherwise))
+        return await self._observe(self._transport.call(wire.txn(compares, then, otherwise)))
 
     async def lease_grant(self, ttl_s: int) -> tuple[int, float]:
         """Create a lease. Return its ID and its time to live in seconds, which etcd may have increased."""
         # A repeated request may leave a second lease without keys, which expires by itself.
-        return await self._transport.call(wire.grant(ttl_s), idempotent=True)
+        return await self._observe(self._transport.call(wire.grant(ttl_s), idempotent=True))
 
     async def lease_keepalive(self, lease: int) -> float:
         """Renew a lease. Return its time to live in seconds, or 0 if the lease has expired."""
-        return await self._transport.call(wire.keepalive(lease), idempotent=True)
+        return await self._observe(self._transport.call(wire.keepalive(lease), idempotent=True))
 
     async def lease_revoke(self, lease: int) -> None:
         """Delete a lease and its keys, if it still exists."""
         with contextlib.suppress(LeaseExpired):
-            await self._transport.call(wire.revoke(lease), idempotent=True)
+            await self._observe(self._transport.call(wire.revoke(lease), idempotent=True))
 
     async def status(self) -> Status:
         """Read the size of the database and the alarms."""
@@ -78,7 +99,7 @@ class Store:
 
     async def stream(self, prefix: str, store_version: int) -> WatchStream:
         """Open one watch connection for the events from this store version on. `Watch` reconnects after errors."""
-        return await self._transport.open_watch(wire.watch(prefix, store_version))
+        return await self._observe(self._transport.open_watch(wire.watch(prefix, store_version)))
 
     async def close(self) -> None:
         """Close all connections, which ends all watches. Leases stay until they expire."""

@@ -14,7 +14,7 @@ import aiohttp
 from yrnode.model.json_text import parse_json_or, parse_object
 from yrnode.model.redaction import shorten_text
 from yrnode.store import wire
-from yrnode.store.errors import ResponseTooLong, StoreUnavailable
+from yrnode.store.errors import ResponseTooLong, StoreOverloaded, StoreUnavailable
 from yrnode.store.http_responses import open_session, read_at_most
 from yrnode.store.transport import (
     MAX_MESSAGE_BYTES,
@@ -124,14 +124,15 @@ def _read_response(endpoint: str, path: str, response: aiohttp.ClientResponse, r
         if isinstance(result, dict) and ("header" in result or path == wire.ALARMS):
             return result
     code, text = wire.parse_error(parse_object(raw))
+    unavailable = StoreOverloaded if status == 429 else StoreUnavailable
     if text:
         # The gateway sends rejections with a status of 4xx, or with 200 if the call is a stream.
         if is_rejection(code, text, status):
             raise create_rejection(endpoint, path, code, text)
-        raise StoreUnavailable(format_error(endpoint, path, f"HTTP {status}: {text}"), code=code)
+        raise unavailable(format_error(endpoint, path, f"HTTP {status}: {text}"), code=code)
     kind = response.headers.get("Content-Type", "no content type").partition(";")[0]
     start = shorten_text(" ".join(raw[:200].decode("utf-8", "replace").split()), 80)
-    raise StoreUnavailable(format_error(endpoint, path, f"HTTP {status}, not an answer of etcd ({kind}): {start}"))
+    raise unavailable(format_error(endpoint, path, f"HTTP {status}, not an answer of etcd ({kind}): {start}"))
 
 
 @contextlib.contextmanager

@@ -16,7 +16,14 @@ from typing import Any, TypeVar
 
 from yrnode.store import wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
-from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreClosed, StoreRejected, StoreUnavailable
+from yrnode.store.errors import (
+    HistoryCompacted,
+    LeaseExpired,
+    StoreClosed,
+    StoreOverloaded,
+    StoreRejected,
+    StoreUnavailable,
+)
 from yrnode.store.operations import KeyEvent
 from yrnode.store.wire import Json, Request, WatchRequest
 from yrnode.timing import run_with_timeout
@@ -197,7 +204,7 @@ class EtcdTransport(ABC):
                 await self._limit_time(endpoint, request, self._log_in(endpoint, request), deadline)
             except StoreUnavailable as error:
                 # The caller's request was not sent, whatever happened to the login.
-                raise StoreUnavailable(str(error), was_not_sent=True) from error
+                raise type(error)(str(error), was_not_sent=True) from error
         return self._token
 
     async def _log_in(self, endpoint: str, request: Request[str]) -> None:
@@ -288,7 +295,7 @@ def create_rejection(endpoint: str, path: str, code: int, text: str) -> StoreRej
     """Create the error for a rejected request."""
     kind: type[StoreRejected | StoreUnavailable] = StoreRejected
     if "too many requests" in text:
-        kind = StoreUnavailable
+        kind = StoreOverloaded
     elif code == _OUT_OF_RANGE and "revision" in text:
         kind = HistoryCompacted
     elif code == _NOT_FOUND and "lease" in text:

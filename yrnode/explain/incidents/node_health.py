@@ -6,24 +6,29 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from yrnode.explain.incidents.lost_machines import find_witness
-from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy import published_health
-from yrnode.policy.components.restart import HOST_CHECK
-from yrnode.policy.published_health import create_problem, list_blocked_names, sort_problems
+from yrnode.policy.published_health import create_problem, sort_problems
 
-_DIRECTORY_CHECKS = ("state_dir", "run_dir", "log_dir", "etcd.data_dir")
-_IDENTITY_CHECKS = ("address", "name")
+_ROOT_CAUSES = (
+    Reason.DISK_FULL,
+    Reason.MOUNT_UNRESPONSIVE,
+    Reason.HOST_FAULT,
+    Reason.NODE_CONFLICT,
+    Reason.INTERNAL_ERROR,
+)
+"""They may explain the problems of the components, so they precede them."""
 
 
 def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
-    problems = [*_find_host_problems(snapshot), *health.problems]
+    stored = list(_list_stored_problems(snapshot))
+    problems = [problem for problem in stored if problem.cause.reason in _ROOT_CAUSES]
+    problems += health.problems
     problems += _find_postponed_checks(snapshot)
-    problems += _find_low_resources(snapshot)
-    problems += _list_stored_problems(snapshot)
+    problems += [problem for problem in stored if problem.cause.reason not in _ROOT_CAUSES]
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     is_witness = snapshot.lost_machines and find_witness(snapshot) == snapshot.node_name
     losses = tuple(snapshot.lost_machines.values()) if is_witness else ()
@@ -46,37 +51,6 @@ def collect_health(snapshot: Snapshot) -> dict[str, NodeHealth]:
     """By node: the present health of this one, and what the others have published, unless that may be outdated."""
     nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
     return {name: node.health for name, node in nodes.items()} | {snapshot.node_name: build_health(snapshot)}
-
-
-def _find_host_problems(snapshot: Snapshot) -> Iterator[Problem]:
-    for name, history in snapshot.node_checks.items():
-        if not history.failing:
-            continue
-        reason = Reason.DISK_FULL if name in _DIRECTORY_CHECKS else Reason.CHECK_WARNING
-        blocked = tuple[str, ...]()
-        since = history.failing_since
-        if (outage := snapshot.mount_outages.get(name)) and outage.ended_at is None:
-            reason = Reason.MOUNT_UNRESPONSIVE
-            blocked = outage.components
-            since = outage.since
-        elif name == HOST_CHECK:
-            reason = Reason.HOST_FAULT
-        elif name in _IDENTITY_CHECKS:
-            reason = Reason.NODE_CONFLICT
-            blocked = tuple(snapshot.components)
-        targets = list_blocked_names(*(c for c in snapshot.components.values() if c.name in blocked))
-        yield create_problem(Cause(reason, history.last_result.detail), "", since, snapshot, *targets)
-    for fault in snapshot.notify.faults:
-        yield create_problem(Cause(Reason.NOTIFY_FAILED, fault.message, fault.detail), "", fault.since, snapshot)
-    for name, task in snapshot.failed_tasks.items():
-        cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} of yrnode failed", task.error)
-        yield create_problem(cause, "", task.at, snapshot)
-
-
-def _find_low_resources(snapshot: Snapshot) -> Iterator[Problem]:
-    for use in list_present_uses(snapshot):
-        if use.low_since is not None:
-            yield create_problem(explain_low_resource(use), use.component, use.low_since, snapshot)
 
 
 def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:

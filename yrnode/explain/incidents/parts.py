@@ -57,7 +57,7 @@ def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> 
 
 def create_unknown_part(node: str, snapshot: Snapshot) -> HeadlinePart:
     if not snapshot.etcd_available:
-        return HeadlinePart(Condition.UNKNOWN, snapshot.etcd_status_since, "etcd unreachable")
+        return HeadlinePart(Condition.UNKNOWN, snapshot.etcd_status_since, snapshot.etcd_error.message)
     if not snapshot.cluster_synced or not node:
         return HeadlinePart(Condition.UNKNOWN, None, "no updates from etcd")
     absence = snapshot.absent_nodes.get(node)

@@ -109,11 +109,14 @@ def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
         yield Problem(cause, snapshot.to_node_time(rejection.since), blocks)
     if postponed := describe_postponed_work(snapshot):
         reason = Reason.NODES_DIFFER if protocol.describe_mismatch(snapshot) else Reason.ETCD_DATA_LOST
-        reason = reason if snapshot.etcd_available and snapshot.cluster_synced else Reason.ETCD_UNAVAILABLE
+        detail = postponed.effects[0]
+        if not (snapshot.etcd_available and snapshot.cluster_synced):
+            reason = snapshot.etcd_error.reason
+            detail = "; ".join(filter(None, (snapshot.etcd_error.detail, detail)))
         since = snapshot.etcd_status_since if postponed.since is None else postponed.since
         # Records are restored within seconds, which is no obstacle.
         blocks = () if reason is Reason.ETCD_DATA_LOST else blocks
-        yield Problem(Cause(reason, postponed.reason, postponed.effects[0]), snapshot.to_node_time(since), blocks)
+        yield Problem(Cause(reason, postponed.reason, detail), snapshot.to_node_time(since), blocks)
 
 
 def _find_ignored_keys(snapshot: Snapshot) -> Iterator[Problem]:

@@ -32,7 +32,7 @@ def _find_reason(snapshot: Snapshot) -> tuple[str, float | None] | None:
     if not snapshot.may_use_address:
         return "no connection to etcd before this node's address is known to be unique", None
     if not snapshot.etcd_available:
-        return "etcd unreachable", snapshot.etcd_status_since
+        return snapshot.etcd_error.message, snapshot.etcd_status_since
     if not snapshot.cluster_synced:
         if not snapshot.cluster.etcd_data_id:
             return "cluster state not read yet", snapshot.etcd_status_since

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 
 from yrnode.config.cluster import Cluster
+from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
@@ -27,7 +28,7 @@ def start_address_checks(cluster: Cluster, store: Store, state: NodeState, event
     async def check_regularly() -> None:
         while True:
             result = await asyncio.to_thread(check_address, cluster, state.node_name)
-            record_node_check(state, events, "address", result)
+            record_node_check(state, events, "address", result, Reason.NODE_CONFLICT)
             if result.status is not CheckStatus.FAIL or "address" in cluster.warn_only:
                 _allow_address(store, state, True)
             await asyncio.sleep(PERIOD_S)

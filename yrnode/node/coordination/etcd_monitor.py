@@ -11,14 +11,15 @@ from dataclasses import dataclass, replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
-from yrnode.model.snapshot import Failure, WriteRejection
+from yrnode.model.snapshot import ETCD_UNREACHABLE, Failure, WriteRejection
+from yrnode.node.problems import report_problems
 from yrnode.node.rejected_writes import build_grant_commands
 from yrnode.node.state import NodeState
 from yrnode.programs.etcd.member_checks import build_alarm_commands, format_alarms
 from yrnode.scheduling import compute_delay
 from yrnode.store import codec
-from yrnode.store.errors import StoreError, StoreRejected
-from yrnode.store.etcd import Store
+from yrnode.store.errors import StoreError, StoreOverloaded, StoreRejected
+from yrnode.store.etcd import REQUESTS, Store
 from yrnode.store.operations import KeyValue, Put, mod_is
 from yrnode.telemetry.events import EventLog
 
@@ -70,8 +71,32 @@ class EtcdMonitor:
                 raise
             else:
                 self._update_status(True, data_id=data_id)
+            self._report_failures()
             is_available = self.node_state.etcd_available
             await asyncio.sleep(compute_delay(time.monotonic(), PERIOD_S) if is_available else UNAVAILABLE_PERIOD_S)
+
+    def _report_failures(self) -> None:
+        """Keep etcd's last error. It is a problem of its own unless an outage or a lasting rejection explains it."""
+        state = self.node_state
+        now = time.monotonic()
+        failures = self.store.failures.list_recent(now).get(REQUESTS)
+        error = failures.error if failures else ""
+        is_rejected = isinstance(error, StoreRejected)
+        is_outage = not state.etcd_available and now - state.etcd_status_since >= HARMLESS_OUTAGE_S
+        found = {}
+        if failures is None or (is_rejected and state.shown_rejection):
+            self.store.failures.clear()
+            cause = ETCD_UNREACHABLE
+        elif isinstance(error, StoreOverloaded):
+            cause = found[REQUESTS] = Cause(Reason.ETCD_OVERLOADED, "etcd is overloaded", str(error))
+        elif failures.is_frequent and not is_outage:
+            cause = found[REQUESTS] = Cause(Reason.ETCD_ERRORS, "requests to etcd often fail", str(error))
+        elif is_rejected:
+            cause = Cause(Reason.ETCD_ERRORS, "etcd rejects requests", str(error))
+        else:
+            cause = replace(ETCD_UNREACHABLE, detail=str(error))
+        state.etcd_error = state.redact_cause(cause) if cause.detail else cause
+        report_problems(state, self.events, "etcd", found)
 
     async def _read_data_id(self) -> str:
         """Read the ID of etcd's data, and write one if there is none. Empty if that is not possible yet."""
@@ -124,6 +149,8 @@ class EtcdMonitor:
             state.etcd_status_since = now
             self._available_since = now
             if available:
+                if outage_s >= HARMLESS_OUTAGE_S:
+                    self.store.failures.clear()
                 if previous_id and outage_s >= HARMLESS_OUTAGE_S:
                     self._record_outage(outage_s, now)
                 cause = Cause(Reason.RECOVERED, f"after an outage of {outage_s:.1f} s" if previous_id else "")
@@ -147,7 +174,7 @@ class EtcdMonitor:
         """An alarm of any member makes etcd reject all writes, while reads and leases continue to work. Without an
         alarm, it may reject single ones."""
         state = self.node_state
-        previous = state.write_rejection or state.rejected_write
+        previous = state.shown_rejection
         had_alarm = state.write_rejection is not None
         # While etcd is unavailable, its alarms remain.
         with contextlib.suppress(StoreError):
@@ -158,7 +185,7 @@ class EtcdMonitor:
         now = time.monotonic()
         grant_commands = build_grant_commands(self.get_etcdctl(), self.prefixes)
         state.rejected_write = state.rejected_writes.find_lasting(now, grant_commands)
-        if current := state.write_rejection or state.rejected_write:
+        if current := state.shown_rejection:
             # The advice changes with the size of the database, the message does not.
             if previous is None or previous.message != current.message:
                 cause = Cause(Reason.CHECK_FAILED, current.message, "; ".join(current.advice))

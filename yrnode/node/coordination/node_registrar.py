@@ -217,7 +217,7 @@ class NodeRegistrar:
         self._reserved_until = now + state.settings.network_timeout_s + LEASE_TTL_S
         problem = f"another yrnode, on host {holder.hostname}, holds the name {state.node_name}"
         advice = "this one starts nothing: stop one of the two, or correct --node"
-        record_node_check(state, self.events, NAME_CHECK, fail(f"{problem}; {advice}"))
+        record_node_check(state, self.events, NAME_CHECK, fail(f"{problem}; {advice}"), Reason.NODE_CONFLICT)
 
     async def close(self, *, revoke: bool = True) -> None:
         """With `revoke` the other nodes see the end of this one at once, otherwise when the lease expires."""

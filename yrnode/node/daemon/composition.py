@@ -417,7 +417,7 @@ def _start_system_details(node: _Node) -> None:
     node.add_tasks(
         background.start_periodic_task("system counters", details.sample, SAMPLE_PERIOD_S),
         background.start_task("system findings", details.report_findings),
-        background.start_task("resources", partial(monitor_resources, node.state, node.events, control_group)),
+        background.start_task("resources", partial(monitor_resources, node.state, control_group)),
     )
 
 

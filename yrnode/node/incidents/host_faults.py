@@ -31,7 +31,7 @@ async def check_host(
         if context := await asyncio.to_thread(create_context, revision):
             faults += await asyncio.to_thread(list_start_faults, context)
     if faults:
-        record_node_check(state, events, HOST_CHECK, fail("; ".join(dict.fromkeys(faults))))
+        record_node_check(state, events, HOST_CHECK, fail("; ".join(dict.fromkeys(faults))), Reason.HOST_FAULT)
     elif state.node_checks.get(HOST_CHECK, CheckHistory()).failing:
         record_node_check(state, events, HOST_CHECK, ok("no fault of the host prevents a start"))
 

@@ -1,4 +1,4 @@
-"""Read the use of limited resources from time to time, and emit an event when a warning begins and when it ends."""
+"""Read the use of limited resources from time to time."""
 
 from __future__ import annotations
 
@@ -8,16 +8,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.explain.incidents import low_resources
-from yrnode.explain.incidents.neighbours import NODE
-from yrnode.model.cause import Cause, Reason
-from yrnode.model.event import EventType
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.resources import ResourceUse
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.incidents.resource_readings import read_resources
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
-from yrnode.telemetry.events import EventLog
 
 MIN_PERIOD_S = 5.0
 MAX_PERIOD_S = 60.0
@@ -25,14 +21,14 @@ CPU_SHARE = 0.002
 """Between these limits, the period is so long that the readings take this share of one core."""
 
 
-async def monitor_resources(state: NodeState, events: EventLog, control_group: ControlGroup) -> None:
+async def monitor_resources(state: NodeState, control_group: ControlGroup) -> None:
     period_s = MIN_PERIOD_S
     while True:
         await asyncio.sleep(period_s)
         views = state.components.values()
         instances = [view for view in views if view.pid and view.state in RUNNING and view.exit_cause is None]
         uses, cpu_s = await asyncio.to_thread(_time_reading, instances, control_group)
-        record_uses(state, events, uses)
+        record_uses(state, uses)
         period_s = min(max(cpu_s / CPU_SHARE, MIN_PERIOD_S), MAX_PERIOD_S)
 
 
@@ -41,12 +37,6 @@ def _time_reading(instances: Sequence[ComponentView], group: ControlGroup) -> tu
     return read_resources(instances, group), time.thread_time() - began_s
 
 
-def record_uses(state: NodeState, events: EventLog, uses: Sequence[ResourceUse]) -> None:
-    was_low = {use.key for use in state.resources if use.low_since is not None}
+def record_uses(state: NodeState, uses: Sequence[ResourceUse]) -> None:
     redacted = (replace(use, holder=state.redact(use.holder), note=state.redact(use.note)) for use in uses)
     state.resources = low_resources.mark_low(redacted, state.resources, time.monotonic())
-    for use in state.resources:
-        if use.low_since is not None and use.key not in was_low:
-            events.emit(NODE, EventType.CHECK_FAILED, low_resources.explain_low_resource(use))
-        elif use.low_since is None and use.key in was_low:
-            events.emit(NODE, EventType.CHECK_PASSED, Cause(Reason.RECOVERED, low_resources.describe_use(use)))

@@ -19,19 +19,12 @@ from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.event import EventType
-from yrnode.model.notification import (
-    Delivery,
-    DeliveryLog,
-    Notification,
-    NotifyFault,
-    NotifyStatus,
-    SenderReport,
-    Situation,
-)
+from yrnode.model.notification import Delivery, DeliveryLog, Notification, NotifyStatus, SenderReport, Situation
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.notifications.sender_links import SenderAddresses, SenderLinks
 from yrnode.node.notifications.webhook_client import DeliveryFailed, WebhookClient
+from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import notifications as policy
 from yrnode.saved_file import SavedFile
@@ -120,6 +113,7 @@ class Notifier:
         links = await self._follow_settings()
         if links is None:
             self.node_state.notify = NotifyStatus()
+            report_problems(self.node_state, None, "notifications", {})
             return
         snapshot = self.node_state.create_snapshot(time.monotonic())
         self._watch = situation.update_watch(self._watch, build_overview(snapshot), snapshot, self._file.log)
@@ -246,16 +240,14 @@ class Notifier:
             node for node, c in links.contacts.items() if node in registered and policy.is_silent(c, snapshot.now)
         ]
         self._blocked_since = {node: self._blocked_since.get(node, snapshot.now) for node in blocked}
-        began = {(fault.receiver, fault.message): fault.since for fault in self.node_state.notify.faults}
-        faults = tuple(
-            NotifyFault(receiver, message, detail, began.get((receiver, message), snapshot.now))
-            for receiver, message, detail in self._list_faults(links, snapshot)
-        )
+        faults = self._list_faults(links, snapshot)
+        found = {subject: Cause(Reason.NOTIFY_FAILED, message, detail) for subject, message, detail in faults}
+        report_problems(self.node_state, None, "notifications", found)
         keys = [(name, result) for name in self._clients for result in ("sent", "failed")]
-        self.node_state.notify = NotifyStatus(is_active, faults, {key: self._attempts[key] for key in keys})
+        self.node_state.notify = NotifyStatus(is_active, {key: self._attempts[key] for key in keys})
 
     def _list_faults(self, links: SenderLinks, snapshot: Snapshot) -> Iterator[tuple[str, str, str]]:
-        """Yield the receiver, the message and the detail. Only one node reports a failed delivery."""
+        """Yield the subject, the message and the detail. Only one node reports a failed delivery."""
         log = self._file.log
         for name in self._clients:
             delivery = log.get_delivery(name)
@@ -266,10 +258,14 @@ class Notifier:
                 outlook = "is not tried again" if is_given_up else "is tried again"
                 yield name, f"the last notification to {name} has failed, and {outlook}", delivery.error
         if links.listen_error:
-            yield "", "cannot open notify.port", links.listen_error
+            yield "own port", "cannot open notify.port", links.listen_error
         for node, since in self._blocked_since.items():
             if snapshot.now - since >= BLOCKED_AFTER_S:
-                yield "", f"cannot reach notify.port of {node}", "notifications may be repeated or missing"
+                yield (
+                    f"port of {node}",
+                    f"cannot reach notify.port of {node}",
+                    "notifications may be repeated or missing",
+                )
 
     async def describe_receivers(self, *, test: bool) -> NotifyJson:
         """With `test`, first send a test message to each receiver. RequestRejected without the key `notify`."""

@@ -10,10 +10,11 @@ from pathlib import Path
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
+from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.snapshot import MountOutage
 from yrnode.node import background
-from yrnode.node.node_checks import record_node_check
+from yrnode.node.node_checks import record_node_check, remove_node_check
 from yrnode.node.state import NodeState
 from yrnode.policy.components import mounts
 from yrnode.process.paths import make_passable
@@ -62,7 +63,7 @@ class DirectoryMonitor:
             if key not in directories or directories[key][0] != watcher.path:
                 self._watchers.pop(key).close()
                 state.mount_outages = {name: outage for name, outage in state.mount_outages.items() if name != key}
-                state.node_checks = {name: history for name, history in state.node_checks.items() if name != key}
+                remove_node_check(state, key)
         for key, (path, _) in directories.items():
             if key not in self._watchers:
                 is_written = not key.startswith("groups.")
@@ -85,6 +86,7 @@ class DirectoryMonitor:
             watcher = self._watchers[key]
             called_at = watcher.called_at
             result = watcher.result
+            kind = Reason.CHECK_WARNING if key.startswith("groups.") else Reason.DISK_FULL
             outage = self._node_state.mount_outages.get(key)
             if called_at is not None and now - called_at >= OUTAGE_AFTER_S:
                 if outage is None or outage.ended_at is not None:
@@ -93,13 +95,14 @@ class DirectoryMonitor:
                     outage = MountOutage(key, mount, components, called_at, recovered_by=recovered_by)
                     self._node_state.record_mount_outage(outage)
                 if now - called_at >= REPORT_AFTER_S:
+                    kind = Reason.MOUNT_UNRESPONSIVE
                     problem = f"no answer from mount {outage.mount} for {now - called_at:.0f} s"
                     result = fail(f"{key} {watcher.path}: {problem}; starts wait; check its server or disk")
             elif outage is not None and outage.ended_at is None:
                 self._node_state.record_mount_outage(mounts.end_outage(outage, now))
             if result is not None and result is not self._recorded.get(key):
                 self._recorded[key] = result
-                record_node_check(self._node_state, self._events, key, result)
+                record_node_check(self._node_state, self._events, key, result, kind)
 
     async def close(self) -> None:
         for watcher in self._watchers.values():
