@@ -39,14 +39,20 @@ from yrnode.programs.registry import PROGRAMS
 
 FULL_TIMEOUT_S = 8.0
 QUERIES_TIMEOUT_S = 20.0
+
+
+def _check_programs(context: PreflightContext) -> list[Finding]:
+    return programs.check_programs(list_executables(context.host))
+
+
 GENERAL_CHECKS: dict[Stage, Checks] = {
     Stage.START: {
-        programs.NAME: lambda context: programs.check_programs(list_executables(context.host)),
+        programs.NAME: _check_programs,
         "accounts": accounts.check_account_setup,
         ports.NAME: ports.check_ports,
     },
     Stage.WATCH: {
-        programs.NAME: lambda context: programs.check_programs(list_executables(context.host)),
+        programs.NAME: _check_programs,
         "clock": clock_sync.check_clock_sync,
     },
     Stage.QUICK: {
@@ -149,15 +155,10 @@ def _find_blockers(context: PreflightContext) -> list[Finding]:
     return [finding for finding in found if finding.severity is Severity.BLOCKER]
 
 
-def list_start_faults(context: PreflightContext) -> list[str]:
-    """Return the findings that may explain a failed start, also those that `warn_only` names.
-
-    The runner itself waits for ports and directories.
-    """
-    named = list_checks(Stage.START, Stage.QUICK, Stage.REVISION, Stage.FULL)
-    checks = [(name, check) for name, check in named if name not in (ports.NAME, directories.NAME)]
-    found = run_concurrently(checks, context, FULL_TIMEOUT_S)
-    return [f.line for f in found if f.blocks_start or f.may_fail_start]
+def list_fault_checks() -> NamedChecks:
+    """Return the checks that may explain a failed start. The runner itself waits for ports and directories."""
+    named = dict.fromkeys(list_checks(Stage.START, Stage.QUICK, Stage.REVISION, Stage.FULL, Stage.WATCH))
+    return [(name, check) for name, check in named if name not in (ports.NAME, directories.NAME)]
 
 
 def run_all_checks(context: PreflightContext, compare_nodes: HostCheck | None = None) -> list[Finding]:

@@ -6,8 +6,11 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from yrnode.config.load import load_cluster
+from yrnode.node.incidents.host_watch import CheckRecord
 from yrnode.programs import specs
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.parallel import run_concurrently
+from yrnode.programs.host_checks import FULL_TIMEOUT_S, list_fault_checks
 
 CLUSTER = """
 cluster: c
@@ -29,6 +32,11 @@ def create_context(
     file.write_text(text)
     host = specs.create_host(load_cluster(file), "n0", {"PATH": path, "HOME": "/root"})
     return PreflightContext(host, specs.build_specs(host), node_running, root)
+
+
+def list_start_faults(context: PreflightContext) -> list[str]:
+    record = CheckRecord(run_concurrently(list_fault_checks(), context, FULL_TIMEOUT_S))
+    return [finding.line for finding in record.list_faults()]
 
 
 def list_severities(found: Iterable[Finding]) -> list[str]:

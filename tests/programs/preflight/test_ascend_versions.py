@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities, write_files
+from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities, list_start_faults, write_files
 from yrnode.programs.base.preflight.command import CommandResult
-from yrnode.programs.host_checks import list_start_faults
 from yrnode.programs.vllm.preflight import ascend_versions, npus
 from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 
@@ -160,7 +159,7 @@ def test_missing_unhealthy_and_busy_devices() -> None:
         (CommandResult("link status: UP\n"), "good", "1 links up"),
         (CommandResult("link status: DOWN\n"), "warning", "device 4: DOWN"),
         (CommandResult("", "exit code 1: hccn tool is busy"), "warning", "device 4: exit code 1: hccn tool is busy"),
-        (CommandResult("what?"), "warning", "device 4: unknown output"),
+        (CommandResult("what?"), "warning", "device 4: unknown output: what?"),
     ],
 )
 def test_the_links_of_npus(answer: CommandResult, verdict: str, words: str) -> None:

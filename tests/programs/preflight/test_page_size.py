@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.programs.preflight.contexts import CLUSTER, create_context
+from tests.programs.preflight.contexts import CLUSTER, create_context, list_start_faults
 from tests.programs.preflight.test_ascend_versions import tool
 from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.datasystem import page_size
-from yrnode.programs.host_checks import find_revision_problem, list_start_faults
+from yrnode.programs.host_checks import find_revision_problem
 
 LINE = "<jemalloc>: Unsupported system page size"
 DSCLI = f"""echo '{LINE}' >&2

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.programs.preflight.contexts import CLUSTER, create_context, write_files
+from tests.programs.preflight.contexts import CLUSTER, create_context, list_start_faults, write_files
 from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.revisions import change_file
@@ -17,7 +17,7 @@ from yrnode.model.blockers import PROTECTIVE, REDUCIBLE, list_reducible_names
 from yrnode.model.errors import UsageError
 from yrnode.model.versions import FOURTH_VERSION, THIRD_VERSION
 from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
-from yrnode.programs.host_checks import evaluate_start, find_revision_problem, list_start_faults
+from yrnode.programs.host_checks import evaluate_start, find_revision_problem
 
 ROOT = Path(__file__).parents[3]
 PLAIN = CLUSTER.replace("{shared_memory: 64MB}", "false").replace("ascend_store: {}", "")

@@ -40,7 +40,7 @@ from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.incidents import host_faults, host_watch
+from yrnode.node.incidents import host_watch
 from yrnode.node.incidents.feature_watch import FeatureWatch
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
@@ -424,11 +424,11 @@ def _start_system_details(node: _Node) -> None:
 def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: NodeRegistrar) -> None:
     if needs_address_check(node.cluster, node.state.node_name):
         node.add_tasks(start_address_checks(node.cluster, node.store, node.state, node.events))
-    check_host = partial(host_faults.check_host, node.state, node.events, validator.create_context)
-    watch_host = partial(host_watch.watch_host, node.state, node.events, validator.create_context)
+    watch = host_watch.HostWatch(node.state, node.events, validator.create_context)
     node.add_tasks(
-        background.start_periodic_task("host faults", check_host, host_faults.PERIOD_S),
-        background.start_task("host watch", watch_host),
+        background.start_periodic_task(
+            "host watch", watch.check_host, host_watch.POLL_PERIOD_S, is_needed=watch.is_due
+        )
     )
     revisions = node.state.revisions
     if revisions.check.revision and (context := validator.create_context(revisions.current)):

@@ -1,16 +1,22 @@
-"""Repeat the checks of the host whose findings come with time, such as the end of a certificate."""
+"""Repeat the checks of the host.
+
+Those whose findings come with time, such as the end of a certificate, run every minute. While a component cannot
+start, nearly all run, and more often, because its own error often points elsewhere.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import re
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
 
-from yrnode.model.cause import Cause, Reason
-from yrnode.model.check_result import CheckHistory
-from yrnode.node.incidents.host_faults import has_dead_mount
+from yrnode.model.cause import START_FAILURES, Cause, Reason
+from yrnode.model.check_result import fail, ok
+from yrnode.model.grouping import group_pairs
+from yrnode.model.lifecycle import PAST_STARTUP
+from yrnode.model.snapshot import ComponentView
+from yrnode.node.node_checks import record_node_check
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.components.restart import HOST_CHECK
@@ -23,71 +29,148 @@ from yrnode.programs.base.preflight.finding import (
     Stage,
     apply_warn_only,
 )
-from yrnode.programs.base.preflight.parallel import run_concurrently
-from yrnode.programs.host_checks import FULL_TIMEOUT_S, list_checks
+from yrnode.programs.base.preflight.parallel import run_each
+from yrnode.programs.host_checks import FULL_TIMEOUT_S, list_checks, list_fault_checks
 from yrnode.telemetry.events import EventLog
 
-FIRST_DELAY_S = 10.0
+POLL_PERIOD_S = 1.0
 PERIOD_S = 60.0
-_TIMEOUT = re.compile("no (answer|result) within")
+SHORT_PERIOD_S = 10.0
+"""After the first run, and while a component cannot start."""
 
 
 @dataclass
-class WatchedCheck:
-    name: str
-    check: HostCheck
-    problems: list[Finding] = field(default_factory=list)
-    _was_good: bool = False
-    _timeouts: int = 0
-    _due_at: float = 0.0
+class CheckRecord:
+    """The results of one check for one revision."""
 
-    def run(self, contexts: list[PreflightContext], now: float) -> None:
-        """It blocks. A tool without an answer may stay blocked in the driver, so it is started ever more rarely."""
-        if now < self._due_at:
+    found: list[Finding] = field(default_factory=list)
+    accepted: set[object] | None = None
+    """The faults that have lasted since the first result. The operator has started the node despite them."""
+    misses: int = 0
+    """Runs in a row without a result."""
+    timeouts: int = 0
+    skipped_runs: int = 0
+    """A tool without an answer may stay blocked in the driver, so it is started ever more rarely."""
+
+    def add_result(self, found: list[Finding], reported: Iterable[Finding]) -> None:
+        """`reported`: the present problems, which a new revision does not make acceptable."""
+        self.misses = self.misses + 1 if any(finding.is_unchecked for finding in found) else 0
+        self.timeouts = self.timeouts + 1 if any(finding.timed_out for finding in found) else 0
+        self.skipped_runs = 2**self.timeouts - 2
+        # A single miss proves nothing, neither a fault nor its end.
+        if self.misses != 1:
+            self.found = found
+        if not self.misses:
+            faults = set(map(_identify, filter(_is_serious, found))) - set(map(_identify, reported))
+            self.accepted = faults if self.accepted is None else faults & self.accepted
+
+    def list_faults(self) -> list[Finding]:
+        """Return the findings that may explain a failed start, also those that `warn_only` names."""
+        return [f for f in self.found if f.blocks_start or f.may_fail_start or (f.devices and self._is_new(f))]
+
+    def list_changes(self, context: PreflightContext) -> list[Finding]:
+        """Return the findings that need an operator, even while everything runs."""
+        return [
+            finding
+            for finding, reduced in zip(self.found, apply_warn_only(self.found, context.host.cluster), strict=True)
+            if finding.is_expiring or reduced.blocks_start or (_is_serious(reduced) and self._is_new(finding))
+        ]
+
+    def _is_new(self, finding: Finding) -> bool:
+        return self.accepted is not None and _identify(finding) not in self.accepted
+
+
+@dataclass
+class HostWatch:
+    """`create_context`: for a revision."""
+
+    state: NodeState
+    events: EventLog
+    create_context: Callable[[str], PreflightContext | None]
+
+    def __post_init__(self) -> None:
+        self._records: dict[str, dict[HostCheck, CheckRecord]] = {}
+        self._failing: set[str] = set()
+        self._changes: list[Finding] = []
+        self._due_at = 0.0
+
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._due_at or _list_failing_revisions(self.state) != self._failing
+
+    async def check_host(self) -> None:
+        state = self.state
+        # Each run would leave more blocked threads behind.
+        if any(outage.ended_at is None for outage in state.mount_outages.values()):
             return
-        found: list[Finding] = []
-        for context in contexts:
-            results = run_concurrently([(self.name, self.check)], context, FULL_TIMEOUT_S)
-            found += apply_warn_only(results, context.host.cluster)
-        self._timeouts = self._timeouts + 1 if any(_TIMEOUT.search(f.message) for f in found) else 0
-        self._due_at = now + PERIOD_S * (2**self._timeouts - 1)
-        # A single timeout proves nothing, neither a fault nor its end.
-        if self._timeouts != 1:
-            self.problems = [finding for finding in found if self._needs_operator(finding)]
-            self._was_good = self._was_good or not any(map(_is_serious, found))
+        is_first = not self._records
+        self._failing = _list_failing_revisions(state)
+        self._records = {r: self._records.get(r, {}) for r in sorted(state.revisions.installed.values())}
+        results = [await asyncio.to_thread(self._check_revision, revision) for revision in self._records]
+        faults = [finding for found, _ in results for finding in found]
+        # The start of the daemon has just reported the findings of the first run.
+        self._changes = [] if is_first else [finding for _, found in results for finding in found]
+        self._report_findings(faults, [finding for finding in self._changes if finding not in faults])
+        self._due_at = time.monotonic() + (SHORT_PERIOD_S if is_first or self._failing else PERIOD_S)
 
-    def _needs_operator(self, finding: Finding) -> bool:
-        """Most findings count only if they are new, since the operator has started the node despite them."""
-        return finding.is_expiring or finding.blocks_start or (self._was_good and _is_serious(finding))
+    def _check_revision(self, revision: str) -> tuple[list[Finding], list[Finding]]:
+        """Return the findings that may explain a failed start, and the changes of the host. Runs in a thread."""
+        context = self.create_context(revision)
+        if context is None:
+            return [], []
+        is_failing = revision in self._failing
+        watched = list_checks(Stage.WATCH)
+        checks = list_fault_checks() if is_failing else watched
+        records = {check: self._records[revision].get(check, CheckRecord()) for _, check in checks}
+        self._records[revision] = records
+        due = [(name, check) for name, check in checks if records[check].skipped_runs <= 0]
+        for record in records.values():
+            record.skipped_runs -= 1
+        for (_, check), found in zip(due, run_each(due, context, FULL_TIMEOUT_S), strict=True):
+            records[check].add_result(found, self._changes)
+        changes = [finding for _, check in watched for finding in records[check].list_changes(context)]
+        faults = [finding for record in records.values() for finding in record.list_faults()]
+        return faults if is_failing else [], changes
+
+    def _report_findings(self, faults: list[Finding], changes: list[Finding]) -> None:
+        state = self.state
+        if faults:
+            lines = "; ".join(finding.line for finding in _merge_by_name(faults))
+            record_node_check(state, self.events, HOST_CHECK, fail(lines), Reason.HOST_FAULT)
+        elif state.find_problems(Reason.HOST_FAULT):
+            # Only once, because each passed check ends the delay of a restart.
+            record_node_check(state, self.events, HOST_CHECK, ok("no fault of the host prevents a start"))
+        found = {
+            f.name: Cause(Reason.HOST_CHANGED, f"{f.name}: {f.message}", f.advice) for f in _merge_by_name(changes)
+        }
+        report_problems(state, self.events, "host", found)
 
 
 def _is_serious(finding: Finding) -> bool:
     is_adrift = finding.name == clock_sync.NAME and finding.severity is Severity.WARNING
-    is_broken = finding.severity is Severity.BLOCKER or finding.may_fail_start
-    return is_broken or is_adrift or bool(_TIMEOUT.search(finding.message))
+    is_broken = finding.severity is Severity.BLOCKER or finding.may_fail_start or bool(finding.devices)
+    return is_broken or is_adrift or finding.is_unchecked
 
 
-async def watch_host(
-    state: NodeState, events: EventLog, create_context: Callable[[str], PreflightContext | None]
-) -> None:
-    """`create_context`: for a revision."""
+def _identify(finding: Finding) -> object:
+    """Return what stays the same while a fault lasts. Its message may have figures that change."""
+    return finding.name, finding.severity, finding.devices
 
-    def run_checks() -> None:
-        contexts = list(filter(None, map(create_context, sorted(set(state.revisions.installed.values())))))
-        for check in checks if contexts else ():
-            check.run(contexts, time.monotonic())
 
-    await asyncio.sleep(FIRST_DELAY_S)
-    checks = [WatchedCheck(*named) for named in await asyncio.to_thread(list_checks, Stage.WATCH)]
-    while True:
-        if not has_dead_mount(state):
-            await asyncio.to_thread(run_checks)
-        explained = state.node_checks.get(HOST_CHECK, CheckHistory()).last_result.detail
-        found = {
-            f.name: (Cause(Reason.HOST_CHANGED, f"{f.name}: {f.message}", f.advice))
-            for check in checks
-            for f in check.problems
-            if f.message not in explained
-        }
-        report_problems(state, events, "host", found)
-        await asyncio.sleep(PERIOD_S)
+def _merge_by_name(findings: list[Finding]) -> list[Finding]:
+    """Each name gets all its messages, and the first advice."""
+    groups = group_pairs((finding.name, finding) for finding in findings).values()
+    return [replace(same[0], message="; ".join(dict.fromkeys(f.message for f in same))) for same in groups]
+
+
+def _list_failing_revisions(state: NodeState) -> set[str]:
+    views = (view for view in state.components.values() if _cannot_start(view, state))
+    return {state.revisions.installed.get(view.spec.rollout_target, "") for view in views}
+
+
+def _cannot_start(view: ComponentView, state: NodeState) -> bool:
+    """The failed start of any rank counts, because the faulty node need not be the first to fail."""
+    group = state.groups.get(view.spec.group or "")
+    own = view.last_failure.cause if view.last_failure and view.failure_count else None
+    cause = group.record.cause if group else own
+    is_wanted = (group or view).should_run and view.state not in PAST_STARTUP
+    return is_wanted and cause is not None and cause.reason in START_FAILURES

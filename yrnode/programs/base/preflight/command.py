@@ -28,6 +28,12 @@ class CommandResult:
     error: str = ""
     stderr: str = field(default="", compare=False)
     """Its standard error, also after a success or a timeout."""
+    timed_out: bool = field(default=False, compare=False)
+
+    def describe_failure(self) -> str:
+        """Return why the output is of no use, in the words of the program."""
+        words = shorten_text(" ".join(f"{self.stderr} {self.output}".split()), 120)
+        return self.error or (f"unknown output: {words}" if words else "no output")
 
 
 def run_commands(
@@ -56,7 +62,8 @@ def run_command(argv: Sequence[str], env: Env = None, timeout_s: float = TIMEOUT
         out, err = read_command_output(process, timeout_s, MAX_OUTPUT_BYTES)
     except subprocess.TimeoutExpired as e:
         kill_command(process)
-        return CommandResult("", f"no answer within {timeout_s:g} s", (e.stderr or b"").decode("utf-8", "replace"))
+        error = (e.stderr or b"").decode("utf-8", "replace")
+        return CommandResult("", f"no answer within {timeout_s:g} s", error, timed_out=True)
     except OutputTooLong as e:
         kill_command(process)
         return CommandResult("", str(e))

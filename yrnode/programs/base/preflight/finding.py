@@ -56,6 +56,10 @@ class Finding:
     """How a blocker can be made a warning, or why it has become one."""
     is_unchecked: bool = False
     """The check was left out or gave no result, so it may have missed a blocker."""
+    timed_out: bool = False
+    """It gave no result in time."""
+    devices: tuple[int, ...] = ()
+    """The NPUs that are missing or broken."""
     missing_key: str = ""
     """The key of the cluster file whose program is missing."""
     was_searched: bool = False
@@ -93,8 +97,8 @@ class Finding:
         """Return a blocker as a warning that stops nothing. `note`: the reason."""
         return replace(self, severity=Severity.WARNING, blocks_start=False, note=note)
 
-    def as_unchecked(self) -> Finding:
-        return replace(self, is_unchecked=True)
+    def as_unchecked(self, *, timed_out: bool = False) -> Finding:
+        return replace(self, is_unchecked=True, timed_out=timed_out)
 
     @property
     def line(self) -> str:

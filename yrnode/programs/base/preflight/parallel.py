@@ -16,10 +16,14 @@ NamedChecks = Sequence[tuple[str, HostCheck]]
 
 def run_concurrently(checks: NamedChecks, context: PreflightContext, timeout_s: float) -> list[Finding]:
     """Run each check in a thread, and return the findings in the order of the checks. `timeout_s`: for all."""
+    return drop_wrong_summaries([finding for found in run_each(checks, context, timeout_s) for finding in found])
+
+
+def run_each(checks: NamedChecks, context: PreflightContext, timeout_s: float) -> list[list[Finding]]:
+    """The same, with one list for each check."""
+    message = f"no result within {timeout_s:g} s"
     advice = "look for a mount or a driver that does not respond"
-    found = [
-        [Finding.warning(name, f"no result within {timeout_s:g} s", "", advice).as_unchecked()] for name, _ in checks
-    ]
+    found = [[Finding.warning(name, message, "", advice).as_unchecked(timed_out=True)] for name, _ in checks]
 
     def run(index: int) -> None:
         name, check = checks[index]
@@ -37,7 +41,7 @@ def run_concurrently(checks: NamedChecks, context: PreflightContext, timeout_s: 
     deadline = time.monotonic() + timeout_s
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    return drop_wrong_summaries([finding for findings in found for finding in findings])
+    return list(found)
 
 
 def drop_wrong_summaries(found: Sequence[Finding]) -> list[Finding]:

@@ -110,9 +110,10 @@ def evaluate_npus(
     """
     devices = parse_npu_info(result.output)
     if not devices or not _is_complete(result.output):
-        message = f"{TOOL} info: {result.error or ('incomplete table' if devices else 'unknown output')}"
+        message = f"{TOOL} info: {result.error or ('incomplete table' if devices else result.describe_failure())}"
         needed = f"its table ({UNVERIFIED_ON_HARDWARE})"
-        return [Finding.warning(NAME, message, needed, f"run {TOOL} info yourself").as_unchecked()]
+        finding = Finding.warning(NAME, message, needed, f"run {TOOL} info yourself")
+        return [replace(finding, may_fail_start=bool(result.error)).as_unchecked(timed_out=result.timed_out)]
     found = _find_missing_devices(devices, required, device_files)
     for device in (devices[number] for number in sorted(required) if number in devices):
         found += _evaluate_device(device, 0.0 if node_running else required[device.number])
@@ -129,11 +130,14 @@ def _find_missing_devices(
         return []
     message = f"{TOOL} shows devices {_format_numbers(devices)}, not {_format_numbers(missing)}"
     needed = f"devices {_format_numbers(required)} ({UNVERIFIED_ON_HARDWARE})"
-    advice = "correct devices in the cluster file, or give the container these devices"
+    advice = (
+        "check the hardware and its driver, correct devices in the cluster file, or give the container these devices"
+    )
     # A container may number its devices differently, so it only needs enough of them.
     # The files count too, because the table may have rows that the parser does not know.
     create = Finding.blocker if max(len(devices), device_files) < len(required) else Finding.warning
-    return [create(NAME, message, needed, advice)]
+    is_likely = max(required) >= len(devices) or device_files > len(devices)
+    return [replace(create(NAME, message, needed, advice), devices=tuple(sorted(missing)), may_fail_start=is_likely)]
 
 
 def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
@@ -143,7 +147,8 @@ def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
         message = f"device {device.number} is {device.health}"
         needed = f"health OK ({UNVERIFIED_ON_HARDWARE})"
         finding = Finding.warning(NAME, message, needed, advice)
-        found.append(replace(finding, may_fail_start=device.health != "Warning"))
+        is_minor = device.health == "Warning"
+        found.append(finding if is_minor else replace(finding, may_fail_start=True, devices=(device.number,)))
     if device.lacks_memory(share):
         users = ", ".join(device.processes) or "an unknown process"
         message = f"device {device.number}: {device.used_mb} of {device.total_mb} MB used by {users}"
@@ -188,14 +193,17 @@ def parse_link_status(text: str) -> str:
 
 def evaluate_npu_links(results: Mapping[int, CommandResult]) -> Finding:
     """`results`: by device."""
-    statuses = {n: parse_link_status(r.output) or r.error or "unknown output" for n, r in results.items()}
+    statuses = {n: parse_link_status(r.output) or r.describe_failure() for n, r in results.items()}
     problems = {device: status for device, status in statuses.items() if status != "UP"}
     if not problems:
         return Finding.ok(LINKS, f"{len(statuses)} links up", UNVERIFIED_ON_HARDWARE)
     message = ", ".join(f"device {device}: {status}" for device, status in problems.items())
     advice = f"run {LINK_TOOL} -i {next(iter(problems))} -link -g, and check its cable and switch"
     finding = Finding.warning(LINKS, message, f"link status UP ({UNVERIFIED_ON_HARDWARE})", advice)
-    return replace(finding, may_fail_start="DOWN" in problems.values())
+    if any(result.timed_out for result in results.values()):
+        finding = finding.as_unchecked(timed_out=True)
+    down = tuple(device for device, status in problems.items() if status == "DOWN")
+    return replace(finding, may_fail_start=bool(down), devices=down)
 
 
 def check_npu_addresses(context: PreflightContext) -> list[Finding]:
@@ -210,7 +218,7 @@ def check_npu_addresses(context: PreflightContext) -> list[Finding]:
     for device, result in zip(devices, results, strict=True):
         actual = re.search(r"ipaddr\s*:\s*([\d.]+)", result.output)
         if actual is None:
-            message = f"device {device}: {result.error or 'unknown output'}"
+            message = f"device {device}: {result.describe_failure()}"
             found.append(Finding.warning(ADDRESSES, message, "", f"run {LINK_TOOL} -i {device} -ip -g"))
         elif actual[1] != written[device]:
             message = f"NPU {device} has the address {actual[1]}, but {ADDRESS_FILE} has {written[device]}"
