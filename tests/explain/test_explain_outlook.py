@@ -36,6 +36,9 @@ from yrnode.model.limits import END
 from yrnode.model.remedy import Ladder
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import Connection, Snapshot, StartTimes, WriteRejection
+from yrnode.node.node_checks import record_node_check
+from yrnode.node.state import NodeState
+from yrnode.telemetry.events import EventLog
 
 R, S = Reason, ComponentState
 KILL = fault("n1", reason=R.KILLED)
@@ -125,11 +128,15 @@ def test_a_dead_rank_under_a_pause_needs_action() -> None:
     assert get_status(s)["problems"][0]["advice"]["commands"] == ["yrnode resume serve"]
 
 
-@pytest.mark.parametrize(
-    ("check", "kind"), [("log_dir", R.DISK_FULL), ("logs", R.CHECK_WARNING), ("any other", R.CHECK_WARNING)]
-)
-def test_a_failing_check_of_the_host_is_a_problem(check: str, kind: Reason) -> None:
-    assert [problem["kind"] for problem in get_status(cluster(node_checks={check: FAILING}))["problems"]] == [kind]
+def fail_node_check(s: Snapshot, kind: Reason) -> Snapshot:
+    state = NodeState(s.components)
+    record_node_check(state, EventLog(None), "any", FAILING.last_result, kind)
+    return replace(s, problems=state.problems)
+
+
+@pytest.mark.parametrize("kind", [R.DISK_FULL, R.CHECK_WARNING])
+def test_a_failing_check_of_the_host_is_a_problem(kind: Reason) -> None:
+    assert [problem["kind"] for problem in get_status(fail_node_check(cluster(), kind))["problems"]] == [kind]
 
 
 OBSTACLES = [
@@ -147,7 +154,7 @@ OBSTACLES = [
     (R.ETCD_UNAVAILABLE, replace(STOPPING, **NO_ETCD)),
     (R.ETCD_FULL, replace(STOPPING, write_rejection=WriteRejection(90.0, "NOSPACE"))),
     (R.NODES_DIFFER, replace(STOPPING, protocol_version=99)),
-    (R.NODE_CONFLICT, replace(STOPPING, node_checks={"address": FAILING})),
+    (R.NODE_CONFLICT, fail_node_check(STOPPING, R.NODE_CONFLICT)),
     (R.PAUSED, request(STOPPING, "all", paused=True)),
     (R.OPERATOR, request(STOPPING, "n2", should_run=False)),
     (R.OPERATOR, cluster(stopping(KILL), view("worker", S.STOPPED, stop_request=REQUEST))),

@@ -12,6 +12,7 @@ import pytest
 from tests.policy.incident_snapshots import add_problem, cluster, fault, get_status, incident, starting
 from tests.policy.snapshots import ME
 from yrnode.cli.status_summary import format_summary
+from yrnode.compat.deprecated.event_subjects import add_subject
 from yrnode.explain.incidents.repetition import find_repetitions
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS, describe_pattern
 from yrnode.explain.incidents.signature import DEVICE_ERRORS, REQUEST_ERRORS, compute_signature
@@ -50,7 +51,8 @@ def closed(
 
 
 def event(at: float, target: str, kind: EventType, message: str = "", reason: str = "") -> Event:
-    return Event(0, BEGIN + at, target, kind, reason, message)
+    """One of version 0.3.0, whose subject is in its message."""
+    return add_subject(Event(0, BEGIN + at, target, kind, reason, message))
 
 
 def worker_exit(at: float) -> Event:
@@ -235,6 +237,7 @@ NEIGHBOURS = {
     "an outage of etcd": lambda at: event(at, "etcd", T.ETCD_AVAILABLE, "after an outage of 900.0 s"),
     "an outage of the mount /mnt": lambda at: event(at, "node", T.CHECK_FAILED, MOUNT),
     "the node's check of log_dir failed": lambda at: event(at, "node", T.CHECK_FAILED, "log_dir /x is full"),
+    "an outage of the mount /data": lambda at: replace(event(at, "node", T.CHECK_FAILED, "any"), subject="/data"),
     "a resource was nearly used up": lambda at: event(at, "node", T.CHECK_FAILED, "", "resource-low"),
     "node c became unreachable": lambda at: event(at, "c", T.NODE_UNREACHABLE),
     "a change of the clock, or a standstill of the host": lambda at: event(at, "yrnode", T.CLOCK_CHANGED),

@@ -1,21 +1,17 @@
 """Drops, repeated failures and changes of the host become problems."""
 
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from tests.programs.preflight.contexts import CLUSTER, create_context
 from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from yrnode import setbacks
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import NodeTime, Problem
-from yrnode.node.incidents.host_watch import WatchedCheck
+from yrnode.node.detectors import detect_setbacks
 from yrnode.policy.published_health import limit_problems
-from yrnode.programs.base.preflight.finding import Finding, Severity
-from yrnode.programs.etcd.preflight_certificates import evaluate_certificates
 from yrnode.saved_file import SavedFile
 
 
@@ -53,38 +49,35 @@ def test_failures_are_shown_while_they_last(clock, tmp_path, times, is_shown):
     assert list_messages(clock.now) == []
 
 
+@pytest.mark.parametrize(
+    ("attempts", "period_s", "failures"),
+    [
+        ("x." * 4, 5, 4),
+        ("x." * 4, 60, 4),
+        ("xx." * 4, 5, 8),
+        (("x" + "." * 9) * 4, 1, 4),
+        pytest.param("x." * 4, 1, 0, id="an election"),
+        pytest.param("xxx..." * 3, 5, 0, id="three members restart"),
+        pytest.param(("x" + "." * 50) * 9, 1, 0, id="rare"),
+        pytest.param("x." * 4 + "." * 49, 5, 0, id="many successes"),
+        pytest.param("x." * 4 + "." * 4, 60, 0, id="five good minutes"),
+    ],
+)
+def test_frequent_failures_count_despite_successes(clock, attempts, period_s, failures):
+    for attempt in attempts:
+        clock.now += period_s
+        if attempt == "x":
+            setbacks.FAILURES.add("save", "Input/output error")
+        else:
+            setbacks.FAILURES.end("save")
+    found = [str(problem.cause) for problem in detect_setbacks(clock).values()]
+    assert found == [f"yrnode often cannot save: {failures} attempts have failed (Input/output error)"][:failures]
+
+
 def test_problems_that_are_not_published_are_counted():
     problems = (Problem(Cause(Reason.CHECK_WARNING, ""), NodeTime()),) * 8
     assert limit_problems(problems[:5], "a") == problems[:5]
     assert limit_problems(problems, "a")[5].cause.message.endswith(": 3")
-
-
-GOOD = Finding.ok("NPUs", "healthy")
-DOWN = Finding("NPUs", Severity.WARNING, "device 3 is Alarm", may_fail_start=True)
-ACCEPTED = Finding.start_blocker("models", "does not exist")
-SILENT = Finding.warning("NPUs", "npu-smi info: no answer within 5 s")
-EXPIRING = evaluate_certificates(Path("node.crt"), 86400, 0, "renew it")
-
-
-@pytest.mark.parametrize(
-    ("findings", "problems"),
-    [
-        ([GOOD, DOWN], [DOWN]),
-        ([GOOD, DOWN, GOOD], []),
-        ([DOWN, DOWN], []),
-        ([EXPIRING], [EXPIRING]),
-        ([GOOD, SILENT], []),
-        ([ACCEPTED], []),
-        ([GOOD, DOWN, SILENT], [DOWN]),
-        pytest.param([GOOD, SILENT, SILENT, GOOD, GOOD], [SILENT], id="a blocked tool is not started every minute"),
-    ],
-)
-def test_which_findings_of_the_host_need_an_operator(tmp_path, findings, problems):
-    context = create_context(tmp_path, f"{CLUSTER}warn_only: [models]")
-    check = WatchedCheck("NPUs", lambda _: [findings[minute]])
-    for minute in range(len(findings)):
-        check.run([context], 60 * minute)
-    assert check.problems == problems
 
 
 @pytest.mark.long

@@ -121,7 +121,7 @@ async def test_the_error_is_redacted_and_of_limited_length(capfd: pytest.Capture
         logger.handlers[:], level = before
         logger.setLevel(level)
     line = capfd.readouterr().err.splitlines()[0]
-    for text in (state.failed_tasks["job"].error, events.list_events_after(0)[0].message, line):
+    for text in (state.failed_tasks["job"].cause.detail, events.list_events_after(0)[0].message, line):
         assert "ValueError: " in text
         assert "s3cret" not in text
         assert len(text) < 2500

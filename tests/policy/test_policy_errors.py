@@ -124,6 +124,7 @@ async def test_an_error_is_one_event_and_in_the_status_while_it_lasts():
     (event,) = events.list_events_after(0)
     assert (event.type, event.reason) == (EventType.RECONCILE_FAILED, Reason.INTERNAL_ERROR.value)
     assert "warnings" in event.message
-    assert vars(node.failed_tasks["warnings"]) == {"count": 2, "at": 2.0, "error": "ZeroDivisionError: a defect"}
+    failure = node.failed_tasks["warnings"]
+    assert (failure.count, failure.failed_at, failure.cause.detail) == (2, 2.0, "ZeroDivisionError: a defect")
     errors.update_failures(3.0)
     assert not node.failed_tasks

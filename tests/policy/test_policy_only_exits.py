@@ -11,7 +11,7 @@ from tests.policy.snapshots import ACTS, DEATH, FAILING, RANKS, record, serve, s
 from tests.policy.test_policy_wrong_answers import ON_TRIAL
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rendered import RestartSettings
-from yrnode.model.snapshot import Failure
+from yrnode.node.detectors import detect_withheld_restarts
 from yrnode.policy.components import phase
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.revisions import trial
@@ -58,8 +58,7 @@ def test_no_verdict_hides_an_exit(create, end):
 
 def test_the_status_has_the_command_and_announces_no_restart():
     s = switch_on(cluster(record(), failing(RANK)))
-    found = {name: Failure(90.0, cause) for name, cause in find_withheld_restarts(s).items()}
-    status = get_status(replace(s, findings={"withheld restarts": found}))
+    status = get_status(replace(s, problems={"withheld restarts": detect_withheld_restarts(s)}))
     assert status["service"]["headline"].startswith("NOT SERVING")
     advice = [(problem["advice"]["action_needed"], problem["advice"]["commands"]) for problem in status["problems"]]
     assert advice == [(True, ["yrnode restart serve"])] * 2

@@ -192,5 +192,5 @@ async def test_a_foreign_backend_is_a_problem_while_the_router_has_it():
     for urls in (("http://10.9.9.9:1",), ()):
         state.router = RouterStatus("vllm-router", "", {}, urls)
         await run_detectors(state, Mock())
-        messages = [found.cause.message for found in state.problems["foreign backends"].values()]
+        messages = [found.cause.message for found in state.problems.get("foreign backends", {}).values()]
         assert messages == [f"has a backend that yrnode has not added: {url}" for url in urls]

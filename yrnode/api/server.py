@@ -159,10 +159,12 @@ class ApiServer:
 
     async def _retry_port(self, factory: ConnectionFactory) -> None:
         while "port" not in self._servers:
-            FAILURES.add("listen on api.listen", f"{self._host}:{self.port} is in use")
             await asyncio.sleep(PORT_RETRY_S)
-            with contextlib.suppress(UsageError, OSError):
-                await self._open_port(factory)
+            try:
+                if not await self._open_port(factory):
+                    FAILURES.add("listen on api.listen", f"{self._host}:{self.port} is in use")
+            except (UsageError, OSError) as e:
+                FAILURES.add("listen on api.listen", str(e))
         FAILURES.end("listen on api.listen")
         message = f"{self._host}:{self.port} is free again"
         self._node.events.emit("yrnode", EventType.API_LISTENING, Cause(Reason.RECOVERED, message))

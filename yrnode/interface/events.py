@@ -19,6 +19,7 @@ RECORD_KEYS: dict[type, dict[str, Doc]] = {
         "culprit": Doc("the component that caused it, unless that is the target"),
         "culprit_node": Doc("the node that caused it"),
         "incident": Doc("in the events of an incident, its summary"),
+        "subject": Doc("the check of the node, the path of the mount, or the number of the NPU that has failed"),
     },
     IncidentSummary: {
         "incident": Doc("the incident, as all nodes have it"),
@@ -55,6 +56,7 @@ RECORD_KEYS: dict[type, dict[str, Doc]] = {
         "failed_starts": Doc("how many starts of the group have failed in a row without a fault of a host"),
         "worked_s": Doc("for a start that was still working, the limit that it has reached"),
         "stalled_s": Doc("for a hang that may have been long work, the limit that it has reached"),
+        "at_task_limit": Doc("the kernel has refused new threads at that time"),
         "exit_code": Doc("the exit code of the process"),
         "signal": Doc("the signal that ended the process"),
         "is_symptom": Doc("a fault of any other rank of the group has the same effect"),

@@ -176,6 +176,7 @@ class Cause(Extensible):
     `is_symptom`: a fault of any other rank of the group has the same effect, such as a timeout.
     `still_answers`: the ranks still answer requests that do not need the external cache.
     `error`: the name of the error that a rank's output shows (`known_errors.py`).
+    `at_task_limit`: the kernel has refused new threads at that time.
     `failed_starts`: of a group in a row, with this one, if nothing explains them (`policy/group/failed_starts.py`).
     """
 
@@ -192,6 +193,7 @@ class Cause(Extensible):
     error: Name = ""
     worked_s: Delay = 0.0
     failed_starts: Count = 0
+    at_task_limit: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "message", "detail")

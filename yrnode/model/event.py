@@ -181,6 +181,7 @@ class Event(Extensible):
 
     `culprit`, `culprit_node`: the component or the node that caused it, unless that is the target.
     `incident`: its summary, in the events of an incident.
+    `subject`: the check of the node, the path of the mount, or the number of the NPU that has failed.
     """
 
     seq: Count
@@ -195,6 +196,7 @@ class Event(Extensible):
     culprit: str = ""
     culprit_node: str = ""
     incident: IncidentSummary | None = None
+    subject: str = ""
 
     def to_dict(self, substitutes: Mapping[Enum, Enum] | None = None) -> dict[str, Any]:
         """The JSON of the events file and of `GET /events`, without empty optional fields."""

@@ -31,7 +31,8 @@ def record_node_check(
     if history.failing != previous.failing:
         event = EventType.CHECK_FAILED if history.failing else EventType.CHECK_PASSED
         reason = Reason.CHECK_FAILED if history.failing else Reason.RECOVERED
-        events.emit("node", event, Cause(reason, result.detail))
+        subject = node_state.mount_outages[name].mount if kind is Reason.MOUNT_UNRESPONSIVE else name
+        events.emit("node", event, Cause(reason, result.detail), subject=subject)
         node_state.wake.set()
 
 

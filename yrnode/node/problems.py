@@ -33,7 +33,7 @@ def report_problems(state: NodeState, events: EventLog | None, source: str, foun
     if events is None:
         return
     for subject in sorted(present.keys() - previous.keys()):
-        events.emit("node", EventType.CHECK_FAILED, present[subject].cause)
+        events.emit("node", EventType.CHECK_FAILED, present[subject].cause, subject=source)
     for subject in sorted(previous.keys() - present.keys()):
         ended = Cause(Reason.RECOVERED, f"over: {previous[subject].cause.describe()}")
         events.emit("node", EventType.CHECK_PASSED, ended)

@@ -63,6 +63,7 @@ class EventLog:
         instance: str = "",
         generation: int = 0,
         incident: IncidentSummary | None = None,
+        subject: str = "",
     ) -> Event:
         self.last_seq += 1
         is_culprit = cause.component == target
@@ -79,6 +80,7 @@ class EventLog:
             culprit="" if is_culprit else cause.component,
             culprit_node="" if is_culprit else cause.node,
             incident=incident,
+            subject=subject,
         )
         self._events.append(event)
         is_outage = cause.reason is Reason.NOT_ANSWERING

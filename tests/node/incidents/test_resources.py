@@ -19,8 +19,10 @@ from yrnode.explain.incidents.low_resources import RULES, explain_low_resource, 
 from yrnode.model.memory import MemoryRequirement
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import ComponentView
+from yrnode.node.detectors import detect_low_resources
 from yrnode.node.incidents.resource_monitor import record_uses
 from yrnode.node.incidents.resource_readings import read_resources
+from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
 from yrnode.telemetry.events import EventLog
@@ -160,7 +162,8 @@ def test_a_full_dev_shm_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_a_use_near_the_threshold_is_one_warning() -> None:
     events, state = EventLog(None), NodeState({})
     for used in (79, 80, 78, 81, 74, 79):
-        record_uses(state, events, [ResourceUse(Resource.GROUP_TASKS, used, 100, "cgroup x")])
+        record_uses(state, [ResourceUse(Resource.GROUP_TASKS, used, 100, "cgroup x")])
+        report_problems(state, events, "resources", detect_low_resources(state.create_snapshot(0.0)))
     found = [(event.type.value, event.reason) for event in events.list_events_after(0)]
     assert found == [("check-failed", "resource-low"), ("check-passed", "recovered")]
 
@@ -168,14 +171,16 @@ def test_a_use_near_the_threshold_is_one_warning() -> None:
 def test_a_warning_asks_for_action_changes_no_headline_and_ends_with_its_instance() -> None:
     s = cluster()
     use = ResourceUse(Resource.OPEN_FILES, 9, 10, "pid 7", RANKS[0], s.components[RANKS[0]].instance, low_since=90.0)
-    status = get_status(replace(s, resources=(use,)))
+    state = NodeState({})
+    report_problems(state, None, "resources", detect_low_resources(replace(s, resources=(use,))))
+    status = get_status(replace(s, problems=state.problems))
     (problem,) = status["problems"]
     assert (problem["text"], problem["advice"]["action_needed"]) == (
         f"{RANKS[0]} on n0: is running out of open files",
         True,
     )
     assert (status["service"]["headline"], status["ready"]) == ("SERVING", True)
-    assert not get_status(replace(s, resources=(replace(use, instance="earlier"),)))["problems"]
+    assert not detect_low_resources(replace(s, resources=(replace(use, instance="earlier"),)))
 
 
 def test_every_resource_has_a_rule() -> None:

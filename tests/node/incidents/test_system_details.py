@@ -118,7 +118,7 @@ async def test_the_time_of_the_exit_counts_and_not_that_of_the_stop(host: Host) 
 def test_the_task_limit_is_only_a_detail(host: Host) -> None:
     (host.root / "cg/pod/pids.events").write_text("max 4\n")
     detail = f"task limit reached: limit 100, now 98 in {host.root}/cg/pod"
-    assert host.exit(EXITED) == replace(EXITED, detail=detail)
+    assert host.exit(EXITED) == replace(EXITED, detail=detail, at_task_limit=True)
 
 
 def test_the_detail_of_an_exit_is_redacted_before_it_is_cut(host: Host) -> None:
@@ -154,5 +154,6 @@ async def test_an_oom_kill_that_explains_no_failure_is_a_finding(reporting: Host
 
 def test_a_failing_npu_tool_is_a_finding(tmp_path: Path) -> None:
     tool(tmp_path, "npu-smi", "echo no driver; exit 3")
-    faults = system_details.read_npu_faults([0], {"PATH": str(tmp_path)})
+    faults, broken = system_details.read_npu_faults([0], {"PATH": str(tmp_path)})
+    assert not broken
     assert faults[0].startswith("health unknown (npu-smi: exit code 3: no driver)")

@@ -109,10 +109,15 @@ def describe_headline(headline: Headline, now: float | None = None) -> str:
 
 def describe_parts(headline: Headline) -> str:
     """Example: "green is draining (kernel update)"."""
-    parts = ", ".join(f"{name} is {part.condition.value}" for name, part in headline.parts.items())
-    parts = parts.replace("is failed", "has failed").replace(f"{ROUTER} is {Condition.UNANSWERED.value}", FAILURE)
+    parts = ", ".join(_describe_part(name, part.condition) for name, part in headline.parts.items())
     detail = _join_details(headline)
     return f"{parts} ({detail})" if detail else parts
+
+
+def _describe_part(name: str, condition: Condition) -> str:
+    if name == ROUTER and condition is Condition.UNANSWERED:
+        return FAILURE
+    return f"{name} has failed" if condition is Condition.FAILED else f"{name} is {condition.value}"
 
 
 def _join_details(headline: Headline) -> str:

@@ -84,6 +84,5 @@ def _classify_check(event: Event) -> Neighbour | None:
         return None
     if event.reason == Reason.RESOURCE_LOW:
         return Neighbour(NeighbourKind.RESOURCE_WARNING)
-    if mount := event.message.partition("no answer from mount ")[2].partition(" for ")[0]:
-        return Neighbour(NeighbourKind.MOUNT_OUTAGE, mount)
-    return Neighbour(NeighbourKind.NODE_CHECK, event.message.partition(" ")[0])
+    is_mount = event.subject.startswith("/")
+    return Neighbour(NeighbourKind.MOUNT_OUTAGE if is_mount else NeighbourKind.NODE_CHECK, event.subject)

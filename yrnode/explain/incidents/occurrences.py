@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +16,6 @@ from yrnode.model.incident import Affected, Certainty, IncidentSummary
 
 NEIGHBOUR_S = 300.0
 """An event is a neighbour of an incident that begins within this time."""
-_REPORTED_NPU = re.compile(r"NPU (\d+): (?!health unknown)")
 
 
 @dataclass(frozen=True)
@@ -43,7 +41,7 @@ def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Seq
     """The oldest one is first. Incidents that follow a drill on this node are left out."""
     starts = group_pairs(sorted((e.target, e.at) for e in events if e.type is EventType.GROUP_STARTING))
     drills = sorted(event.at for event in events if event.type is EventType.DRILL)
-    reports = [e for e in events if e.type is EventType.SYSTEM_DETAIL and _REPORTED_NPU.match(e.message)]
+    reports = [e for e in events if e.type is EventType.SYSTEM_DETAIL and e.subject]
     occurrences = []
     ends = dict[Affected, float]()
     for name, event in history.find_last_events(events).items():
@@ -102,4 +100,4 @@ def _find_place(summary: IncidentSummary) -> tuple[str, str]:
 def _find_reported_npu(cause: Cause, began_at: float, reports: Sequence[Event]) -> str:
     """The NPU of the culprit that the driver's tools have reported as faulty just after the failure."""
     own = (e for e in reports if e.target == cause.component and 0 <= e.at - began_at <= history.LOOKBACK_S)
-    return next((found[1] for e in own if (found := _REPORTED_NPU.match(e.message))), "")
+    return next((event.subject for event in own), "")

@@ -40,6 +40,8 @@ class HeadlinePart:
     since: float | None = None
     detail: str = ""
     loss: Incident | None = None
+    is_unrouted: bool = False
+    """The group is ready, but the router lacks it."""
 
 
 def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> HeadlinePart | None:

@@ -20,7 +20,6 @@ from yrnode.policy.routing.route import find_service_failure
 
 ROUTER_START_S = 20.0
 """A router starts and receives its backends within this time."""
-NOT_IN_ROUTER = "not in the router"
 _RANKS = {
     Condition.READY: 0,
     Condition.UNKNOWN: 1,
@@ -149,7 +148,10 @@ def _find_unrouted_replicas(
     conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
     unrouted = (name for name in ready if name not in routed)
     return {
-        name: HeadlinePart(conditions.get(name, router.condition), router.since, NOT_IN_ROUTER) for name in unrouted
+        name: HeadlinePart(
+            conditions.get(name, router.condition), router.since, "not in the router", is_unrouted=True
+        )
+        for name in unrouted
     }
 
 
@@ -191,7 +193,8 @@ def _find_routing_problem(
     if router.condition is not Condition.UNHEALTHY or is_explained:
         return None
     target = ", ".join(unrouted_replicas) or "the ready ranks"
-    cause = Cause(Reason.NOT_ROUTED, f"passes no requests to {target}", "", ROUTER, node)
+    error = snapshot.router.error if snapshot.router and node == snapshot.node_name else ""
+    cause = Cause(Reason.NOT_ROUTED, f"passes no requests to {target}", error, ROUTER, node)
     return Problem(cause, snapshot.to_node_time(router.since or snapshot.now))
 
 

@@ -24,7 +24,7 @@ _VARYING_PARTS = (
 """Request IDs; addresses and other IDs; random names; numbers, sizes and times; sequences of these."""
 _EXHAUSTION = re.compile(
     r"too many open files|cannot allocate memory|can't start new thread|(?<!OutOf)MemoryError|bad_alloc"
-    r"|no space left|task limit reached",
+    r"|no space left",
     re.IGNORECASE,
 )
 _DEVICE = re.compile(r"\b(?:chip ?id|device(?:[ _]?id)?|npu)[ :=]{1,2}(\d{1,2})\b(?:, ?die ?id:(\d))?", re.IGNORECASE)
@@ -59,7 +59,7 @@ def compute_signature(cause: Cause) -> Signature:
     codes = sorted({code for found in _ERROR_CODE.findall(detail) for code in found if code})
     stable = normalize_text(text)[:COMPARED_LENGTH]
     key = (stable, *codes) if exception else (stable, *codes, cause.reason.value, str(cause.exit_code))
-    is_exhaustion = cause.reason is Reason.OUT_OF_MEMORY or _EXHAUSTION.search(detail) is not None
+    is_exhaustion = cause.reason is Reason.OUT_OF_MEMORY or cause.at_task_limit or bool(_EXHAUSTION.search(detail))
     is_crash = (
         bool(exception) and _has_failed_while_serving(cause) and (known is None or known.name in REQUEST_ERRORS)
     )

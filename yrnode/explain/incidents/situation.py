@@ -10,7 +10,6 @@ from yrnode.explain.incidents import outlook
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.overview import Overview
 from yrnode.explain.incidents.parts import Condition
-from yrnode.explain.incidents.routers import NOT_IN_ROUTER
 from yrnode.model.cause import Reason
 from yrnode.model.notification import ALL_CLEAR, DeliveryLog, Situation
 from yrnode.model.snapshot import Snapshot
@@ -73,7 +72,7 @@ def update_watch(watch: SituationWatch, overview: Overview, snapshot: Snapshot, 
     unsettled_since = now if watch.unsettled_since is None else watch.unsettled_since
     is_uncertain = Condition.UNKNOWN in conditions or any(a.kind is Reason.DAEMON_ABSENT for a in needed)
     # The probes of a router notice a lost node before its lease expires.
-    is_early = any(part.detail == NOT_IN_ROUTER for part in overview.headline.parts.values())
+    is_early = any(part.is_unrouted for part in overview.headline.parts.values())
     # An etcd that returns renews all leases, so it still has the last reports of a node that has died with it.
     may_be_stale = state is ServingState.SERVING and now - snapshot.etcd_status_since < UNCERTAIN_SETTLE_S
     settle_s = UNCERTAIN_SETTLE_S if is_uncertain or is_early or may_be_stale else SETTLE_S

@@ -34,6 +34,7 @@ from yrnode.node.persisted_state import PersistedState, describe_save_error
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import cluster_sync
 from yrnode.policy.components import cache
+from yrnode.setbacks import FAILURES
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
@@ -246,8 +247,9 @@ class ClusterSync:
         except StoreError as e:
             # It may have been written nevertheless. Then the watch delivers it, and the next write compares with it.
             log.debug("%s of %s may not have been written: %s", action.operation.value, action.name, e)
-        except Exception:
+        except Exception as e:
             log.exception("%s of %s failed", action.operation.value, action.name)
+            FAILURES.add(f"write the {action.operation.value} of {action.name}", repr(e))
         if delay_s:
             await asyncio.sleep(delay_s)
         self.node_state.set_write_pending(action, False)

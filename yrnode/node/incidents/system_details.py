@@ -111,7 +111,7 @@ class SystemDetails:
             cause = replace(cause, reason=Reason.OUT_OF_MEMORY, message=message, is_symptom=False)
             cause = _prepend_detail(cause, self._describe_memory())
         if self._rejected_tasks.list_near(failed_at):
-            cause = _prepend_detail(cause, self._describe_task_limit())
+            cause = _prepend_detail(replace(cause, at_task_limit=True), self._describe_task_limit())
         return cause
 
     def _assign_oom_kill(self, view: ComponentView, cause: Cause, failed_at: float) -> str:
@@ -186,13 +186,14 @@ class SystemDetails:
         if not ranks:
             return
         numbers = {number for rank in ranks for number in rank.device_shares}
-        faults = await asyncio.to_thread(read_npu_faults, numbers, ranks[0].env)
+        faults, broken = await asyncio.to_thread(read_npu_faults, numbers, ranks[0].env)
         for rank in ranks:
             if found := [f"NPU {number}: {faults[number]}" for number in rank.device_shares if number in faults]:
-                self._emit(rank.name, failures[rank.name], "; ".join(found))
+                npu = next((str(number) for number in rank.device_shares if number in broken), "")
+                self._emit(rank.name, failures[rank.name], "; ".join(found), npu)
 
-    def _emit(self, target: str, failure: Cause, finding: str) -> None:
-        self._events.emit(target, EventType.SYSTEM_DETAIL, Cause(failure.reason, self._shorten(finding)))
+    def _emit(self, target: str, failure: Cause, finding: str, npu: str = "") -> None:
+        self._events.emit(target, EventType.SYSTEM_DETAIL, Cause(failure.reason, self._shorten(finding)), subject=npu)
 
 
 def _is_near(at: float, failed_at: float) -> bool:
@@ -236,8 +237,9 @@ def _read_kernel_buffer(last_s: float) -> list[str]:
     return [stamp.string for stamp in stamps if stamp and float(stamp[1]) >= since]
 
 
-def read_npu_faults(numbers: Collection[int], env: Mapping[str, str]) -> dict[int, str]:
-    """What is wrong with these devices, by number. Example: `{3: "health Alarm, link DOWN"}`."""
+def read_npu_faults(numbers: Collection[int], env: Mapping[str, str]) -> tuple[dict[int, str], set[int]]:
+    """Return what the tools report, such as `{3: "health Alarm, link DOWN"}`, and the devices with a known fault."""
+    broken = set()
     faults: dict[int, list[str]] = {number: [] for number in numbers}
     if numbers and (tool := npus.find_driver_tool(env, npus.TOOL)):
         result = run_command([tool, "info"], env)
@@ -245,6 +247,7 @@ def read_npu_faults(numbers: Collection[int], env: Mapping[str, str]) -> dict[in
         for number in numbers:
             if number in devices and devices[number].health != "OK":
                 faults[number].append(f"health {devices[number].health}")
+                broken.add(number)
             elif number not in devices and result.error:
                 faults[number].append(f"health unknown ({npus.TOOL}: {result.error})")
     if numbers and (tool := npus.find_driver_tool(env, npus.LINK_TOOL)):
@@ -252,4 +255,5 @@ def read_npu_faults(numbers: Collection[int], env: Mapping[str, str]) -> dict[in
         for number, result in zip(numbers, results, strict=True):
             if npus.parse_link_status(result.output) == "DOWN":
                 faults[number].append("link DOWN")
-    return {number: ", ".join(found) for number, found in faults.items() if found}
+                broken.add(number)
+    return {number: ", ".join(found) for number, found in faults.items() if found}, broken

@@ -30,6 +30,7 @@ from yrnode.setbacks import FAILURES
 from yrnode.telemetry.events import EventLog
 from yrnode.timing import compute_backoff, wait_for_event
 
+_READ = "read the ranks of the router"
 _CHANGE = "change the ranks of the router"
 RECONCILE_PERIOD_S = 1.0
 CONFIRM_PERIOD_S = 0.2
@@ -185,7 +186,7 @@ class RouterReconciler:
         """Use the router's API. Return the seconds until the next reconcile."""
         try:
             # A router that starts does not listen yet.
-            with FAILURES.attempt("read the ranks of the router", *(() if router.missing_gates else (RouterError,))):
+            with FAILURES.attempt(_READ, *(() if router.missing_gates else (RouterError,))):
                 listed = await client.list_backends(REQUEST_TIMEOUT_S)
         except RouterError as e:
             # The router's health check decides whether it is restarted.
@@ -219,6 +220,8 @@ class RouterReconciler:
         self._observed = ObservedBackends()
         self._registered = set()
         self._retries = {}
+        FAILURES.forget(_READ)
+        FAILURES.forget(_CHANGE)
 
     def _drop_completed_retries(self) -> None:
         """Forget the changes that the router has made. If one is needed again, it is requested without delay."""

@@ -78,7 +78,7 @@ class Prober:
                 is_gate = spec.gate and not passed
                 await (asyncio.sleep(spec.gate_period_s) if is_gate else wait_turn(spec.period_s, self.offset_s))
         finally:
-            FAILURES.end(task)
+            FAILURES.forget(task)
             with contextlib.suppress(Exception):
                 await check.close()
 

@@ -37,7 +37,10 @@ RANK_RULES_S = 90.0
 """The checks of a rank that answers with errors restart it within this time, or not at all."""
 FAILURE = "requests through the router fail"
 TRANSFER_DETAIL = "KV transfer from"
-"""In the result of a test request that a decode rank has failed."""
+"""In the result of a test request that a decode rank has failed.
+
+It is part of the stored format and must not be reworded: nodes of earlier versions write it and look for it.
+"""
 _START_FAILURES = (Reason.START_FAILED, Reason.START_TIMEOUT)
 
 

@@ -41,6 +41,7 @@ from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
 from yrnode.programs.etcd import etcd_data_dir, etcd_wal, program_choice
 from yrnode.programs.etcd.member_list import EtcdContext, MemberList
+from yrnode.setbacks import FAILURES
 from yrnode.store import codec
 from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
@@ -339,7 +340,8 @@ class EtcdMembership(LifecycleHooks):
                     continue
             if step.operation is not EtcdMemberOperation.WAIT:
                 try:
-                    await self._members.change_members(active, step)
+                    with FAILURES.attempt("change the members of etcd", StoreError):
+                        await self._members.change_members(active, step)
                     self._emit_event(EVENTS[step.operation], step.cause)
                 except StoreError as e:
                     log.info("etcd: %s has failed, retrying: %s", step.operation.value, e)
@@ -359,7 +361,8 @@ class EtcdMembership(LifecycleHooks):
         membership = replace(membership, etcd_version=version, unknown_fields=saved.unknown_fields if saved else ())
         if membership != saved:
             try:
-                await asyncio.to_thread(json_file.write_json, self._file, codec.dump_record(membership))
+                with FAILURES.attempt(f"save {self._file}", OSError):
+                    await asyncio.to_thread(json_file.write_json, self._file, codec.dump_record(membership))
             except OSError as e:
                 log.warning("cannot write %s: %s", e.filename, e.strerror)
                 return

@@ -6,17 +6,20 @@ import asyncio
 import errno
 import os
 import ssl
+from dataclasses import replace
 from typing import Any
 from urllib.parse import unquote
 
 import aiohttp
 
 from yrnode.model.check_params import HttpParams
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, read_at_most
 
+MAX_READ_BYTES = 2000
+"""Of the body of an error, whose beginning is quoted."""
 _LOCAL_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EPERM, errno.EACCES}
 )
@@ -30,10 +33,14 @@ class HttpCheck(Check):
         shown = unquote(url)
         headers = self.params.get("headers")
         try:
-            status, _ = await send_request(self.context.http, "GET", url, headers=headers, allow_redirects=False)
+            status, body = await send_request(self.context.http, "GET", url, headers=headers, allow_redirects=False)
         except aiohttp.ClientError as e:
             return classify_request_error(e, f"{shown}: {describe_request_error(e)}")
-        return self.evaluate_status(shown, status, subject)
+        result = self.evaluate_status(shown, status, subject)
+        if result.status is CheckStatus.FAIL and (words := body[:MAX_READ_BYTES].decode("utf-8", "replace").split()):
+            quoted = shorten_text(self.context.redact(" ".join(words)), 160)
+            return replace(result, detail=f"{result.detail} ({quoted})")
+        return result
 
     def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
         return ok(f"{url}: HTTP 200") if status == 200 else fail(f"{url}: HTTP {status}", answered=1)
