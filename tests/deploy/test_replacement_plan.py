@@ -123,3 +123,18 @@ def test_when_a_new_container_has_failed(group, state, failures, problem, outcom
     }
     assert any(list_failures(status, ["g"], ())) == (outcome == "fails")
     assert outcome == "fails" or any(list_awaited(status, ["g"], ())) == (outcome == "waits")
+
+
+@pytest.mark.parametrize(
+    ("answers", "waits"),
+    [
+        ({"status": "unknown", "is_awaited": True}, True),
+        ({"status": "unknown", "is_awaited": False}, False),
+        ({"status": "fail", "is_awaited": False}, True),
+        ({"status": "unknown"}, True),
+        ({"status": "ok"}, False),
+    ],
+)
+def test_only_a_check_of_answers_that_can_test_is_awaited(answers, waits):
+    rank = {"group": "g", "state": "ready", "should_run": True, "checks": {"answers": answers}}
+    assert any(list_awaited({"components": {"c": rank}, "cluster_groups": {}}, ["g"], ())) is waits

@@ -58,7 +58,7 @@ def test_decode_is_tested_through_prefill_and_starts_without_it(mode: str) -> No
 
 def test_with_the_canary_off_no_rank_gets_a_request() -> None:
     with cluster(create_file("external", {"period": "100ms", "mode": "off"}), 2, ready=True) as nodes:
-        assert check(nodes["n1"], "canary", RANK) == ("ok", "not tested: rank.canary is switched off")
+        assert check(nodes["n1"], "canary", RANK) == ("unknown", "not tested, because rank.canary is switched off")
         logs = [log.read_text() for log in nodes.dir.glob("*/log/rank-*.log")]
         assert ["/health" in log for log in logs] == [True] * 3
         assert not any("/v1/completions" in log for log in logs)

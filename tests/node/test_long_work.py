@@ -140,7 +140,7 @@ def test_a_hang_has_stacks_if_the_version_writes_them(tmp_path: Path) -> None:
         with tarfile.open(tmp_path / "a.tar.gz") as archive:
             dumps = [archive.extractfile(name) for name in archive.getnames() if "STACK_DUMP" in name]
             assert any(dump and b"simulate_prefill" in dump.read() for dump in dumps)
-        node.wait("no failure without the endpoint", lambda: check(node, "generate", RANK)[0] == "ok")
+        node.wait("no failure without the endpoint", lambda: "this vLLM has no" in check(node, "generate", RANK)[1])
 
 
 @LONG

@@ -106,7 +106,7 @@ async def test_its_test_request_can_be_switched_off(create_host: HostOf) -> None
     _, blink = build_beacon(create_host, "beacon.blink: {mode: off}").checks
     context = create_context()
     result = await create_check("beacon", blink, context).probe(CheckSubject("beacon", "i1", 1))
-    assert result.detail == "not tested: beacon.blink is switched off"
+    assert (result.shown_status, result.detail) == ("unknown", "not tested, because beacon.blink is switched off")
     assert not context.get_shared(Probes)
     assert not blink.triggers_restart
 

@@ -14,6 +14,7 @@ from yrnode.explain.incidents.overview import Overview, build_overview, list_uns
 from yrnode.explain.status import operation_progress, postponed_work, readiness
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.check_result import CheckHistory
+from yrnode.model.feature import FeatureEvidence
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.grouping import group_pairs
 from yrnode.model.identity import DaemonIdentity
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
         RouterJson,
         StandbyJson,
         StatusJson,
+        UnprovenJson,
         VersionsJson,
         WeightsJson,
         WriteRejectionJson,
@@ -153,6 +155,7 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
         "failures": component.failure_count,
         "reason": describe_component_cause(component, snapshot),
         "not_tested": component.spec.not_tested,
+        "unproven": [_build_unproven(each, clock) for each in component.features.values() if not each.works],
         "checks": {check.name: _build_check(component.checks[check.name], clock) for check in component.spec.checks},
         "group": component.spec.group,
         "standby": cast("StandbyJson", {**asdict(standby), "state": standby.state.value}) if standby else None,
@@ -172,11 +175,21 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
     }
 
 
+def _build_unproven(evidence: FeatureEvidence, clock: WallClock) -> UnprovenJson:
+    return {
+        "feature": evidence.feature.value,
+        "error": evidence.error,
+        "error_age_s": round(max(0.0, clock.now - evidence.last_at), 3) if evidence.error else None,
+        "is_lasting": evidence.is_lasting,
+    }
+
+
 def _build_check(history: CheckHistory, clock: WallClock) -> CheckJson:
     result = history.last_result
     has_run = history.last_run_at > 0
     return {
-        "status": result.status.value,
+        "status": result.shown_status.value,
+        "is_awaited": not history.passed,
         "detail": result.detail,
         "age_s": round(max(0.0, clock.now - history.last_run_at), 3) if has_run else None,
         "duration_s": round(result.duration_s, 4) if has_run else None,

@@ -5,19 +5,24 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
+from yrnode.cli.client import DaemonClient
 from yrnode.cli.host_options import add_host_options, add_trial_option, is_trial_over_ssh, open_hosts
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
 from yrnode.cli.table import format_table, print_result
+from yrnode.cli.verify_features import add_logged_errors
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_url, list_node_servers, list_router_groups, list_router_urls
 from yrnode.config.load import read_file_to_run
+from yrnode.explain.incidents.unproven_features import describe_feature
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
@@ -72,8 +77,8 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
     specs = [spec for running in configs for spec in running.build_specs()]
     ranks: list[RankTester] = [describe_rank(cluster, spec) for spec in specs if spec.kind == "rank"]
     gaps = dict[str, str]()
-    if all_nodes:
-        ranks += list_remote_ranks(cluster, configs[0].location.node, gaps)
+    remote = list_remote_ranks(cluster, configs[0].location.node, gaps) if all_nodes else []
+    ranks += remote
     url = get_router_url(cluster)
     if not ranks and not url:
         raise UsageError("verify: this node has no ranks; run it on a node with ranks, or add --all")
@@ -83,10 +88,14 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
     routers = [server for each in urls for server in _create_router_servers(configs[0], each)]
     groups = {rank.group for rank in ranks}
     sharing = {name: describe_block_sharing(configs[0].get_target_cluster(name), name) for name in groups}
+    began_at = time.monotonic()
     report = asyncio.run(verification.verify_ranks(ranks, *routers, sharing=sharing))
+    peers = {rank.node: rank.client for rank in remote if rank.node not in gaps}
+    daemons = [partial(DaemonClient(running.location).get_json, "/status") for running in configs]
+    daemons += [partial(client.get, node, "/status") for node, client in peers.items()]
     redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
     return VerificationReport(
-        ranks=tuple(rank.redact(redact) for rank in report.ranks),
+        ranks=tuple(rank.redact(redact) for rank in add_logged_errors(report.ranks, daemons, began_at)),
         router=f"not tested: {hazard}" if hazard else redact(report.router),
         cluster_ranks=sum(len(list_node_servers(cluster, node)) for node in cluster.nodes),
         gaps=gaps,
@@ -183,7 +192,8 @@ def _list_notes(report: VerificationReport) -> list[str]:
         withheld = (
             rank.withheld and f"a long prompt was not sent, because {rank.withheld}; repeat this at a lower load"
         )
-        for note in filter(None, (rank.not_tested, withheld, cache)):
+        errors = (f"{describe_feature(name)}: {error}" for name, error in rank.logged_errors.items())
+        for note in filter(None, (rank.not_tested, withheld, cache, *errors)):
             names.setdefault(note, []).append(rank.name)
     return [sanitize_text(f"{shorten_names(ranks)}: {note}") for note, ranks in names.items()]
 
@@ -202,5 +212,8 @@ def _describe_failure(report: VerificationReport) -> str:
     if report.router not in ("ok", NOT_CONFIGURED):
         return ", ".join(["the router", *failed])
     missed = shorten_names([rank.name for rank in report.ranks if rank.has_missed])
-    problem = ", ".join(failed) or f"the external cache had no hits for {missed}"
+    problems = [", ".join(failed) or (missed and f"the external cache had no hits for {missed}")]
+    if rank := next((rank for rank in report.ranks if rank.logged_errors), None):
+        problems.append(f"errors for the {' and the '.join(rank.logged_errors)}: see yrnode logs {rank.name}")
+    problem = "; ".join(filter(None, problems))
     return f"{problem}; the request through the router was answered" if report.router == "ok" else problem

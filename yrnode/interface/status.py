@@ -80,7 +80,8 @@ class EtcdJson(TypedDict):
 
 
 class CheckJson(TypedDict):
-    status: Annotated[str, Doc("the last result", CheckStatus)]
+    status: Annotated[str, Doc("the last result; `unknown` also if nothing was tested", CheckStatus)]
+    is_awaited: Annotated[bool, Doc("it has neither succeeded yet, nor found that it cannot test")]
     detail: Annotated[str, Doc("what the check has seen")]
     age_s: Annotated[float | None, Doc("the time since its last run")]
     duration_s: Annotated[float | None, Doc("how long that took")]
@@ -89,6 +90,13 @@ class CheckJson(TypedDict):
     failure_periods: Annotated[int, Doc("how often it has begun to fail")]
     run_count: Annotated[int, Doc("all its runs")]
     unknown_count: Annotated[int, Doc("runs without a result")]
+
+
+class UnprovenJson(TypedDict):
+    feature: Annotated[str, Doc("what the cluster file asks for, such as `external cache`")]
+    error: Annotated[str, Doc("a recent error for it from the log, or empty")]
+    error_age_s: Annotated[float | None, Doc("the time since the last one")]
+    is_lasting: Annotated[bool, Doc("the errors began with the start, or have been repeated")]
 
 
 class ProgressJson(TypedDict):
@@ -129,6 +137,7 @@ class ComponentJson(ComponentSummaryJson):
     failures: Annotated[int, Doc("its failure count")]
     checks: Annotated[dict[str, CheckJson], Doc("its checks")]
     not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a part of it, otherwise empty")]
+    unproven: Annotated[list[UnprovenJson], Doc("the features of a rank that have not been seen to work")]
     group: Annotated[str | None, Doc("its group")]
     standby: Annotated[StandbyJson | None, Doc("the process that is prepared to replace it")]
     should_run: Annotated[bool, Doc("no operator has stopped it")]

@@ -16,6 +16,7 @@ CheckName = Literal[
     "process", "processes", "progress", "quorum", "ring", "sleep",
 ]  # fmt: skip
 """The checks that a decision reads by name, so that mypy finds a misspelled one. No other check is listed here."""
+NOT_TESTED = "not tested, because "
 
 
 class CheckStatus(str, Enum):
@@ -75,7 +76,8 @@ class Measurements(TypedDict, total=False):
 @dataclass(frozen=True)
 class CheckResult:
     """`passes_gate`: an unknown result that completes a start, because the component answered and rejected only the
-    test request. `waited_s`: the time that the timeout limits, if that is not the duration of the probe."""
+    test request. `waited_s`: the time that the timeout limits, if that is not the duration of the probe.
+    `is_tested`: see `not_tested`."""
 
     status: CheckStatus
     detail: str
@@ -83,10 +85,16 @@ class CheckResult:
     measurements: Measurements = field(default_factory=Measurements)
     passes_gate: bool = False
     waited_s: float = field(default=0.0, compare=False)
+    is_tested: bool = True
 
     def __post_init__(self) -> None:
         # It may quote the output of another program.
         truncate_fields(self, "detail")
+
+    @property
+    def shown_status(self) -> CheckStatus:
+        """The status for operators, to whom "ok" means that a test has succeeded."""
+        return self.status if self.is_tested else CheckStatus.UNKNOWN
 
 
 def ok(detail: str, **measurements: Unpack[Measurements]) -> CheckResult:
@@ -99,6 +107,14 @@ def fail(detail: str, **measurements: Unpack[Measurements]) -> CheckResult:
 
 def unknown(detail: str, *, passes_gate: bool = False, **measurements: Unpack[Measurements]) -> CheckResult:
     return CheckResult(CheckStatus.UNKNOWN, detail, measurements=measurements, passes_gate=passes_gate)
+
+
+def not_tested(reason: str, **measurements: Unpack[Measurements]) -> CheckResult:
+    """Nothing has failed, and nothing was seen to work. It is shown as unknown.
+
+    Decisions take it as a pass, so it completes a start, ends an earlier failure and holds up no rollout.
+    """
+    return CheckResult(CheckStatus.OK, NOT_TESTED + reason, measurements=measurements, is_tested=False)
 
 
 def untestable(detail: str) -> CheckResult:

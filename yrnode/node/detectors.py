@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from yrnode.explain.incidents.unproven_features import detect_failing_features
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ROUTER
 from yrnode.model.snapshot import NodeProblem, Snapshot
@@ -41,6 +42,7 @@ DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "setbacks": detect_setbacks,
     "withheld restarts": detect_withheld_restarts,
     "foreign backends": detect_foreign_backends,
+    "features": detect_failing_features,
 }
 
 

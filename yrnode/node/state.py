@@ -8,10 +8,12 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 
 from yrnode.explain.incidents import fault_reports
+from yrnode.explain.incidents.unproven_features import qualify_result
 from yrnode.model.action import Catch, ComponentAction, PublishPhase, Write, WriteRecords
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.check_result import CheckResult
 from yrnode.model.cluster import ClusterState, OperatorRequest
+from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
@@ -101,6 +103,7 @@ class NodeState(NodeView):
             return False
         spec = next(c for c in view.spec.checks if c.name == check)
         previous = view.checks[check]
+        result = qualify_result(view, check, result)
         history = health.add_result(previous, self.redact_result(result, previous.last_result), now, spec)
         waiting = view.state is ComponentState.STARTING and result.measurements.get("waits")
         deadline = view.deadline
@@ -108,6 +111,11 @@ class NodeState(NodeView):
             deadline = now + start_limit.get_limit(view, self.groups)
         self._set(replace(view, checks={**view.checks, check: history}, deadline=deadline))
         return transitions.get_decision_inputs(history) != transitions.get_decision_inputs(previous)
+
+    def record_features(self, name: str, instance: str, features: Mapping[Feature, FeatureEvidence]) -> None:
+        view = self.components.get(name)
+        if view is not None and view.instance == instance and view.features != features:
+            self._set(replace(view, features=features))
 
     def reset_checks(self, name: str) -> None:
         """Failures during the start do not count against the running instance."""

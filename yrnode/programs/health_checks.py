@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.model.check_params import TimingParams
-from yrnode.model.check_result import CheckResult, ok
+from yrnode.model.check_result import CheckResult, not_tested
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
@@ -24,14 +24,13 @@ def list_check_versions() -> dict[str, str]:
 
 
 class _SwitchedOffCheck(Check):
-    """Takes the place of a check that must send no test request. It passes, so that a start completes and an earlier
-    failure ends.
+    """Takes the place of a check that must send no test request.
 
     measurements: `refused`, because a hang must be found without test requests, as with a server that rejects them.
     """
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
-        return ok(f"not tested: {self.spec.off_reason}", refused=1)
+        return not_tested(self.spec.off_reason or "", refused=1)
 
 
 def create_check(kind: str, spec: CheckSpec, context: CheckContext) -> Check:

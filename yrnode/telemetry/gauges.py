@@ -63,7 +63,10 @@ GAUGES = {
         "Time that the latest start of the rank has spent in the phase. It grows while the rank starts.",
     ),
     "start_weights_ratio": ("component tier", "Fraction of its weights that the rank has loaded, while it loads."),
-    "check_status": ("component tier check", "Latest result of the check: 1 passed, 0 failed, -1 unknown."),
+    "check_status": (
+        "component tier check",
+        "Latest result: 1 passed, 0 failed, -1 unknown or not tested.",
+    ),
     "check_duration_seconds": ("component tier check", "Duration of the latest probe of the check."),
     "node_check_status": ("check", "Latest result of a check of the node itself: 1 passed, 0 failed, -1 unknown."),
     "resource_usage_ratio": (
@@ -250,7 +253,7 @@ class Gauges:
                 self.set("start_weights_ratio", start.position.percent / 100, *labels)
         for check in view.spec.checks:
             result = view.checks.get(check.name, CheckHistory()).last_result
-            self.set("check_status", STATUS_VALUES[result.status], *labels, check.name)
+            self.set("check_status", STATUS_VALUES[result.shown_status], *labels, check.name)
             self.set("check_duration_seconds", result.duration_s, *labels, check.name)
 
     def _set_peers(self, snapshot: Snapshot) -> None:

@@ -90,6 +90,7 @@ async def test_a_new_instance_stores_a_prompt_before_it_gets_an_old_one(checks: 
     assert checks.ranks.hits == {}
     result = await checks.create("b").probe()
     assert f" {PROMPT_WORDS} tokens from the external cache" in result.detail
+    assert result.shown_status is OK
 
 
 async def test_a_rank_gets_long_prompts_periodically(checks: Checks) -> None:
@@ -215,6 +216,7 @@ async def run_periods(ranks, count):
 async def test_a_rank_that_is_alone_is_not_tested_and_gets_no_longer_prompt(checks):
     (result, _) = await run_periods([await checks.start("a")], 5)
     assert result.detail == "not tested, because no other rank of the group on this node has stored a prompt"
+    assert result.shown_status is UNKNOWN
     assert set(checks.ranks.lengths) == {PROMPT_WORDS}
 
 

@@ -364,7 +364,7 @@ async def test_a_starting_rank_that_works_for_clients_passes_without_its_canary(
     for tokens in (0, 50):
         rank.tokens = tokens
         await rank.checks.probe_progress()
-    assert "not tested yet" in (await probe).detail
+    assert "not tested, because it is busy" in (await probe).detail
     assert probe.result().passes_gate
 
 

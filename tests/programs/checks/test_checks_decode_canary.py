@@ -111,7 +111,7 @@ async def test_without_a_working_prefill_rank_decode_starts_untested(pair: Pair,
         server.statuses = [] if isinstance(fault, str) else [fault]
     result = await pair.probe()
     assert (result.status, result.passes_gate, pair.decode.requests) == (UNKNOWN, True, [])
-    assert result.detail.startswith("not tested: ")
+    assert result.detail.startswith("not tested, because ")
     assert "missed" not in result.measurements
 
 
@@ -174,7 +174,7 @@ async def test_verify_names_the_prefill_rank_that_fails(pair: Pair) -> None:
         server.statuses = [500]
     report = await verification.verify_ranks([pair.create_target()])
     assert (report.passed, pair.decode.requests) == (False, [])
-    assert report.ranks[0].completion.startswith("not tested: prefill rank http://")
+    assert report.ranks[0].completion.startswith("not tested, because prefill rank http://")
 
 
 async def test_verify_passes_a_decode_rank_that_has_no_handshake(pair: Pair) -> None:

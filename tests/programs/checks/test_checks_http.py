@@ -219,7 +219,12 @@ def test_an_invalid_certificate_is_unknown_and_refers_to_yrnode_check() -> None:
         (503, {"reason": "engine_dead"}, "fail", "engine_dead"),
         (503, {"reason": "sleeping", "engine_ranks": [0]}, "unknown", "sleeping"),
         (503, {"reason": "probe_failed", "error": "RuntimeError('507011')"}, "fail", "probe_failed"),
-        (503, {"reason": "probe_failed", "error": "NPUWorker does not implement probe_forward"}, "ok", "not used"),
+        (
+            503,
+            {"reason": "probe_failed", "error": "NPUWorker does not implement probe_forward"},
+            "ok",
+            "not tested, because",
+        ),
         (503, [], "unknown", "503"),
         (401, {}, "unknown", "401"),
     ],

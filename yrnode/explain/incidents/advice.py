@@ -160,6 +160,14 @@ ADVICE = {
     Reason.LOGGED_ERROR: _watch(
         "日志报错", "read the log on {node}", "如持续如此，请在 {node} 上查看日志。", "A rank cannot start", _LOGS
     ),
+    Reason.FEATURE_FAILS: _act(
+        "功能未生效",
+        "read the errors on {node}, remove their cause, and test again; yrnode restarts nothing for this",
+        "需要处理：请在 {node} 上查看报错，排除原因后重新测试；yrnode 不会因此重启任何组件。",
+        "YrnodeCheckFails",
+        _LOGS,
+        "yrnode verify",
+    ),
     Reason.SLOW_REPLICA: _watch(
         "副本过慢",
         "compare the NPUs, CPUs and flags of {target} with those of its replicas; nothing restarts",

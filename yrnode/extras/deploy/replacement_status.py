@@ -15,7 +15,7 @@ from yrnode.policy.ranks.wrong_answers import ANSWERS_CHECK
 from yrnode.policy.revisions.trial import MAX_FAILURES
 
 if TYPE_CHECKING:
-    from yrnode.interface.status import StatusJson
+    from yrnode.interface.status import CheckJson, StatusJson
 
 DRAIN_REASON = "yrnode deploy replaces the container"
 """By this reason, a later run knows which nodes it has to start again."""
@@ -93,11 +93,16 @@ def list_awaited(status: StatusJson, groups: Collection[str], ignored: Collectio
         answers = component["checks"].get(ANSWERS_CHECK)
         if component["state"] != "ready":
             yield f"{name} is {component['state']} ({component['reason']})"
-        elif answers and answers["status"] != "ok":
+        elif answers and _is_awaited(answers):
             yield f"{name} has not passed the check of its answers"
     for name, group in status["cluster_groups"].items():
         if name in groups and group["state"] != "ready":
             yield f"{name} is {group['state']}"
+
+
+def _is_awaited(check: CheckJson) -> bool:
+    """A test that is off or impossible is not awaited. A daemon before 0.4.0 reports only the status."""
+    return check["status"] == "fail" or check.get("is_awaited", check["status"] != "ok")
 
 
 def list_failures(status: StatusJson, groups: Collection[str], ignored: Collection[str]) -> Iterator[str]:

@@ -187,6 +187,9 @@ class Scheduler:
             self.pool.hold(usable[: request.full_blocks])
             stats["local_queries"] += total
             stats["local_hits"] += request.full_blocks * size
+        if request.is_transferred:
+            stats["external_queries"] += total - request.full_blocks * size
+            stats["external_hits"] += total - request.full_blocks * size
         if self.find_external and self.load_external:
             missing = usable[request.full_blocks :]
             found = self.find_external(missing) if missing else 0

@@ -7,7 +7,7 @@ from dataclasses import replace
 from urllib.parse import urlsplit
 
 from yrnode.model.check_params import HttpParams
-from yrnode.model.check_result import CheckResult, ok, unknown
+from yrnode.model.check_result import CheckResult, not_tested, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import HttpCheck, classify_request_error, describe_request_error
@@ -60,5 +60,5 @@ class UptimeCheck(Check):
             self._instance = subject.instance
             self._first_probe_at = self.get_time()
         if subject.is_ready or self.get_time() - self._first_probe_at >= MIN_UPTIME_S:
-            return ok("the service has no check, and its process runs")
+            return not_tested("the service has no check; its process runs")
         return unknown(f"has run for less than {MIN_UPTIME_S:g} s")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 
 from yrnode.model.check_params import PeersParams
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, not_tested, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.datasystem.worker_kv import KvHelper, SdkCheck, create_key
@@ -44,7 +44,7 @@ class WorkerPeersCheck(SdkCheck):
                     return result
         except (StoreError, ValueError) as e:
             return unknown(f"cannot read the ring: {e}")
-        return ok(f"{len(peers)} other workers in the ring")
+        return ok(f"{len(peers)} other workers in the ring") if peers else not_tested("the ring has no other worker")
 
     async def _test_peer(self, helper: KvHelper, peer: str, key_suffix: str) -> CheckResult:
         node = self.params["nodes"][peer]

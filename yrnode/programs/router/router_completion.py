@@ -15,7 +15,7 @@ from itertools import zip_longest
 import aiohttp
 
 from yrnode.model.check_params import RouterTestParams
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, fail, not_tested, ok, unknown
 from yrnode.model.remedy import RequestRoute
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.routing.ladder import CLIENT_WINDOW_S
@@ -93,7 +93,7 @@ class RouterCompletionCheck(Check):
             self._select_model(route)
             self._reset()
         if route is None:
-            return unknown("not tested: the router or a group that it needs is not ready")
+            return unknown(f"{NOT_TESTED}the router or a group that it needs is not ready")
         is_new = await self._test_service(route)
         if self._failures and not is_new and not self._is_confirmed:
             # A repeated failure would count as another one.
@@ -145,7 +145,7 @@ class RouterCompletionCheck(Check):
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
         busy = await self._find_busy_rank(route) if result.status is CheckStatus.FAIL else None
         if busy and route.is_overloaded and "unavailable" in result.measurements:
-            return ok(f"the ranks are overloaded; the test got no place ({result.detail})", queued=1)
+            return not_tested(f"the ranks are overloaded; the test got no place ({result.detail})", queued=1)
         if await self._works_for_clients(busy):
             return self._excuse(f"the test got no place ({result.detail})")
         self._working_since = None
@@ -158,7 +158,7 @@ class RouterCompletionCheck(Check):
         """The work must last for the timeout, because other checks also make a rank generate for a moment."""
         self._working_since = self._working_since or self.get_time()
         is_lasting = self.get_time() - self._working_since >= self.params["answer_s"]
-        return ok(f"the ranks work for clients; {detail}", queued=1) if is_lasting else None
+        return not_tested(f"the ranks work for clients; {detail}", queued=1) if is_lasting else None
 
     async def _evaluate_wait(self, route: RequestRoute) -> CheckResult | None:
         """None while the wait shows nothing new."""
@@ -268,7 +268,7 @@ class RouterCompletionCheck(Check):
         servers = self._ranks.list_servers(group)
         prefill = self._ranks.list_prefill_servers(group)
         if not servers:
-            return unknown("not tested: no rank is ready")
+            return unknown(f"{NOT_TESTED}no rank is ready")
         server = servers[0].with_default_key(self._router)
         request = handshake.send_test_request(self.context.http, server, prefill, DIRECT_TIMEOUT_S)
         try:
@@ -299,7 +299,8 @@ class OtherModelsCheck(Check):
             replace(result, detail=f"{', '.join(route.answering)}: {result.detail}")
             for route, result in zip(routes, results, strict=False)
         )
-        return min(named, key=lambda result: _WORST_FIRST.index(result.status), default=ok("no further model serves"))
+        worst = min(named, key=lambda result: (_WORST_FIRST.index(result.status), result.is_tested), default=None)
+        return worst or not_tested("no further model serves")
 
     async def close(self) -> None:
         for test in self._tests:

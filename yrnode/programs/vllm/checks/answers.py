@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from random import Random
 
 from yrnode.model.check_params import AnswersParams
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import NOT_TESTED, CheckResult, fail, not_tested, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import calibration
 from yrnode.policy.ranks.calibration import Calibration, Outcome
@@ -21,7 +21,6 @@ from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, select_sente
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
 from yrnode.programs.vllm.checks.recall import Recall
 from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
-from yrnode.programs.vllm.client.prompt_length import NOT_TESTED
 from yrnode.timing import run_with_timeout
 
 # A prompt is sent twice: to the same rank, or first to another one of the group. That is a rank which this node
@@ -61,6 +60,8 @@ class AnswersCheck(ProbingCheck):
         self._wrong_texts: dict[str, str] = {}
         self._first_rounds_left = FIRST_ROUND_ATTEMPTS
         self._is_answering = True
+        self._was_right = False
+        """This instance has given a right answer. The calibration may be that of another one."""
 
     async def close(self) -> None:
         self._senders.pop(self, None)
@@ -77,6 +78,8 @@ class AnswersCheck(ProbingCheck):
             self.save_result(unknown("a probe got no answer") if self._first_rounds_left else self._build_result())
             if not self.shared.is_on_trial(self.params["group"]):
                 self._records.save_good(self.params["group"], model=self._model)
+        if self._first_rounds_left and self.get_activity(subject).is_asleep:
+            return not_tested("it is asleep")
         return self._last
 
     def _get_calibrations(self) -> dict[str, Calibration]:
@@ -177,6 +180,7 @@ class AnswersCheck(ProbingCheck):
         short = iter(await asyncio.gather(*(self.send_kind(subject, k) for k in kinds if k not in self._recalls)))
         answers = [await self.send_kind(subject, kind) if kind in self._recalls else next(short) for kind in kinds]
         self._wrong_texts |= {k: a.text for k, a in zip(kinds, answers, strict=True) if a.outcome is Outcome.WRONG}
+        self._was_right = self._was_right or any(answer.outcome is Outcome.RIGHT for answer in answers)
         return [answer.outcome for answer in answers]
 
     async def send_kind(self, subject: CheckSubject, kind: str) -> Answer:
@@ -222,4 +226,6 @@ class AnswersCheck(ProbingCheck):
         parts = [f"{state}: {', '.join(kinds)}" for state, kinds in states.items() if kinds]
         detail = "; ".join((*parts, *(f"{kind}: {NOT_TESTED}{reason}" for kind, reason in untested.items())))
         has_right_answers = calibrated or any(others[kind].right for kind in calibrating)
-        return ok(detail) if has_right_answers else unknown(detail, passes_gate=True)
+        if not has_right_answers:
+            return unknown(detail, passes_gate=True)
+        return ok(detail) if self._was_right else not_tested(f"it has answered no probe yet; {detail}")

@@ -15,7 +15,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
 from yrnode.explain.status.cache_stats import CacheCounts
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, fail, not_tested, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
@@ -23,7 +23,7 @@ from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCh
 from yrnode.programs.vllm.client.cache_counters import find_external_hit, read_rise
 from yrnode.programs.vllm.client.completion import Prompt, create_long_prompt, create_short_prompt
 from yrnode.programs.vllm.client.own_requests import NoRoom, Turn
-from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, NOT_TESTED, Hit, PromptLength
+from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, Hit, PromptLength
 from yrnode.timing import run_with_timeout
 
 FIRST_PROMPT_TIMEOUT_S = 30.0
@@ -65,7 +65,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
     _retrieves_next = True
     _stored_at = -math.inf
     _last_hit_time = "none"
-    _verdict = f"{NOT_TESTED}no other rank of the group on this node has stored a prompt"
+    _verdict = not_tested("no other rank of the group on this node has stored a prompt")
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
@@ -82,7 +82,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             # Only the first answer shows the kind of the server.
             if self.server.generates:
                 return result
-        return ok("not tested: this server generates no text")
+        return not_tested("this server generates no text")
 
     def _postpone(self, activity: EngineActivity, reason: str) -> CheckResult:
         """Lost prompts still count while requests are stuck, because these may have filled the KV cache."""
@@ -161,10 +161,10 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             activity.lost_retrievals = 0
         elif words > FIRST_WORDS:
             outcome = "rejected" if result.measurements.get("refused") else "not answered"
-            self._verdict = NOT_TESTED + (self._length.end_reason or f"a prompt of {words} words was {outcome}")
+            self._verdict = not_tested(self._length.end_reason or f"a prompt of {words} words was {outcome}")
         else:
             return self.save_result(self._count_loss(activity, None) if _is_lost(result) else result)
-        return self.save_result(ok(self._verdict))
+        return self.save_result(self._verdict)
 
     async def _send_longer_prompt(self, activity: EngineActivity, prompt: Prompt, words: int) -> CheckResult:
         """It has nothing to load, so it is no test of the link, and no fault of the rank if it takes long."""
@@ -204,19 +204,19 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             result = unknown("the cache no longer holds the test prompt", lost=activity.lost_retrievals)
             return self.save_result(result)
         activity.lost_retrievals = 0
-        return self.save_result(replace(result, detail=self._verdict, measurements={}))
+        return self.save_result(replace(self._verdict, waited_s=result.waited_s))
 
     def _record_hit(self, stored: _StoredPrompt, tokens: int, hit: Hit, rise: CacheCounts | None) -> None:
         is_shorter = self._length.is_proven and stored.words < self._length.worked
         # At a start, the prompt may not be stored yet.
         if not self._is_stored(stored) and hit is not Hit.PROVEN:
-            self._verdict = f"{NOT_TESTED}{hit.value}"
+            self._verdict = not_tested(hit.value)
         elif self._length.record(stored.words, tokens, hit) and rise:
             self._last_hit_time = time.strftime("%H:%M:%S UTC", time.gmtime())
             hits = min(tokens, int(rise.external_hits))
-            self._verdict = f"long test prompt answered, {hits} tokens from the external cache"
+            self._verdict = ok(f"long test prompt answered, {hits} tokens from the external cache")
         elif not is_shorter:
-            self._verdict = NOT_TESTED + self._length.describe(hit)
+            self._verdict = not_tested(self._length.describe(hit))
 
     def _mark_received(self, stored: _StoredPrompt) -> None:
         self._received = [stored, *(p for p in self._group.newest.values() if p in self._received)]

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, fail, not_tested, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
@@ -109,7 +109,7 @@ class CanaryCheck(PeriodicCompletionCheck):
             is_missed = "missed" in self._last.measurements
             has_success = self._is_refutable and activity.client_success_at > self._sent_at
             if has_success or (is_missed and not activity.missed_canaries):
-                return self.save_result(ok("no canary needed: other requests are answered"))
+                return self.save_result(self._skip_canary("other requests are answered"))
             is_due = elapsed_s >= self.params["answer_s"] * (1 if is_missed else RETRY_FACTOR)
             return await self._test_engine(subject, activity) if is_due else self._last
         if elapsed_s >= suspicious_s and (activity.client_errors or activity.get_stalled_s(now) >= suspicious_s):
@@ -117,7 +117,7 @@ class CanaryCheck(PeriodicCompletionCheck):
         if elapsed_s >= self.params["idle_s"]:
             has_queue = activity.reading is not None and activity.reading.waiting > 0
             if now - activity.worked_for_clients_at < suspicious_s and (has_queue or elapsed_s < BUSY_PERIOD_S):
-                return ok(f"no canary needed: {activity.client_requests} in flight, making progress")
+                return self._skip_canary(f"{activity.client_requests} in flight, making progress")
             group = self.params["group"]
             # If another part of this rank is gone with its node, nothing else may show that.
             if not self.params.get("is_split") and (unready := self.shared.describe_other_unready_nodes(group)):
@@ -126,6 +126,9 @@ class CanaryCheck(PeriodicCompletionCheck):
                 async with activity.tests.take_turn(Turn.ROUTINE):
                     return await self._test_engine(subject, activity)
         return self.repeat_result(f", {elapsed_s:.0f} s ago")
+
+    def _skip_canary(self, reason: str) -> CheckResult:
+        return ok(f"no canary needed: {reason}") if self._was_answered else not_tested(f"it has clients: {reason}")
 
     async def _test_engine(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
         return self.save_result(await self._send_prompt(subject, activity, create_short_prompt()))

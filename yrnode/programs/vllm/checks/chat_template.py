@@ -10,7 +10,7 @@ import hashlib
 
 import aiohttp
 
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, fail, not_tested, ok, unknown
 from yrnode.model.json_text import parse_json
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import send_request
@@ -38,7 +38,7 @@ class ChatTemplateCheck(PromptCheck):
         except (aiohttp.ClientError, asyncio.TimeoutError):
             return unknown("no answer from /tokenize")
         if tokens is None:
-            return ok("not tested: the server does not tokenize chats")
+            return not_tested("the server does not tokenize chats")
         digest = hashlib.sha256(repr(tokens).encode()).hexdigest()[:16]
         if not was_on_trial:
             records.save_good(group, template=digest)

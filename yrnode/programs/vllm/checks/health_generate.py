@@ -8,7 +8,7 @@ from __future__ import annotations
 import aiohttp
 
 from yrnode.model.check_params import HttpParams
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, fail, not_tested, ok, unknown
 from yrnode.model.json_text import parse_json
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -17,7 +17,7 @@ from yrnode.programs.base.checks.http import classify_request_error, describe_re
 PATH = "/health_generate"
 SERVER_TIMEOUT_FACTOR = 0.8
 """The server's timeout expires before that of the check, because its answer names the engines."""
-_NOT_AVAILABLE = ok(f"not used: this vLLM has no {PATH}")
+_NOT_AVAILABLE = not_tested(f"this vLLM has no {PATH}")
 
 
 class HealthGenerateCheck(Check):
@@ -47,6 +47,6 @@ def _evaluate_answer(status: int, body: bytes) -> CheckResult:
         return unknown(f"{PATH}: HTTP {status}")
     detail = shorten_text(f"{PATH}: {reason}{ranks and f' at engine {ranks}'}", 160)
     if b"does not implement" in body:
-        return ok(f"not used: the workers of this vLLM do not implement {PATH}")
+        return not_tested(f"the workers of this vLLM do not implement {PATH}")
     # An engine sleeps only on request.
     return unknown(detail) if reason == "sleeping" else fail(detail)

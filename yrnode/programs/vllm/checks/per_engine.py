@@ -51,10 +51,11 @@ def select_worst_result(
     if not ranks:
         return results[0]
 
-    def get_severity(index: int) -> tuple[int, tuple[float, ...]]:
-        return _SEVERITY[results[index].status] - results[index].passes_gate, weights[index]
+    def get_severity(index: int) -> tuple[int, tuple[float, ...], bool]:
+        result = results[index]
+        return _SEVERITY[result.status] - result.passes_gate, weights[index], not result.is_tested
 
     worst = max(range(len(results)), key=get_severity)
-    all_passed = results[worst].status is CheckStatus.OK and len(ranks) > 1
+    all_passed = results[worst].shown_status is CheckStatus.OK and len(ranks) > 1
     prefix = f"{len(ranks)} engines" if all_passed else f"engine {ranks[worst]}"
     return replace(results[worst], detail=f"{prefix}: {results[worst].detail}")

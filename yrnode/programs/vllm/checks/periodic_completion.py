@@ -7,7 +7,7 @@ import math
 from abc import abstractmethod
 from dataclasses import replace
 
-from yrnode.model.check_result import CheckResult, CheckStatus, unknown
+from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, unknown
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
@@ -27,7 +27,7 @@ class PeriodicCompletionCheck(PromptCheck):
         activity = self.get_activity(subject)
         if activity.is_asleep:
             activity.missed_canaries = 0
-            return self.save_result(unknown("not tested: it is asleep", passes_gate=True))
+            return self.save_result(unknown(f"{NOT_TESTED}it is asleep", passes_gate=True))
         if self._has_passed:
             return await self.probe_running(subject, activity)
         # Clients may have filled the queue as soon as the port was open.
@@ -40,7 +40,7 @@ class PeriodicCompletionCheck(PromptCheck):
             # The success of a client outweighs an error.
             if test.done() and (self._has_passed or activity.client_success_at == -math.inf or test.exception()):
                 return test.result()
-            return self.save_result(unknown("not tested yet: it is busy or asleep", passes_gate=True))
+            return self.save_result(unknown(f"{NOT_TESTED}it is busy or asleep", passes_gate=True))
         finally:
             test.cancel()
 
@@ -51,8 +51,8 @@ class PeriodicCompletionCheck(PromptCheck):
     async def probe_running(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult: ...
 
     def save_result(self, result: CheckResult) -> CheckResult:
-        self._was_answered = self._was_answered or result.status is CheckStatus.OK
-        self._has_passed = self._has_passed or self._was_answered or result.passes_gate
+        self._was_answered = self._was_answered or result.shown_status is CheckStatus.OK
+        self._has_passed = self._has_passed or result.status is CheckStatus.OK or result.passes_gate
         return super().save_result(result)
 
     def repeat_result(self, reason: str) -> CheckResult:

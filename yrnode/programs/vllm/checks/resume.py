@@ -14,7 +14,7 @@ from typing import Any
 import aiohttp
 
 from yrnode.model.check_params import ResumeParams
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import NOT_TESTED, CheckResult, fail, not_tested, ok, unknown
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
@@ -35,7 +35,7 @@ class _NoProof(Exception):
 
 class ResumeCheck(PromptCheck):
     params: ResumeParams
-    _result = unknown("not tested yet", passes_gate=True)
+    _result = unknown(f"{NOT_TESTED}it cannot get a test stream yet", passes_gate=True)
     _attempts = 0
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
@@ -44,7 +44,7 @@ class ResumeCheck(PromptCheck):
             detail = f"it serves without resumption: {reason}"
             return fail(detail) if subject.is_ready else unknown(detail, passes_gate=True)
         if self.params["is_prefill"] or self.params["is_encoder"]:
-            return ok("not tested: it gives no streams")
+            return not_tested("it gives no streams")
         if self._attempts < ATTEMPTS and self._may_send(subject):
             await self.lane.run(write_marker, directory / PROVING_FILE)
             self._result = await self._attempt_proof(subject, directory)
@@ -60,10 +60,12 @@ class ResumeCheck(PromptCheck):
     async def _attempt_proof(self, subject: CheckSubject, directory: Path) -> CheckResult:
         self._attempts += 1
         try:
-            result = ok(await run_with_timeout(self._test_all_apis(subject, directory), self.spec.timeout_s / 2))
+            result = await run_with_timeout(self._test_all_apis(subject, directory), self.spec.timeout_s / 2)
             self._attempts = ATTEMPTS
         except (handshake.NotTested, asyncio.TimeoutError) as e:
-            result = unknown(f"not tested: {describe_request_error(e)}", passes_gate=True)
+            result = unknown(
+                f"{NOT_TESTED}the test stream got no answer: {describe_request_error(e)}", passes_gate=True
+            )
         except (_NoProof, aiohttp.ClientError) as e:
             result = unknown(describe_request_error(e))
             # The server may be dying. Then its other checks fail, and this one does not run again.
@@ -79,20 +81,20 @@ class ResumeCheck(PromptCheck):
             return (await send_request(self.context.http, "GET", f"{self.server.url}/health"))[0] == 200
         return False
 
-    async def _test_all_apis(self, subject: CheckSubject, directory: Path) -> str:
+    async def _test_all_apis(self, subject: CheckSubject, directory: Path) -> CheckResult:
         """The tests run together, because the start waits for them. Only completions can reach a decode rank."""
         apis = () if self.server.is_decode else _AGENT_APIS
         tests = {api: asyncio.create_task(self._fails_on_api(subject, api)) for api in apis}
         try:
-            detail = await self._cut_and_resume(subject)
+            result = await self._cut_and_resume(subject)
             failed = [api for api, test in tests.items() if await test]
         finally:
             for test in tests.values():
                 test.cancel()
         for api in failed:
             await self.lane.run(write_marker, directory / switch.name_off_file(api))
-            detail += f"; streams of /v1{api} do not continue"
-        return detail
+            result = replace(result, detail=f"{result.detail}; streams of /v1{api} do not continue")
+        return result
 
     async def _fails_on_api(self, subject: CheckSubject, api: str) -> bool:
         """Return whether the rank gives a stream on this API, and does not mark or continue it."""
@@ -113,21 +115,21 @@ class ResumeCheck(PromptCheck):
             return isinstance(e, aiohttp.ClientPayloadError)
         return found is not None and marks.END not in found
 
-    async def _cut_and_resume(self, subject: CheckSubject) -> str:
+    async def _cut_and_resume(self, subject: CheckSubject) -> CheckResult:
         """The rank itself compares the replayed events. The later ones may differ, as an NPU rounds differently."""
         text = completion.create_short_prompt().text
         status, found = await self._request_marks(subject, text, b"")
         if 400 <= status < 500 or status == 501:
-            return f"not tested: it rejects the test stream (HTTP {status})"
+            return not_tested(f"it rejects the test stream (HTTP {status})")
         steps = _take_first_half(found)
         if marks.END not in found:
             raise _NoProof(f"the test stream lacks its marks (HTTP {status})")
         if not steps:
-            return "not tested: the test stream has a single event"
+            return not_tested("the test stream has a single event")
         status, found = await self._request_marks(subject, text, steps)
         if marks.END not in found:
             raise _NoProof(f"the test stream did not continue (HTTP {status})")
-        return "a cut test stream has continued"
+        return ok("a cut test stream has continued")
 
     async def _request_marks(self, subject: CheckSubject, text: str, steps: bytes) -> tuple[int, list[bytes]]:
         http = self.context.http

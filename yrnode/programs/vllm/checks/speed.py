@@ -7,7 +7,7 @@ import contextlib
 import secrets
 
 from yrnode.model.check_params import SpeedParams
-from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.check_result import CheckResult, fail, not_tested, ok
 from yrnode.policy.ranks import speed
 from yrnode.policy.ranks.calibration import Outcome
 from yrnode.policy.ranks.speed import SpeedHistory, Timing
@@ -27,7 +27,7 @@ HURRY_FACTOR = 6
 
 class SpeedCheck(ProbingCheck):
     params: SpeedParams
-    _last = ok("not measured yet")
+    _last = not_tested("no request has been timed yet, which needs metrics and an empty queue")
     _slow_count = 0
     _is_hurried = True
 

@@ -15,8 +15,9 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from yrnode.explain.status.cache_stats import CacheCounts
+from yrnode.model.check_result import NOT_TESTED
 from yrnode.programs.vllm.client.cache_counters import find_external_hit, find_local_hit, read_rise
-from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, NOT_TESTED, Hit, PromptLength
+from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, Hit, PromptLength
 
 LONG_PROMPT_TIMEOUT_S = 20.0
 STORE_DELAYS_S = (0.3, 1.0, 3.0)

@@ -18,7 +18,7 @@ from typing import Any
 
 import aiohttp
 
-from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, unknown
+from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, Measurements, unknown
 from yrnode.policy.routing.ladder import TRANSFER_DETAIL
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.client import completion
@@ -43,7 +43,7 @@ class NotTested(Exception):
     def __init__(self, reason: str, *, is_unavailable: bool = False) -> None:
         super().__init__(reason)
         facts = Measurements(refused=1, unavailable=1) if is_unavailable else Measurements(refused=1)
-        self.result = unknown(f"not tested: {reason}", passes_gate=True, **facts)
+        self.result = unknown(NOT_TESTED + reason, passes_gate=True, **facts)
 
 
 async def send_test_request(

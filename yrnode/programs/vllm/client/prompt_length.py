@@ -10,7 +10,6 @@ import math
 from dataclasses import dataclass
 from enum import Enum
 
-NOT_TESTED = "not tested, because "
 FIRST_WORDS = 320
 MIN_WORDS = 40
 MAX_TOKENS = 33_000

@@ -112,7 +112,7 @@ class RankToVerify:
 class RankReport:
     """The result of one rank. `counts`: tokens, counted while it received the long prompts, which a decode
     rank does not get, and neither one that `generates` no text. `external_cache`: the result of its test.
-    `withheld`: why a long prompt was not sent to it."""
+    `withheld`: why a long prompt was not sent to it. `logged_errors`: by feature that was not seen to work."""
 
     name: str
     health: str
@@ -125,6 +125,7 @@ class RankReport:
     external_cache: str = ""
     not_tested: str = ""
     withheld: str = ""
+    logged_errors: Mapping[str, str] = field(default_factory=dict)
 
     def redact(self, redact: Callable[[str], str]) -> RankReport:
         """Its texts have responses of other programs."""
@@ -164,6 +165,7 @@ class RankReport:
             "external_cache": self.external_cache,
             "not_tested": self.not_tested,
             "long_prompt_withheld": self.withheld,
+            "logged_errors": dict(self.logged_errors),
         }
 
 
@@ -198,10 +200,10 @@ class VerificationReport:
 
     @property
     def passed(self) -> bool:
-        """The router and every rank work, and each had a hit in the external cache if that was tested."""
+        """The router and every rank work, and no feature of a rank has missed a hit or logged errors."""
         if self.router not in ("ok", NOT_CONFIGURED) or self.gaps or not all(r.passed for r in self.ranks):
             return False
-        return not any(rank.has_missed for rank in self.ranks)
+        return not any(rank.has_missed or rank.logged_errors for rank in self.ranks)
 
     def to_dict(self) -> VerificationJson:
         return {

@@ -73,7 +73,7 @@ _CANN_CODE = re.compile(r"^\s*(E[A-Z\d]\d{4})\b|\((E[A-Z\d]\d{4})\):")
 _THROUGHPUT = re.compile(r"Engine (\d+): Avg prompt throughput: ([\d.]+) \S+ Avg generation throughput: ([\d.]+)")
 
 
-class _Line(NamedTuple):
+class LogLine(NamedTuple):
     process: str
     level: str
     time: str
@@ -110,7 +110,7 @@ def list_working_engines(text: str) -> list[str]:
 def list_errors(output: Iterable[str]) -> list[ErrorRecord]:
     """The errors in the order of their first lines, without those that the rank has survived."""
     parser = _Parser()
-    for number, line in enumerate(_split_lines(output)):
+    for number, line in enumerate(split_lines(output)):
         parser.add_line(number, line)
     return [error for error in parser.errors[parser.survived_count :] if error.kind is not Kind.IGNORED]
 
@@ -121,13 +121,13 @@ def find_cann_code(line: str) -> str:
     return match[1] or match[2] if match else ""
 
 
-def _split_lines(output: Iterable[str]) -> Iterator[_Line]:
+def split_lines(output: Iterable[str]) -> Iterator[LogLine]:
     for line in output:
         plain = COLOUR.sub("", line[:MAX_LINE_LENGTH]).rstrip()
         # A process may begin its line before another one has ended its own.
         for part in _JOINED.split(plain) if plain.find(" pid=", 40) > 0 else (plain,):
             if match := _LINE.match(part):
-                yield _Line(*match.groups(""))
+                yield LogLine(*match.groups(""))
 
 
 class _Parser:
@@ -141,14 +141,14 @@ class _Parser:
         """By engine: the number of errors at its last report of a throughput."""
         self._is_ending = False
 
-    def add_line(self, number: int, line: _Line) -> None:
+    def add_line(self, number: int, line: LogLine) -> None:
         if line.level == "INFO":
             self._record_work(line)
         # The input of a failed step may contain any text.
         elif line.level not in ("DEBUG", "WARNING") and not line.place.startswith("dump_input"):
             self._add_error_line(number, line)
 
-    def _record_work(self, line: _Line) -> None:
+    def _record_work(self, line: LogLine) -> None:
         self._is_ending = self._is_ending or "Parent process exited" in line.text
         if line.place and not self._is_ending:
             for error in (*self._since_work.pop(line.process, ()), *self._since_work.pop("", ())):
@@ -164,7 +164,7 @@ class _Parser:
                 if self._latest.get(error.process) is error:
                     del self._latest[error.process]
 
-    def _add_error_line(self, number: int, line: _Line) -> None:
+    def _add_error_line(self, number: int, line: LogLine) -> None:
         text = line.text
         error = self._latest.get(line.process)
         if error and (error.exceptions or error.notes):
@@ -190,7 +190,7 @@ class _Parser:
         elif error or find_cann_code(text):
             self._add_note(number, error or self._begin(number, line, Kind.LOGGED), text)
 
-    def _begin(self, number: int, line: _Line, kind: Kind) -> ErrorRecord:
+    def _begin(self, number: int, line: LogLine, kind: Kind) -> ErrorRecord:
         at_s = None
         if line.time:
             day, hour, minute, second = map(int, re.split("[ :]", line.time))
@@ -202,7 +202,7 @@ class _Parser:
         self._since_work.setdefault(line.process, []).append(error)
         return error
 
-    def _add_exception(self, number: int, line: _Line, error: ErrorRecord | None) -> None:
+    def _add_exception(self, number: int, line: LogLine, error: ErrorRecord | None) -> None:
         if error and not error.is_open and _is_same_record(error, line):
             return
         if not (error and error.is_open):
@@ -228,7 +228,7 @@ class _Parser:
             error.last_line = number
 
 
-def _is_same_record(error: ErrorRecord, line: _Line) -> bool:
+def _is_same_record(error: ErrorRecord, line: LogLine) -> bool:
     """Several workers without a prefix write the same record at once. The first exception counts."""
     return error.kind in (Kind.WORKER, Kind.STEP) and bool(line.place) and line.place == error.place
 
@@ -239,7 +239,7 @@ def _is_exception(text: str, error: ErrorRecord | None) -> bool:
     return match is not None and (has_frames or match[0].endswith(("Error", "Exception")))
 
 
-def _find_native_kind(line: _Line) -> Kind | None:
+def _find_native_kind(line: LogLine) -> Kind | None:
     """The kind of an error that has no traceback."""
     if PROCESS_DIED.pattern.search(line.text):
         return Kind.DEATH

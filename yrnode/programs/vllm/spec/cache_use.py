@@ -1,4 +1,4 @@
-"""Find out from a rank's KV connectors whether it reads from an external cache."""
+"""Find out from a rank's KV connectors whether it reads from an external cache, and which features it has."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_command_line
-from yrnode.programs.vllm.spec.connector_kinds import Connector, list_connectors
+from yrnode.model.feature import Feature
+from yrnode.programs.vllm.spec.connector_kinds import Connector, ConnectorKind, list_connectors
 
 KV_TRANSFER_FLAG = "--kv-transfer-config"
 
@@ -32,3 +33,20 @@ def has_store(argv: Sequence[str]) -> bool:
     """Whether the rank with this command line may connect to an external cache, if only to write."""
     connectors = list_rank_connectors(argv)
     return not all(connector.only_transfers for connector in connectors) if connectors else "--config" in argv
+
+
+def list_features(argv: Sequence[str]) -> list[Feature]:
+    """Those that the rank with this command line may have."""
+    is_asked_for = {
+        Feature.CACHE: has_store(argv),
+        Feature.TRANSFER: any(map(_may_copy_blocks, list_rank_connectors(argv))),
+        Feature.EVENTS: "kv-events-config" in parse_command_line(argv),
+    }
+    return [feature for feature in Feature if is_asked_for[feature]]
+
+
+def _may_copy_blocks(connector: Connector) -> bool:
+    """With the handshake, decode fetches the blocks, and only it sees the result."""
+    if connector.kind is ConnectorKind.HANDSHAKE:
+        return connector.role != "kv_producer"
+    return connector.kind in (ConnectorKind.TRANSFER, ConnectorKind.UNKNOWN)

@@ -30,6 +30,7 @@ from yrnode.model.check_params import (
     ResumeParams,
     SleepParams,
 )
+from yrnode.model.check_result import NOT_TESTED
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Backend
 from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
@@ -44,7 +45,6 @@ from yrnode.programs.base.spec.account import build_login_variables, find_accoun
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
-from yrnode.programs.vllm.client.prompt_length import NOT_TESTED
 from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors
