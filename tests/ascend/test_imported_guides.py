@@ -19,9 +19,12 @@ from tests.ascend.installed_cluster import (
 from tests.support.ascend import ROOT
 from tests.support.ascend_cluster import running
 from tests.support.etcd import ETCD
+from tests.support.false_alarms import assert_no_problem
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(2400)]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
+NO_DEVICE = "Failed to put"
+"""Without an NPU, the store can copy no block, and yrnode rightly reports that."""
 
 # Each pattern with its replacement.
 SMALL_MACHINES = {
@@ -88,6 +91,7 @@ def test_prefill_and_decode_serve_through_the_sample_proxy(programs, tmp_path):
             return cluster["d0"].chat(f"http://{FIRST}:8000", "glm5") == "aaaa"
 
         assert is_answering()
+        assert_no_problem([node.status for node in cluster.nodes.values()], except_for=NO_DEVICE)
         decode = cluster["d0"].pids()
         kill_and_wait(cluster, "p0", "rank/prefill/0", is_answering)
         assert cluster["d0"].pids() == decode
@@ -109,5 +113,6 @@ def test_two_nodes_serve_in_headless_mode(programs, tmp_path):
             return cluster["n1"].chat(f"http://{FIRST}:1025", "glm-5") == "aaaa"
 
         assert is_answering()
+        assert_no_problem([node.status for node in cluster.nodes.values()], except_for=NO_DEVICE)
         kill_and_wait(cluster, "n0", "rank/serve/0", is_answering)
         kill_and_wait(cluster, "n1", "rank/serve/1", is_answering)

@@ -15,6 +15,7 @@ from tests.ascend.installed_cluster import FIRST, InstalledNode, adapt_to_lab, i
 from tests.support import netns
 from tests.support.ascend import ROOT
 from tests.support.ascend_cluster import READY_S, print_logs, running
+from tests.support.false_alarms import assert_no_problem
 from tests.support.node import BIN
 from tests.support.rank_client import check
 from tests.support.windows import LEASE
@@ -104,6 +105,7 @@ def test_it_serves_passes_verify_and_heals_without_a_prompt_on_decode(cluster):
         verified = cluster[name].cli("verify", "-o", "json")
         assert verified.returncode == 0, verified
         assert [rank["completion"] for rank in json.loads(verified.stdout)["ranks"].values()] == ["ok"] * count
+    assert_no_problem([node.status for node in cluster.nodes.values()])
 
     decode = cluster["d0"].pids()
     kill_and_wait(cluster, "p0", "rank/prefill/0", partial(is_answering, cluster))

@@ -47,6 +47,8 @@ class Standby:
     def __init__(self, rank: ComponentSpec, owner: InstanceOwner) -> None:
         self.lock = threading.Lock()
         self.record: InstanceRecord | None = None
+        self.failed_output: list[str] = []
+        """Of the last process, if it has exited before it was ready."""
         self._rank = rank.name
         self._spec = _derive_spec(rank)
         self._owner = owner
@@ -54,6 +56,10 @@ class Standby:
         self._socket_path = self._record_path.with_suffix(".sock")
         self._has_searched = False
         self._is_waiting = False
+
+    @property
+    def log_file(self) -> Path:
+        return self._spec.log_file
 
     def adopt_process(self) -> None:
         """Continue with the process that an earlier yrnode or a failed launch has left running, if any."""
@@ -89,6 +95,7 @@ class Standby:
             instance, _ = launch_instance(spec, 0, self._owner, lambda _: None, {}, stdin=listener.fileno())
         self.record = replace(instance.record, digests=_compute_digests(rank))
         self._is_waiting = False
+        self.failed_output = []
         self._has_searched = True
         self.record.save(self._record_path)
 
@@ -99,6 +106,7 @@ class Standby:
         process = self.record.main.find_process() if self.record.main else None
         if process is None or process.has_exited:
             output = read_instance_output(self._spec.log_file, self.record.instance)
+            self.failed_output = [] if self._is_waiting else output
             self.end_process(f"it has exited{f'; see {self._spec.log_file}' if output else ''}")
             return None
         if not self._is_waiting:

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
@@ -17,8 +18,12 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from tests.support.commands import call_yrnode
+from tests.support.false_alarms import HEALTHY_S, assert_no_problem
 from tests.support.node import BIN
 from tests.support.waiting import scale, wait_until
+from yrnode.cli import demo as demo_command
+from yrnode.cli.client import DaemonClient
+from yrnode.extras.demo.stack import DemoStack
 from yrnode.process import process_table
 
 
@@ -52,6 +57,19 @@ def test_once_verifies_the_stack_and_removes_it() -> None:
     assert result["verify"]["external_cache_hits"] > 0
     assert result["left_over"] == []
     assert list_demo_directories() == before
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300 + HEALTHY_S)
+def test_the_healthy_demo_shows_no_problem() -> None:
+    stack = DemoStack(has_relay=True)
+    try:
+        demo_command._wait_until_ready(stack, stack.start() + scale(120))
+        clients = map(DaemonClient, demo_command._locate_daemons(stack))
+        assert_no_problem([partial(client.get_json, "/status") for client in clients], HEALTHY_S or 50)
+    finally:
+        stack.stop()
+        stack.remove()
 
 
 @pytest.mark.long
