@@ -88,7 +88,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "pending_restarts": list(find_pending_restarts(snapshot)),
         "drain": _build_drain(snapshot.drain, clock) if snapshot.drain else None,
         "failed_tasks": {
-            n: {"count": task.count, "at": clock.format(task.at), "error": task.error}
+            n: {"count": task.count, "at": clock.format(task.failed_at), "error": task.cause.detail}
             for n, task in snapshot.failed_tasks.items()
         },
     }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
 from yrnode.explain.incidents.unproven_features import detect_failing_features
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ROUTER
@@ -38,7 +39,13 @@ def detect_foreign_backends(snapshot: Snapshot) -> FoundProblems:
     return {ROUTER: Cause(Reason.FOREIGN_BACKEND, message, "it gets the prompts and keys of clients", ROUTER)}
 
 
+def detect_low_resources(snapshot: Snapshot) -> FoundProblems:
+    low = (use for use in list_present_uses(snapshot) if use.low_since is not None)
+    return {str(use.key): explain_low_resource(use) for use in low}
+
+
 DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
+    "resources": detect_low_resources,
     "setbacks": detect_setbacks,
     "withheld restarts": detect_withheld_restarts,
     "foreign backends": detect_foreign_backends,

@@ -166,7 +166,7 @@ class Gauges:
         self.set("etcd_rejects_writes", snapshot.shown_rejection is not None)
         self.set("failed_tasks", len(snapshot.failed_tasks))
         self.set("notify_active", snapshot.notify.is_active)
-        self.set("notify_faults", len(snapshot.notify.faults))
+        self.set("notify_faults", len(snapshot.find_problems(Reason.NOTIFY_FAILED)))
         for labels, count in snapshot.notify.attempts.items():
             self.set("notifications", count, *labels)
         for name, history in snapshot.node_checks.items():

@@ -123,6 +123,18 @@ ADVICE = {
         "如长时间未恢复，请检查运行 etcd 的 {etcd} 及网络。",
         "YrnodeEtcdUnavailable",
     ),
+    Reason.ETCD_OVERLOADED: _watch(
+        "etcd 过载",
+        "reduce the load on etcd, or give it a faster disk on {etcd}; restarts may be delayed",
+        "如持续如此，请降低 etcd 的负载，或在 {etcd} 上为其换用更快的磁盘；重启可能因此延迟。",
+        "YrnodeEtcdUnavailable",
+    ),
+    Reason.ETCD_ERRORS: _watch(
+        "etcd 请求失败",
+        "look for this error in the log of etcd on {etcd}; restarts may be delayed",
+        "如持续如此，请在 {etcd} 上的 etcd 日志中排查该错误；重启可能因此延迟。",
+        "YrnodeEtcdUnavailable",
+    ),
     Reason.CHECK_WARNING: _watch(
         "检查告警",
         "read the log on {node}; this check alone restarts nothing",
