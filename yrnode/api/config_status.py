@@ -24,7 +24,13 @@ from yrnode.policy.components.start_blockers import describe_first_revision
 from yrnode.policy.revisions.current import choose_current, find_change_blocker
 from yrnode.policy.revisions.report import collect_revision_reports, list_target_statuses
 from yrnode.policy.revisions.rollout_order import find_failed_twin
-from yrnode.policy.revisions.rollout_plan import evaluate_checks, find_rejection, plan_rollout
+from yrnode.policy.revisions.rollout_plan import (
+    RolloutPlan,
+    evaluate_checks,
+    find_rejection,
+    list_rejecting_nodes,
+    plan_rollout,
+)
 from yrnode.policy.revisions.start_request import list_unapplied_notes
 from yrnode.policy.spares import automatic
 
@@ -86,10 +92,7 @@ def _list_used_nodes(snapshot: Snapshot) -> set[str]:
     )
 
 
-def _find_rejection(status: TargetStatus, snapshot: Snapshot) -> str:
-    if not status.is_pending or status.progress is RolloutProgress.REQUESTED:
-        return ""
-    plan = plan_rollout(status.name, snapshot, status.node)
+def _find_rejection(plan: RolloutPlan, snapshot: Snapshot) -> str:
     if rejection := find_change_blocker(snapshot) or find_rejection(plan, snapshot):
         return rejection
     problems, _ = evaluate_checks(plan, snapshot, {})
@@ -102,6 +105,8 @@ def _build_target(
     state = status.rollout
     request = snapshot.operator_requests.get(status.name)
     twin = find_failed_twin(status, statuses, snapshot.router_layout.replicas)
+    is_due = status.is_pending and status.progress is not RolloutProgress.REQUESTED
+    plan = plan_rollout(status.name, snapshot, status.node) if is_due else None
     return {
         "name": status.name,
         "node": status.node,
@@ -120,7 +125,8 @@ def _build_target(
         else None,
         "withdrawn": request.rollout.withdrawn if request and request.rollout and status.is_pending else "",
         "failed_on": twin.label if twin else "",
-        "rejection": _find_rejection(status, snapshot),
+        "rejection": _find_rejection(plan, snapshot) if plan else "",
+        "rejected_by": list_rejecting_nodes(plan, snapshot) if plan else [],
         "fenced_nodes": list(status.fenced_nodes),
     }
 

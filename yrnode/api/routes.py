@@ -199,7 +199,7 @@ async def _get_livez(request: web.Request) -> web.Response:
 async def _get_readyz(request: web.Request) -> web.Response:
     snapshot = request.app[NODE].create_snapshot()
     reasons = list_unready_reasons(snapshot) or list_unserved_reasons(build_overview(snapshot), snapshot)
-    answer: ReadinessJson = {"ready": not reasons, "reasons": reasons}
+    answer: ReadinessJson = {"ready": not reasons, "reasons": list(reasons.values())}
     return web.json_response(answer, status=503 if reasons else 200)
 
 

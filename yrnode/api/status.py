@@ -14,6 +14,7 @@ from yrnode.explain.incidents.overview import Overview, build_overview, list_uns
 from yrnode.explain.status import operation_progress, postponed_work, readiness
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.check_result import CheckHistory
+from yrnode.model.cluster import OperatorRequest
 from yrnode.model.feature import FeatureEvidence
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.grouping import group_pairs
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
         DrainJson,
         EtcdJson,
         GroupJson,
+        OperatorCommandJson,
         PeerJson,
         ProgressJson,
         RouterJson,
@@ -61,7 +63,8 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "started_at": format_timestamp(identity.started_at),
         "at": format_timestamp(wall),
         "ready": not reasons,
-        "reasons": reasons,
+        "reasons": list(reasons.values()),
+        "unready": reasons,
         **build_cluster_status(overview, snapshot, clock),  # type: ignore[typeddict-item]  # it has no `traffic`
         "config": build_config_status(snapshot),
         "versions": build_versions(snapshot),
@@ -80,13 +83,14 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
                 "requested_by": request.requested_by,
                 "reason": request.reason,
                 "requested_at": format_timestamp(request.requested_at),
+                "command": _build_command(request),
             }
             for target, request in snapshot.operator_requests.items()
             if request.paused or not request.should_run
         },
         "router": _build_router(snapshot.router) if snapshot.router else None,
         "pending_restarts": list(find_pending_restarts(snapshot)),
-        "drain": _build_drain(snapshot.drain, clock) if snapshot.drain else None,
+        "drain": _build_drain(snapshot.drain, snapshot, clock) if snapshot.drain else None,
         "failed_tasks": {
             n: {"count": task.count, "at": clock.format(task.failed_at), "error": task.cause.detail}
             for n, task in snapshot.failed_tasks.items()
@@ -94,16 +98,16 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
     }
 
 
-def list_unready_reasons(snapshot: Snapshot) -> list[str]:
-    """Why this node is not ready, one line each. Empty if every component that should run is ready."""
+def list_unready_reasons(snapshot: Snapshot) -> dict[str, str]:
+    """Why this node is not ready, by component or group. The empty name stands for the node itself."""
     if snapshot.shutting_down:
-        return ["yrnode is shutting down"]
-    reasons = []
+        return {"": "yrnode is shutting down"}
+    reasons = {}
     if not snapshot.components or not readiness.should_serve(snapshot):
-        reasons.append(readiness.explain_idle_node(snapshot).message)
+        reasons[readiness.find_vacated_group(snapshot)] = readiness.explain_idle_node(snapshot).message
     for component in readiness.list_unready_components(snapshot):
         cause = describe_component_cause(component, snapshot)
-        reasons.append(f"{component.name} {component.state.value}{cause and f': {cause}'}")
+        reasons[component.name] = f"{component.name} {component.state.value}{cause and f': {cause}'}"
     return reasons
 
 
@@ -298,13 +302,19 @@ def _build_backend(status: BackendStatus) -> BackendJson:
     }
 
 
-def _build_drain(drain: DrainStatus, clock: WallClock) -> DrainJson:
+def _build_command(request: OperatorRequest | None) -> OperatorCommandJson | None:
+    command = request.own_command if request else None
+    return {"verb": command.verb, "note": command.note} if command else None
+
+
+def _build_drain(drain: DrainStatus, snapshot: Snapshot, clock: WallClock) -> DrainJson:
     return {
         "since": clock.format(drain.since),
         "remaining_s": round(max(0.0, drain.deadline - clock.now), 1),
         "deregistered": drain.deregistered,
         "unfinished_requests": drain.unfinished_requests,
         "detail": drain.detail,
+        "command": _build_command(snapshot.operator_requests.get(snapshot.node_name)),
     }
 
 

@@ -294,7 +294,7 @@ def format_status_line(snapshot: Snapshot) -> str:
     if snapshot.shutting_down:
         running = [c.name for c in snapshot.components.values() if c.state in WITH_PROCESS]
         return f"stopping {', '.join(running)}" if running else "all components have stopped"
-    reasons = list_unready_reasons(snapshot)
+    reasons = list(list_unready_reasons(snapshot).values())
     if not reasons:
         return f"ready: {', '.join(snapshot.components)}"
     more = f" (and {len(reasons) - 1} more: yrnode status)" if len(reasons) > 1 else ""

@@ -11,6 +11,7 @@ from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import add_request_options, confirm_request, format_extent, report_saved
 from yrnode.cli.table import print_result
+from yrnode.compat.deprecated.messages import read_command
 from yrnode.model.errors import CommandFailed
 from yrnode.model.event import EventType
 from yrnode.model.layout import CACHE_GROUP
@@ -119,7 +120,8 @@ def _wait_for_other_node(client: DaemonClient, args: argparse.Namespace) -> tupl
         if status["nodes"][args.target]["state"] == "absent":
             raise CommandFailed(f"drain: {args.target} no longer reports; see yrnode status")
         if request and not request["should_run"]:
-            if not request["reason"].startswith("drain"):
+            command = read_command(args.target, status)
+            if command is None or command["verb"] != "drain":
                 raise CommandFailed(_CANCELLED)
             finished = finished or time.monotonic() < limit - _POLL_PERIOD_S
             if all(phase in ("stopped", "failed") for phase in phases.values()):

@@ -50,6 +50,7 @@ class TargetJson(TypedDict):
     withdrawn: Annotated[str, Doc("why its rollout was withdrawn")]
     failed_on: Annotated[str, Doc("a replica, or this target on another node, on which the same change has failed")]
     rejection: Annotated[str, Doc("why its rollout would be rejected now")]
+    rejected_by: Annotated[list[str], Doc("the nodes that its rollout needs, and that reject the revision")]
     fenced_nodes: Annotated[list[str], Doc("the fenced nodes that it needs; a rollout then goes on without it")]
 
 

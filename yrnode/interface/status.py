@@ -182,12 +182,18 @@ class PeerJson(TypedDict):
     clock_offset_s: Annotated[float | None, Doc("how far its clock is from this node's")]
 
 
+class OperatorCommandJson(TypedDict):
+    verb: Annotated[str, Doc("`stop` or `drain`")]
+    note: Annotated[str, Doc("the text of its `--reason`")]
+
+
 class OperatorRequestJson(TypedDict):
     should_run: Annotated[bool, Doc("false after a stop")]
     paused: Annotated[bool, Doc("automatic starts, stops and restarts are suspended")]
     requested_by: Annotated[str, Doc("the user that made the request")]
     reason: Annotated[str, Doc("the reason given for it")]
     requested_at: Annotated[str, Doc("when it was made")]
+    command: Annotated[OperatorCommandJson | None, Doc("set if a stop or a drain of 0.4.0 or later has made it")]
 
 
 class BackendJson(TypedDict):
@@ -215,6 +221,7 @@ class DrainJson(TypedDict):
     deregistered: Annotated[bool, Doc("the router has removed the ranks")]
     unfinished_requests: Annotated[int | None, Doc("null if a rank does not report them")]
     detail: Annotated[str, Doc("why one of these two is not known")]
+    command: Annotated[OperatorCommandJson | None, Doc("set if a command of 0.4.0 or later drains the whole node")]
 
 
 class FailedTaskJson(TypedDict):
@@ -239,6 +246,7 @@ class StatusJson(ClusterStatusJson):
     at: Annotated[str, Doc("the time of this status")]
     ready: Annotated[bool, Doc("this node's components are ready, and its groups are served")]
     reasons: Annotated[list[str], Doc("why it is not ready")]
+    unready: Annotated[dict[str, str], Doc("`reasons` by component or group. The empty name is the node itself")]
     config: Annotated[ConfigJson, Doc("the current revision, and what runs it")]
     versions: Annotated[VersionsJson, Doc("which node runs which yrnode")]
     shutting_down: Annotated[bool, Doc("the daemon is ending")]

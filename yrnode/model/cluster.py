@@ -39,6 +39,18 @@ class RestartRequest(Extensible):
 
 
 @dataclass(frozen=True)
+class OperatorCommand:
+    """The command behind a request. `note`: the text of its `--reason`. `seq`: that of the request."""
+
+    verb: Name
+    note: Text = ""
+    seq: Count = 0
+
+    def __post_init__(self) -> None:
+        truncate_fields(self, "note")
+
+
+@dataclass(frozen=True)
 class OperatorRequest(Extensible):
     """What an operator requests for a target: a component, a group, a node, or `all`, which can only be paused.
 
@@ -56,6 +68,8 @@ class OperatorRequest(Extensible):
     mod_revision: int = field(default=0, compare=False)
     restart: RestartRequest | None = None
     rollout: RolloutRequest | None = None
+    command: OperatorCommand | None = None
+    """Only of a stop or a drain."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "requested_by", "reason")
@@ -64,6 +78,11 @@ class OperatorRequest(Extensible):
     def stops_target(self) -> bool:
         """At once, or after a drain."""
         return not self.should_run or self.drain_s > 0
+
+    @property
+    def own_command(self) -> OperatorCommand | None:
+        """A node before 0.4.0 copies the command of the previous request, as it does with any unknown field."""
+        return self.command if self.command and self.command.seq == self.seq else None
 
 
 def is_later(seq: int, other: int) -> bool:

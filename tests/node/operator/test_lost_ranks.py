@@ -98,7 +98,9 @@ def test_a_remaining_node_times_the_drain() -> None:
     assert choose_draining_node(s.groups["blue"], "a", s) == "b"
 
 
-@pytest.mark.parametrize(("router", "reasons"), [("a", []), ("c", ["blue has lost all its ranks on this node"])])
+@pytest.mark.parametrize(
+    ("router", "reasons"), [("a", {}), ("c", {"blue": "blue has lost all its ranks on this node"})]
+)
 def test_a_node_without_ranks_stays_ready_if_it_has_the_router(router: str, reasons: list[str]) -> None:
     assert list_unready_reasons(without("a", both={"router.node": router}).create_snapshot()) == reasons
 

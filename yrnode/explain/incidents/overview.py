@@ -78,8 +78,8 @@ def _list_unusable_routers(overview: Overview, snapshot: Snapshot) -> dict[str, 
     return {} if any(part.condition in WORKING for part in parts.values()) else parts
 
 
-def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> list[str]:
-    """Return why requests do not reach this node, or are not answered, even if its own components are ready.
+def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> dict[str, str]:
+    """Return by part why requests do not reach this node, or are not answered, even if its own components are ready.
 
     What is only unknown is no reason: an outage of etcd must not take serving nodes out of a load balancer.
     """
@@ -91,4 +91,6 @@ def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> list[str]:
     parts = {name: overview.groups[name] for name in names}
     if is_routed:
         parts |= _list_unusable_routers(overview, snapshot)
-    return [f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in WORKING]
+    return {
+        name: f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in WORKING
+    }

@@ -40,14 +40,19 @@ def should_serve(snapshot: Snapshot) -> bool:
     return any(should_run(component, snapshot) for component in snapshot.components.values())
 
 
+def find_vacated_group(snapshot: Snapshot) -> str:
+    """Return a group that serves on without this node's ranks, or an empty string."""
+    groups = (group for group in snapshot.groups.values() if group.should_run)
+    return next((group.name for group in groups if snapshot.node_name in group.record.recovery.vacated_nodes), "")
+
+
 def explain_idle_node(snapshot: Snapshot) -> Cause:
     """Return why the node should not serve."""
     if not snapshot.components:
         is_spare = snapshot.node_name in snapshot.revisions.spares.machines
         return Cause(Reason.OPERATOR, "this node is a spare" if is_spare else "no component runs on this node")
-    for group in snapshot.groups.values():
-        if group.should_run and snapshot.node_name in group.record.recovery.vacated_nodes:
-            return Cause(Reason.SCALED_DOWN, f"{group.name} has lost all its ranks on this node")
+    if group := find_vacated_group(snapshot):
+        return Cause(Reason.SCALED_DOWN, f"{group} has lost all its ranks on this node")
     return Cause(Reason.OPERATOR, f"all {'groups' if snapshot.groups else 'components'} are stopped by an operator")
 
 

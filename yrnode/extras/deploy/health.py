@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from yrnode.compat.deprecated.messages import read_unready
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ def list_troubles(status: StatusJson | None) -> list[str]:
         return []
     groups = list_fenced_groups(status)
     waiting = groups | {name for name, component in status["components"].items() if component["group"] in groups}
-    return [reason for reason in status["reasons"] if reason.partition(" ")[0] not in waiting]
+    return [reason for name, reason in read_unready(status).items() if name not in waiting]
 
 
 def is_serving(status: StatusJson) -> bool:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 MAX_BACKOFF_S = 10.0
 _SHARED_ROLES = {ETCD_COMPONENT, *statuses.ROUTER_PARTS}
-_REQUEST = ("--yes", f"--reason={statuses.DRAIN_REASON}")
+_REQUEST = ("--yes", f"--reason={statuses.REQUEST_MARK}")
 
 
 class UnplannedOutage(CommandFailed):

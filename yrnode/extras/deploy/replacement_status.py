@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from yrnode.compat.deprecated.messages import read_command
 from yrnode.extras.deploy.health import list_fenced_nodes
 from yrnode.extras.deploy.replacement_plan import RoleHealth
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
@@ -17,8 +18,8 @@ from yrnode.policy.revisions.trial import MAX_FAILURES
 if TYPE_CHECKING:
     from yrnode.interface.status import CheckJson, StatusJson
 
-DRAIN_REASON = "yrnode deploy replaces the container"
-"""By this reason, a later run knows which nodes it has to start again."""
+REQUEST_MARK = "deploy-replaces-container"
+"""The note of its requests, by which a later run finds the nodes to start again. It is stored, so it stays."""
 BLOCKED_AFTER_S = 300.0
 ROUTER_PARTS = (ROUTER, RELAY, KEEPALIVED)
 _COUNTED = {reason.value for reason in COUNTED_REASONS}
@@ -74,15 +75,16 @@ def _is_routed(group: str, status: StatusJson) -> bool:
 
 def list_stopped_by_operator(status: StatusJson) -> set[str]:
     requests = status["operator_requests"].items()
-    return {name for name, each in requests if not each["should_run"] and not each["reason"].endswith(DRAIN_REASON)}
+    return {name for name, each in requests if not each["should_run"] and not _has_mark(name, status)}
 
 
 def is_drained_by_deploy(status: StatusJson) -> bool:
-    if request := status["operator_requests"].get(status["node"]):
-        return request["reason"].endswith(DRAIN_REASON)
-    # A request is listed only after the end of its drain.
-    parts = status["service"]["parts"].values()
-    return bool(status["drain"]) and any(part["detail"].endswith(DRAIN_REASON) for part in parts)
+    return _has_mark(status["node"], status)
+
+
+def _has_mark(target: str, status: StatusJson) -> bool:
+    command = read_command(target, status)
+    return command is not None and command["note"] == REQUEST_MARK
 
 
 def list_awaited(status: StatusJson, groups: Collection[str], ignored: Collection[str]) -> Iterator[str]:

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
+from yrnode.compat.deprecated.messages import read_rejecting_nodes
+from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.extras.deploy.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
 from yrnode.extras.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
 from yrnode.extras.deploy.plan import Plan, list_pending_targets
@@ -103,21 +104,27 @@ def _upgrade_nodes(site: Site, timeout_s: float) -> None:
 def _apply_file(site: Site, node: DeployedNode, plan: Plan) -> None:
     if node.status and node.status["config"]["revision"] != plan.replaced:
         raise CommandFailed("another revision was applied since the plan; deploy again to compare with it")
-
-    def report(line: str) -> None:
-        # The plan has shown the comparison.
-        if line.startswith(("revision ", "  rejected ")):
-            site.report(line.partition(" Next:")[0])
-
     file = node.machine.put(site.file.path.name, site.file.text.encode())
     try:
-        node.run_yrnode("apply", file, "--yes", on_line=report)
+        node.run_yrnode("apply", file, "--yes")
     except CommandFailed:
         # The revision is the current one although a node rejects it.
-        config = node.wait_for_daemon()["config"]
-        is_stored = config["revision"] != plan.replaced
-        if not (is_stored and config["rejected"] and config["rejected"].keys() <= _list_sick_nodes(site)):
+        rejecting = _report_new_revision(site, node, plan)
+        if not rejecting or not rejecting <= _list_sick_nodes(site):
             raise
+    else:
+        _report_new_revision(site, node, plan)
+
+
+def _report_new_revision(site: Site, node: DeployedNode, plan: Plan) -> set[str]:
+    """Report the revision if it was stored. Return the nodes that reject it."""
+    config = node.wait_for_daemon()["config"]
+    if config["revision"] == plan.replaced:
+        return set()
+    site.report(f"revision {config['revision']} is current")
+    for line in format_by_node(config["rejected"].items()):
+        site.report(f"  rejected by {line}")
+    return set(config["rejected"])
 
 
 def _list_sick_nodes(site: Site) -> set[str]:
@@ -172,8 +179,8 @@ def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
     if any(target["returned"] for target in targets):
         # A rollout that names its targets would try the failed revision again.
         return {}
-    beginnings = tuple(f"node {name} rejects " for name in _list_sick_nodes(site))
-    return {t["name"]: t["rejection"] for t in targets if t.get("rejection", "").startswith(beginnings)}
+    sick = _list_sick_nodes(site)
+    return {t["name"]: t["rejection"] for t in targets if sick.intersection(read_rejecting_nodes(t))}
 
 
 def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.availability import Timeline
+from yrnode.model.cluster import OperatorCommand
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity, Requester
@@ -130,7 +131,8 @@ class NodeHandle:
             # Nothing was done unless etcd has confirmed it.
             await groups.cluster_sync.fence_node(target, requester.user, state.redact(reason))
         else:
-            operator_requests.apply_request(state, request, target, cause, drain_s)
+            command = OperatorCommand(request, state.redact(reason))
+            operator_requests.apply_request(state, request, target, cause, drain_s, command)
         answer["seq"] = self.events.emit(target, EventType(f"operator-{request}"), origin).seq
         state.wake.set()
         if resolved.verb is not verbs.FENCE:

@@ -13,11 +13,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from yrnode.explain.status.operation_progress import estimate_start_time
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import OperatorRequest, RestartRequest, is_later
+from yrnode.model.cluster import OperatorCommand, OperatorRequest, RestartRequest, is_later
 from yrnode.model.identity import Requester
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState
@@ -89,7 +90,14 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
     }
 
 
-def apply_request(node_state: NodeState, verb_name: str, target: str, cause: Cause, drain_s: float = 0.0) -> None:
+def apply_request(
+    node_state: NodeState,
+    verb_name: str,
+    target: str,
+    cause: Cause,
+    drain_s: float = 0.0,
+    command: OperatorCommand | None = None,
+) -> None:
     """Change the desired state as requested. `drain_s`: how long a stop or restart waits for unfinished requests."""
     request = resolve_request(verb_name, target, node_state.create_snapshot(0.0))
     verb = request.verb
@@ -100,7 +108,7 @@ def apply_request(node_state: NodeState, verb_name: str, target: str, cause: Cau
     elif verb.starts:
         _start_groups(node_state, request, cause, drain_s)
     elif verb.stops:
-        _stop_groups(node_state, request, cause, drain_s)
+        _stop_groups(node_state, request, cause, drain_s, command)
     for name in request.singles:
         component = node_state.components[name]
         if not verb.starts:
@@ -109,7 +117,9 @@ def apply_request(node_state: NodeState, verb_name: str, target: str, cause: Cau
             node_state.request_restart(name, cause)
 
 
-def _stop_groups(node_state: NodeState, request: ResolvedRequest, cause: Cause, drain_s: float) -> None:
+def _stop_groups(
+    node_state: NodeState, request: ResolvedRequest, cause: Cause, drain_s: float, command: OperatorCommand | None
+) -> None:
     """A target that is drained keeps running, until `Draining` stops it."""
     drained = impacts.list_groups_to_drain(request) if drain_s else []
     targets = [node_state.node_name] if request.is_local else request.groups
@@ -119,7 +129,7 @@ def _stop_groups(node_state: NodeState, request: ResolvedRequest, cause: Cause, 
         drained = [request.target] if drained and request.target not in node_state.absent_nodes else []
     for name in targets:
         waits = name in drained and not is_stopped(name, request.snapshot)
-        record_request(node_state, name, cause, run=waits, drain_s=drain_s if waits else 0.0)
+        record_request(node_state, name, cause, run=waits, drain_s=drain_s if waits else 0.0, command=command)
 
 
 def _start_groups(node_state: NodeState, request: ResolvedRequest, cause: Cause, drain_s: float) -> None:
@@ -157,6 +167,7 @@ def record_request(
     drain_s: float = 0.0,
     restart: RestartRequest | None = None,
     rollout: RolloutRequest | None = None,
+    command: OperatorCommand | None = None,
 ) -> None:
     """Replace the previous request for the target by one with the next number. Every request ends the drain of a
     node. A start or stop also ends that of a group, and a pending restart or rollout."""
@@ -168,8 +179,9 @@ def record_request(
     )
     if run is None and target in node_state.group_layouts:
         drain_s = drain_s or previous.drain_s
+    seq = (previous.seq + 1) % END
     request = OperatorRequest(
-        (previous.seq + 1) % END,
+        seq,
         previous.should_run if run is None else run,
         previous.paused if paused is None else paused,
         drain_s,
@@ -178,6 +190,7 @@ def record_request(
         time.time(),
         restart=restart or (previous.restart if run is None else None),
         rollout=rollout or (previous.rollout if keeps_rollout else None),
+        command=replace(command, seq=seq) if command else None,
         unknown_fields=previous.unknown_fields,
     )
     node_state.accept_request(target, request)

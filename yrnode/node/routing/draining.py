@@ -20,6 +20,7 @@ from yrnode.explain.availability.present_roles import list_single_points
 from yrnode.explain.availability.single_points import describe_drain
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import OperatorCommand
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
@@ -116,7 +117,8 @@ class Draining:
         }
         if not dry_run and has_effect:
             cause, origin = operator_requests.create_causes(self._node_state, "drain", requester, reason)
-            operator_requests.record_request(self._node_state, target, cause, drain_s=timeout_s)
+            command = OperatorCommand("drain", state.redact(reason))
+            operator_requests.record_request(self._node_state, target, cause, drain_s=timeout_s, command=command)
             self._events.emit(target, EventType.OPERATOR_DRAIN, origin)
             answer["save_error"] = await self._groups.confirm_requests_saved()
         return answer
@@ -238,7 +240,8 @@ class Draining:
         if drain.restarts:
             self._node_state.request_group_restart(drain.target, cause)
             return
-        operator_requests.apply_request(self._node_state, "stop", drain.target, cause)
+        command = self._node_state.operator_requests[drain.target].own_command
+        operator_requests.apply_request(self._node_state, "stop", drain.target, cause, command=command)
         self._groups.save_requests()
 
     async def close(self) -> None:

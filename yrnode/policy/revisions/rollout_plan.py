@@ -156,6 +156,13 @@ def find_rejection(plan: RolloutPlan, snapshot: Snapshot) -> str:
     return _find_missing_node(plan, snapshot)
 
 
+def list_rejecting_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
+    """Return the nodes that the rollout needs, and that have found a problem with the current revision."""
+    reports = collect_revision_reports(snapshot)
+    checks = {node: reports[node].check for node in _list_nodes(plan, snapshot) if node in reports}
+    return [node for node, check in checks.items() if check.revision == snapshot.revisions.current and check.problem]
+
+
 def _find_missing_node(plan: RolloutPlan, snapshot: Snapshot) -> str:
     """A group may serve without a node that it needs for a start, unless the rollout replaces that node."""
     for name in plan.interrupted:
@@ -183,7 +190,8 @@ def _list_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
         return [plan.member] if plan.member in nodes else list(filter(None, (plan.member, *successors)))
     needed: list[str] = []
     for name in (plan.target, *plan.joined):
-        layout = current.layouts[name]
+        if (layout := current.layouts.get(name)) is None:
+            continue
         nodes = tuple(node for node in layout.nodes if not layout.is_cache or node not in fenced)
         can_wait = _can_wait_for_nodes(name, plan, snapshot)
         needed += (node for node in nodes if not can_wait or node in snapshot.cluster.nodes)
