@@ -5,7 +5,6 @@ import pytest
 from tests.support import vllm
 from tests.support.cluster_file import RARE_TESTS
 from tests.support.counting_client import open_request
-from tests.support.known_faults import expect, known_fault
 from tests.support.rank_client import ask
 from tests.support.revisions import run_command
 from tests.support.routed_node import FAKE_PROXY, running, two_replicas
@@ -13,16 +12,19 @@ from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 
 pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.routing.router_reconciler.MAX_RETRY_DELAY_S": 1.0})]
 BLUE, GREEN = "rank/blue/0", "rank/green/0"
-ATTEMPTS = 10
 
 
 def has_stuck_request(node, rank):
     return parse_engine_metrics(vllm.page(vllm.url(node, rank))).deferred > 0
 
 
+def find_problem(node):
+    return next((problem for problem in node.status()["problems"] if problem["kind"] == "router-busy"), None)
+
+
 @pytest.fixture(scope="module")
 def node():
-    """Blue has restarted, and yrnode has added it to the proxy, or has tried that many times."""
+    """Blue has restarted, and the proxy refuses it."""
     file = two_replicas(script=FAKE_PROXY.with_name("leaking_proxy.py"))
     with running(file.changed({"checks": RARE_TESTS | {"router.completion": {"mode": "off"}}})) as node:
         node.wait_members(blue="in", green="in")
@@ -34,13 +36,7 @@ def node():
         node.wait(
             "the restart", lambda: [node.component(BLUE)[key] for key in ("generation", "state")] == [2, "ready"]
         )
-
-        def count_attempts():
-            """Each one that fails ends with a removal."""
-            return log.read_text().count("removal from decode")
-
-        last = count_attempts() + ATTEMPTS
-        node.wait("the attempts", lambda: node.members().get(BLUE) == "in" or count_attempts() >= last)
+        node.wait("the problem", lambda: find_problem(node))
         yield node
 
 
@@ -49,11 +45,17 @@ def test_the_other_replica_serves_on(node):
     assert node.component(GREEN)["generation"] == 1
 
 
-@known_fault("yrnode restarts a sample proxy that has lost count of its requests only behind a relay")
-def test_the_replica_returns(node):
-    expect(node.members()[BLUE] == "in", f"{node.members()}: {node.status()['router']['error']}")
+def test_the_status_names_the_cause_and_its_fix(node):
+    """Without a relay, a restart would cut the requests of the other replica, so it is left to an operator."""
+    problem = find_problem(node)
+    assert f"does not take {BLUE} back" in problem["text"]
+    assert "count a cancelled request for ever" in node.cli("status").stdout
+    assert (problem["advice"]["action_needed"], problem["advice"]["commands"]) == (True, ["yrnode restart router"])
+    assert node.status()["service"]["state"] == "reduced"
+    assert node.component("router")["restarts"] == 0
 
 
 def test_a_restart_of_the_router_brings_it_back(node):
     run_command(node, "restart", "router", "--yes")
     node.wait_members(blue="in", green="in")
+    node.wait("the end of the problem", lambda: not find_problem(node))

@@ -16,10 +16,6 @@ class LeakingProxy(ascend_proxy.Proxy):
                 print("lost a request", flush=True)
             raise
 
-    def _remove(self, kind, servers):
-        print(f"removal from {kind}", flush=True)
-        super()._remove(kind, servers)
-
 
 if __name__ == "__main__":
     ascend_proxy.Proxy = LeakingProxy

@@ -90,6 +90,7 @@ class Reason(OpenEnum):
     IDLE_REPLICA = "idle-replica"  # without requests, while a replica has a queue
     DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
     FOREIGN_BACKEND = "foreign-backend"  # the router has a backend that yrnode has not added
+    ROUTER_BUSY = "router-busy"  # the sample proxy takes no rank back while it counts unfinished requests
     OVERLOAD = "overload"  # requests wait in a relay, because the ranks have no room
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
@@ -115,6 +116,7 @@ REASON_SUBSTITUTES = {
     Reason.FEATURE_FAILS: Reason.CHECK_WARNING,
     Reason.SLOW_REPLICA: Reason.CHECK_WARNING,
     Reason.IDLE_REPLICA: Reason.CHECK_WARNING,
+    Reason.ROUTER_BUSY: Reason.CHECK_WARNING,
     Reason.OVERLOAD: Reason.CHECK_WARNING,
     Reason.DEADLY_REQUEST: Reason.CHECK_WARNING,
     Reason.FOREIGN_BACKEND: Reason.CHECK_WARNING,

@@ -74,6 +74,8 @@ class RouterStatus:
     unknown_backends: tuple[str, ...] = ()
     error: str = ""
     changed_at: float = 0.0
+    refused_ranks: tuple[str, ...] = ()
+    """Ready ranks that it does not take back, because it is never idle."""
 
 
 @dataclass(frozen=True)

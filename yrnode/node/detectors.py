@@ -10,6 +10,7 @@ from yrnode.explain.incidents.unproven_features import detect_failing_features
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ROUTER
 from yrnode.model.snapshot import NodeProblem, Snapshot
+from yrnode.model.text import shorten_names
 from yrnode.node.problems import FoundProblems, report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.withheld_restarts import find_withheld_restarts
@@ -44,11 +45,21 @@ def detect_low_resources(snapshot: Snapshot) -> FoundProblems:
     return {str(use.key): explain_low_resource(use) for use in low}
 
 
+def detect_busy_router(snapshot: Snapshot) -> FoundProblems:
+    """The problem names no component, because a rollout does not wait for a router that has a problem."""
+    if snapshot.router is None or not snapshot.router.refused_ranks:
+        return {}
+    message = f"the router does not take {shorten_names(snapshot.router.refused_ranks)} back until it is idle"
+    detail = "it may never be: some releases of the sample proxy count a cancelled request for ever"
+    return {ROUTER: Cause(Reason.ROUTER_BUSY, message, detail)}
+
+
 DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "resources": detect_low_resources,
     "setbacks": detect_setbacks,
     "withheld restarts": detect_withheld_restarts,
     "foreign backends": detect_foreign_backends,
+    "busy router": detect_busy_router,
     "features": detect_failing_features,
 }
 

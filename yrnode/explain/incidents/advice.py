@@ -205,6 +205,13 @@ ADVICE = {
         "A request crashes the engine",
         "yrnode incidents",
     ),
+    Reason.ROUTER_BUSY: _act(
+        "路由无法重新加入 rank",
+        "restart the router on {node}, which cuts its requests; with router.relay, yrnode does that and holds them",
+        "需要处理：请重启 {node} 上的路由（会中断其请求）；配置 router.relay 后，yrnode 会自动重启并暂存请求。",
+        "YrnodeReduced",
+        "yrnode restart router",
+    ),
     Reason.FOREIGN_BACKEND: _act(
         "未知的后端",
         "unless you have added it, restart the router on {node}, guard the entry, and change the API key",

@@ -189,7 +189,8 @@ def _find_routing_problem(
     node: str, router: HeadlinePart, unrouted_replicas: Sequence[str], snapshot: Snapshot, problems: Sequence[Problem]
 ) -> Problem | None:
     """Return a problem for a router that does not work, unless another one explains that."""
-    is_explained = any(routers.is_about_router(p) and p.cause.node in ("", node) for p in problems)
+    own = (problem for problem in problems if problem.cause.node in ("", node))
+    is_explained = any(routers.is_about_router(p) or p.cause.reason is Reason.ROUTER_BUSY for p in own)
     if router.condition is not Condition.UNHEALTHY or is_explained:
         return None
     target = ", ".join(unrouted_replicas) or "the ready ranks"

@@ -42,6 +42,8 @@ MIN_RETRY_DELAY_S = 1.0
 MAX_RETRY_DELAY_S = 30.0
 BUSY_ATTEMPTS = 3
 """The sample proxy may be idle for a moment."""
+REPORTED_REFUSALS = 5
+"""With so many, which take 15 s, a busy proxy is a problem."""
 READD_CONFIRMED_S = 10.0
 """A draining backend that was added again counts as serving if it is still listed after this time. One version of the
 sample proxy keeps such a backend, another removes it after its last request, and neither reports which it does."""
@@ -92,6 +94,8 @@ class Retry:
 
     at: float = 0.0
     attempts: int = 0
+    is_refused: bool = False
+    """The last attempt has found the router busy."""
 
 
 class RouterReconciler:
@@ -205,11 +209,15 @@ class RouterReconciler:
         self._is_restoring = False
         due = [change for change in changes if now >= self._get_retry(change).at]
         errors = await asyncio.gather(*(self._request_change(client, change) for change in due))
-        if error := next(filter(None, errors), ""):
+        error = next(filter(None, errors), "")
+        retries = {change.backend.rank: self._get_retry(change) for change in changes}
+        refusals = {rank: retry.attempts for rank, retry in retries.items() if retry.is_refused}
+        # A refusal has a problem of its own.
+        if error and not refusals:
             FAILURES.add(_CHANGE, error)
         elif not changes:
             FAILURES.end(_CHANGE)
-        self._publish_status(error)
+        self._publish_status(error, tuple(rank for rank in refusals if refusals[rank] >= REPORTED_REFUSALS))
         return CONFIRM_PERIOD_S if due else RECONCILE_PERIOD_S
 
     def _reset_observed_state(self, instance: str) -> None:
@@ -280,8 +288,10 @@ class RouterReconciler:
         except RouterError as e:
             if change.operation is Operation.REMOVE:
                 self._observed.draining.discard(backend.url)
-            elif isinstance(e, RouterBusy) and attempts >= BUSY_ATTEMPTS:
-                self._restart_behind_relay(backend.rank)
+            elif isinstance(e, RouterBusy):
+                self._retries[backend.url, change.operation] = replace(self._get_retry(change), is_refused=True)
+                if attempts >= BUSY_ATTEMPTS:
+                    self._restart_behind_relay(backend.rank)
             return f"cannot {change.operation.value} {backend.rank}: {e}"
         return ""
 
@@ -291,7 +301,7 @@ class RouterReconciler:
             self._node_state.request_restart(ROUTER, cause)
             self._node_state.wake.set()
 
-    def _publish_status(self, error: str) -> None:
+    def _publish_status(self, error: str, refused_ranks: tuple[str, ...] = ()) -> None:
         """Update the router's part of the status page."""
         state = self._node_state
         cluster = self._access.cluster
@@ -308,6 +318,7 @@ class RouterReconciler:
             unknown,
             state.redact(error),
             time.monotonic(),
+            refused_ranks,
         )
         if state.router is not None and _list_serving(state.router) == _list_serving(status):
             status = replace(status, changed_at=state.router.changed_at)
