@@ -5,7 +5,6 @@ import pytest
 from tests.support.cluster import cluster
 from tests.support.cluster_file import NO_PROBES, cluster_file
 from tests.support.keys import stored
-from tests.support.known_faults import expect, known_fault
 
 pytestmark = pytest.mark.long
 # A stall and several unanswered canaries fit into the limit.
@@ -29,8 +28,7 @@ def test_the_group_restarts_once(nodes):
     assert nodes.list_restarts() == [2]
 
 
-@known_fault("the log of a rank that hangs is read only after its restart, which waits for the stall limit")
 def test_the_restart_does_not_wait_for_the_stall_limit(nodes):
     """The record of a group keeps a limit that has caused a restart."""
-    has_reached_limit = bool(stored(nodes["n0"], "serve")["longest_stall_s"])
-    expect(not has_reached_limit, nodes["n0"].get_restart_cause())
+    assert stored(nodes["n0"], "serve")["longest_stall_s"] == 0
+    assert "a planted fault" in nodes["n0"].cli("incidents").stdout

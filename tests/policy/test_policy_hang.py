@@ -39,6 +39,7 @@ STALE = fail("liveness has not changed for 3.2 s", stale_s=3.2)
 DISK_FULL = fail("liveness has not changed for 3.2 s: no space left")
 LATE = fail("no answer within 2 s")
 NO_CPU = ok("no CPU time for 12 s", no_cpu=1)
+RAISED = unknown("RuntimeError: a planted fault", raised=1)
 REJECTED = unknown("canary not authorised", passes_gate=True, refused=1)
 LATE_TWICE = CheckHistory(LATE, consecutive_failures=2, failing=True)
 
@@ -140,6 +141,13 @@ def test_a_check_that_only_reports_proves_no_hang(observing: str) -> None:
         ({"canary": missed(9), "progress": stalled(180)}, "180 s"),
         ({"canary": missed(9), "progress": stalled(300, limit_s=360.0)}, None),
         ({"canary": missed(1), "progress": stalled(300)}, "300 s"),
+        # After a worker's exception, the stall is no long step.
+        ({"engine": RAISED, "canary": missed(2), "progress": stalled(20)}, "[RuntimeError: a planted fault]"),
+        ({"engine": RAISED, "canary": missed(1), "progress": stalled(20)}, None),
+        ({"engine": RAISED, "canary": missed(9), "progress": ok("9 in flight, moving")}, None),
+        ({"engine": RAISED, "progress": stalled(600)}, None),
+        ({"engine": RAISED, "canary": REJECTED, "progress": stalled(UNTESTED_FROZEN_S - 1)}, None),
+        ({"engine": RAISED, "canary": REJECTED, "progress": stalled(UNTESTED_FROZEN_S)}, "a planted fault"),
         # The test request is answered: a request is stuck, not the rank.
         ({"progress": stalled(600)}, None),
         ({"engine": FROZEN, "progress": stalled(600)}, None),

@@ -48,6 +48,7 @@ class Measurements(TypedDict, total=False):
     asleep: float  # flag of `sleep`
     stopped_s: float  # `engine`: for how long one of its processes has been seen stopped
     no_cpu: float  # flag of `engine`: its processes use no CPU time, and it waits for no rank of another node
+    raised: float  # flag of `engine`: a worker has logged an exception, and no work was done since
     server_busy: float  # flag of `engine`: the API server computes
     works: float  # flag of `progress`: the engine has just done work
     clients_succeed: float  # flag of `progress`, `canary`: a request that this node did not send has just succeeded

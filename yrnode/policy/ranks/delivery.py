@@ -2,7 +2,7 @@
 
 1. A rank that does not deliver is unhealthy at once, which ends SERVING.
 2. What delivers is not restarted: a timeout is queueing while work is done.
-3. What does not deliver is restarted at a limit. A frozen or idle process shortens it.
+3. What does not deliver is restarted at a limit. A frozen or idle process shortens it, as does a failed step.
 4. Every excuse has a name and a deadline (`excuses.py`).
 """
 
@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckName, CheckStatus, Measurements
+from yrnode.model.known_errors import is_victim
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import ComponentView, Snapshot
@@ -22,7 +23,7 @@ from yrnode.policy.ranks.error_causes import classify_rank_error
 from yrnode.policy.ranks.stall_limit import FULL_CACHE, compute_limit
 
 MISSED_CANARIES = 2
-"""Unanswered test requests that prove a hang of processes without CPU time."""
+"""Unanswered test requests that prove a hang of processes without CPU time, or after a worker's exception."""
 LOST_RETRIEVALS = 3
 """Unanswered prompts that the external cache holds. The timeout doubles with each of them."""
 ERRORS_S = 10.0
@@ -30,7 +31,7 @@ ERRORS_S = 10.0
 START_ERRORS_S = 60.0
 """The same during a start, when other groups may not be ready for it."""
 UNTESTED_FROZEN_S = 30.0
-"""Without test requests: a frozen engine hangs if its requests have not moved for this long."""
+"""Without test requests: an engine that is frozen or has raised hangs if nothing has moved for this long."""
 START_FAULT_S = 10.0
 """During a start: how long a process may be stopped, or the server may outlive it. Its own exit explains more."""
 
@@ -130,19 +131,33 @@ def _find_silence(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
     if "stalled_s" not in progress or not (missed or _is_untested(rank)):
         return None
     is_idle = missed >= MISSED_CANARIES and _is_group_idle(rank, snapshot)
-    if "queued" in progress and not is_idle:
+    is_proven = is_idle or _hangs_after_exception(rank)
+    if "queued" in progress and not is_proven:
         return None
     cause = _explain_silence(rank, test, is_idle, snapshot)
     message = f"answers nothing: {cause.message}"
-    limit_s = 0.0 if is_idle else progress["stall_limit_s"]
+    limit_s = 0.0 if is_proven else progress["stall_limit_s"]
     cause = replace(cause, message=f"hangs: {cause.message}")
     return Symptom(message, cause, progress["stalled_s"], limit_s, ("engine", "progress", "canary"))
+
+
+def _hangs_after_exception(rank: ComponentView) -> bool:
+    """A step has failed and no work has followed, so the stall is neither a long prompt nor a compilation."""
+    if "raised" not in rank.get_result("engine").measurements:
+        return False
+    if _is_untested(rank):
+        return _get_progress(rank)["stalled_s"] >= UNTESTED_FROZEN_S
+    return _get_missed_tests(rank)[0] >= MISSED_CANARIES
 
 
 def _explain_silence(rank: ComponentView, test: str, is_idle: bool, snapshot: Snapshot) -> Cause:
     progress = _get_progress(rank)
     members = _list_group_members(rank, snapshot)
     stall = f"no progress for {progress['stalled_s']:.0f} s"
+    if _hangs_after_exception(rank):
+        exception = rank.get_result("engine").detail
+        raised = classify_rank_error(Cause(Reason.HUNG, f"{stall} after a worker's exception", exception, rank.name))
+        return replace(raised, is_symptom=is_victim(raised.error))
     if "server_busy" in rank.get_result("engine").measurements and rank.fails_now("health"):
         return Cause(Reason.HUNG, f"its API server is busy and uses CPU, {stall}", test, rank.name)
     if progress.get("cache_usage", 0.0) >= FULL_CACHE and not progress["running"]:

@@ -7,14 +7,17 @@ import math
 from collections import deque
 from dataclasses import replace
 
+from yrnode.model.cause import MAX_DETAIL_LENGTH
 from yrnode.model.check_params import ProcessesParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
+from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
 from yrnode.process.process_tree import add_descendants
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.base.checks.process import ProcessStateCheck
+from yrnode.programs.vllm.checks.failed_step import FailedStepSearch
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 
 STOPPED_PERIOD_LIMIT = 3
@@ -31,7 +34,7 @@ API_SERVER_TITLE = "VLLM::API"
 class EngineCheck(ProcessStateCheck, RankCheck):
     """measurements: `no_cpu`, 1 if the engine processes and their children have used no CPU time for ten periods.
     This is not a failure, because an idle engine uses none. It is omitted if a rank on another node may be the one
-    that computes, or with `server_busy`.
+    that computes, or with `server_busy`. `raised`, 1 if the detail is the exception of a worker of a stalled engine.
     """
 
     params: ProcessesParams
@@ -42,6 +45,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
         self._server_ticks: deque[int] = deque(maxlen=BUSY_PERIODS + 1)
+        self._failed_step = FailedStepSearch()
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         tree = await asyncio.to_thread(self._tree.read_processes, subject.pid)
@@ -64,11 +68,21 @@ class EngineCheck(ProcessStateCheck, RankCheck):
         elif blocked:
             result = fail(_describe_processes([f"{p} for {s:.0f} s" for p, s in blocked]))
         else:
-            result = self._check_cpu(engines, is_busy, now)
+            result = self._add_failed_step(self._check_cpu(engines, is_busy, now), subject)
         measurements = result.measurements | (Measurements(server_busy=1) if is_busy else Measurements())
         if stopped := [self.get_blocked_s(p) for p in engines if p.state == "T"]:
             measurements["stopped_s"] = max(stopped)
         return replace(result, measurements=measurements)
+
+    def _add_failed_step(self, result: CheckResult, subject: CheckSubject) -> CheckResult:
+        if not subject.is_ready:
+            return result
+        engines = [self.get_engine_activity(subject, rank) for rank in self.params.get("ranks") or (None,)]
+        found = self._failed_step.find_exception(self.params["log_file"], subject.instance, engines, self.get_time())
+        if not found:
+            return result
+        detail = shorten_text(self.context.redact(found), MAX_DETAIL_LENGTH)
+        return unknown(detail, **result.measurements | Measurements(raised=1))
 
     def _is_server_busy(self, servers: list[ProcessInfo], subject: CheckSubject) -> bool:
         """One that answers nothing is busy if it uses any CPU time, because the host may have little of it."""

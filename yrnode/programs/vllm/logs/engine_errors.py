@@ -32,6 +32,7 @@ from yrnode.programs.vllm.logs.error_records import (
     find_cann_code,
     list_errors,
     list_working_engines,
+    parse_record_time,
 )
 
 MAX_SEARCHED_BLOCKS = 512
@@ -88,6 +89,15 @@ def find_fatal_exception(output: list[str]) -> str:
     """The error that has ended a process or a step of the engine. Empty if there is none."""
     errors = list_errors(output)
     first = _find_first_error(errors)
+    return _describe(first, errors) if first else ""
+
+
+def find_failed_step(output: list[str], within_s: float) -> str:
+    """The exception that has ended a step of a worker within this time. The log has the local time."""
+    now_s = parse_record_time(time.strftime("%d %H:%M:%S"))
+    errors = list_errors(output)
+    recent = [e for e in errors if e.kind is Kind.STEP and e.at_s is not None and 0 <= now_s - e.at_s <= within_s]
+    first = _find_first_error(recent)
     return _describe(first, errors) if first else ""
 
 

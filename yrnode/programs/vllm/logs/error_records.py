@@ -115,6 +115,12 @@ def list_errors(output: Iterable[str]) -> list[ErrorRecord]:
     return [error for error in parser.errors[parser.survived_count :] if error.kind is not Kind.IGNORED]
 
 
+def parse_record_time(text: str) -> int:
+    """Return the second within the month for a time such as "31 12:00:00"."""
+    day, hour, minute, second = map(int, re.split("[ :]", text))
+    return ((day * 24 + hour) * 60 + minute) * 60 + second
+
+
 def find_cann_code(line: str) -> str:
     """Example: "EL0004". A code that ends in 9999 is a general one."""
     match = _CANN_CODE.search(line)
@@ -191,10 +197,7 @@ class _Parser:
             self._add_note(number, error or self._begin(number, line, Kind.LOGGED), text)
 
     def _begin(self, number: int, line: LogLine, kind: Kind) -> ErrorRecord:
-        at_s = None
-        if line.time:
-            day, hour, minute, second = map(int, re.split("[ :]", line.time))
-            at_s = ((day * 24 + hour) * 60 + minute) * 60 + second
+        at_s = parse_record_time(line.time) if line.time else None
         error = self._latest[line.process] = ErrorRecord(
             kind, line.process, line.place, at_s, self._is_ending, number
         )
