@@ -41,8 +41,7 @@ def test_the_status_and_verify_name_what_has_never_worked(tmp_path):
         assert "no device" in json.loads(done.stdout)["ranks"][RANK]["logged_errors"]["external cache"]
         problem = node.wait("the problem of the cache", lambda: find_problem("no device for the copy"), 90)
         assert (problem["kind"], problem["component"]) == ("feature-fails", RANK)
+        node.wait("the problem of the standby", lambda: find_problem("asyncio"))
         shown = node.cli("status").stdout, node.cli("verify").stdout
-        print(*shown)
-        assert all(f"yrnode logs {RANK}" in text for text in shown)
-        assert "its standby" in node.wait("the problem of the standby", lambda: find_problem("asyncio"))["text"]
+        assert all(f"yrnode logs {RANK}" in text and "its standby" in text for text in shown)
         assert node.pids() == pids

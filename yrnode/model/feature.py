@@ -14,6 +14,7 @@ class Feature(Enum):
     CACHE = "external cache"
     TRANSFER = "KV transfer"
     EVENTS = "publisher of KV events"
+    STANDBY = "standby"
 
 
 @dataclass(frozen=True)

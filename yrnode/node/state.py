@@ -114,8 +114,8 @@ class NodeState(NodeView):
 
     def record_features(self, name: str, instance: str, features: Mapping[Feature, FeatureEvidence]) -> None:
         view = self.components.get(name)
-        if view is not None and view.instance == instance and view.features != features:
-            self._set(replace(view, features=features))
+        if view is not None and view.instance == instance and not features.items() <= view.features.items():
+            self._set(replace(view, features={**view.features, **features}))
 
     def reset_checks(self, name: str) -> None:
         """Failures during the start do not count against the running instance."""

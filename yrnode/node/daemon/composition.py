@@ -367,7 +367,7 @@ def _build_runners(
     state = node.state
     name = state.node_name
     owner = InstanceOwner(f"{node.cluster.cluster}/{name}", node.directories.state_dir, node.directories.run_dir)
-    standbys = node.add_part(Standbys(state, node.events, owner))
+    standbys = node.add_part(Standbys(state, owner))
     context = RunnerContext(
         state,
         owner,

@@ -12,14 +12,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from yrnode import threads
-from yrnode.explain.incidents.unproven_features import describe_feature
-from yrnode.model.cause import Cause, Reason
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.feature import Feature, FeatureEvidence
+from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
 from yrnode.model.units import MB
 from yrnode.node import background
-from yrnode.node.problems import report_problems
 from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
 from yrnode.policy.cluster.versions import find_lowest_version
 from yrnode.policy.ranks.standby import find_end_reason, may_start_standby
@@ -30,7 +28,6 @@ from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 from yrnode.programs.vllm.logs.engine_errors import find_last_exception
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python
-from yrnode.telemetry.events import EventLog
 
 log = logging.getLogger("yrnode.node")
 
@@ -39,8 +36,7 @@ TRACEBACK_LINES = 50
 
 
 class Standbys:
-    def __init__(self, node_state: NodeState, events: EventLog, owner: InstanceOwner) -> None:
-        self._events = events
+    def __init__(self, node_state: NodeState, owner: InstanceOwner) -> None:
         self._node_state = node_state
         self._owner = owner
         self._standbys: dict[str, Standby] = {}
@@ -77,20 +73,21 @@ class Standbys:
                 snapshot = self._node_state.create_snapshot(time.monotonic())
                 status = await asyncio.to_thread(self._update_standby, rank, snapshot)
                 self._set_status(rank, status if self._standbys[rank].record else None)
+                if rank in snapshot.components:
+                    self._record_evidence(snapshot.components[rank], status)
                 if status is None and rank not in self._node_state.components:
                     del self._standbys[rank]
                     self._attempted.pop(rank, None)
-        report_problems(self._node_state, self._events, "standbys", self._find_failures())
 
-    def _find_failures(self) -> dict[str, Cause]:
-        """One for each group whose standby has ended with an exception before it was ready."""
-        found: dict[str, Cause] = {}
-        for rank, view in self._node_state.components.items():
-            standby = self._standbys.get(rank) if view.spec.standby and view.restart_unit not in found else None
-            if standby and (error := find_last_exception(standby.failed_output[-TRACEBACK_LINES:])):
-                detail = f"{error}; see {standby.log_file}"
-                found[view.restart_unit] = Cause(Reason.FEATURE_FAILS, describe_feature("standby"), detail, rank)
-        return found
+    def _record_evidence(self, rank: ComponentView, status: StandbyStatus | None) -> None:
+        """An exception before the standby was ready lasts, because it is not started again."""
+        standby = self._standbys[rank.name]
+        works = status is not None and status.state is StandbyState.WAITING
+        evidence = FeatureEvidence(Feature.STANDBY, works=works)
+        if rank.spec.standby and (exception := find_last_exception(standby.failed_output[-TRACEBACK_LINES:])):
+            error = self._node_state.redact(f"{exception}; see {standby.log_file}")
+            evidence = replace(evidence, error=error, last_at=rank.ready_at or 0.0, is_lasting=True)
+        self._node_state.record_features(rank.name, rank.instance, {Feature.STANDBY: evidence})
 
     def _update_standby(self, rank: str, snapshot: Snapshot) -> StandbyStatus | None:
         standby = self._standbys[rank]

@@ -42,7 +42,7 @@ def list_features(argv: Sequence[str]) -> list[Feature]:
         Feature.TRANSFER: any(map(_may_copy_blocks, list_rank_connectors(argv))),
         Feature.EVENTS: "kv-events-config" in parse_command_line(argv),
     }
-    return [feature for feature in Feature if is_asked_for[feature]]
+    return [feature for feature, is_asked in is_asked_for.items() if is_asked]
 
 
 def _may_copy_blocks(connector: Connector) -> bool:
