@@ -22,7 +22,12 @@ from yrnode.compat.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.compat.deprecated.json_keys import add_deprecated_keys, translate_request
 from yrnode.config.cluster import Cluster
 from yrnode.model.event import EventType
+from yrnode.model.resources import Resource, ResourceUse
+from yrnode.node.detectors import DETECTORS
+from yrnode.node.problems import report_problems
+from yrnode.node.state import NodeState
 from yrnode.programs.health_checks import list_checks
+from yrnode.telemetry.events import EventLog
 
 PRESENT = SURFACES / f"{__version__}.txt"
 
@@ -37,8 +42,17 @@ def describe_present():
         *describe_program.list_variables(),
         *describe_program.list_event_names(),
         *describe_event_reasons(describe_program.SOURCE),
+        *_describe_resource_event(),
         *(f"event what={add_deprecated_keys('events', {'type': kind.value})['what']}" for kind in EventType),
     }
+
+
+def _describe_resource_event():
+    """Its cause passes the store of problems, so the source does not show its reason."""
+    state = NodeState({}, resources=(ResourceUse(Resource.HOST_FILES, 9, 10, "host", low_since=0.0),))
+    events = EventLog(None)
+    report_problems(state, events, "resources", DETECTORS["resources"](state.create_snapshot(0.0)))
+    return [f"event type={event.type.value} reason={event.reason}" for event in events.list_events_after(0)]
 
 
 def _describe_commands():

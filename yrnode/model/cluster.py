@@ -45,6 +45,8 @@ class OperatorCommand:
     verb: Name
     note: Text = ""
     seq: Count = 0
+    drained: tuple[Name, ...] = ()
+    """All targets that this command drains."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "note")

@@ -61,6 +61,14 @@ async def test_only_status_200_passes(http: aiohttp.ClientSession, serve: Serve,
     assert str(status) in result.detail
 
 
+async def test_a_failure_has_the_words_of_the_server(http: aiohttp.ClientSession, serve: Serve) -> None:
+    async def respond(request: web.Request) -> web.Response:
+        return web.Response(status=503, text="the database\nis locked")
+
+    url = await serve(web.get("/health", respond)) + "/health"
+    assert (await get(http, url)).detail == f"{url}: HTTP 503 (the database is locked)"
+
+
 async def test_a_closed_port_fails(http: aiohttp.ClientSession) -> None:
     url = f"http://127.0.0.1:{free_port()}"
     for result in (await get(http, f"{url}/health"), await complete(http, url)):

@@ -20,7 +20,7 @@ from yrnode.explain.availability.present_roles import list_single_points
 from yrnode.explain.availability.single_points import describe_drain
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import OperatorCommand
+from yrnode.model.cluster import OperatorCommand, OperatorRequest
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
@@ -139,9 +139,8 @@ class Draining:
         requests = snapshot.operator_requests
         stopping = find_draining_targets(self._access.cluster.groups, requests)
         return [
-            # Groups that stop together wait for each other, because a request may pass from one to the next.
             *(
-                Drain(name, r.seq, tuple(n for n in stopping if stopping[n].reason == r.reason), r.drain_s, r.reason)
+                Drain(name, r.seq, _list_joint_groups(r, stopping), r.drain_s, r.reason)
                 for name, r in stopping.items()
                 if name in snapshot.groups
                 and choose_draining_node(snapshot.groups[name], r.requested_by, snapshot) == node
@@ -246,6 +245,15 @@ class Draining:
 
     async def close(self) -> None:
         await background.cancel_tasks(self._task)
+
+
+def _list_joint_groups(request: OperatorRequest, stopping: Iterable[str]) -> tuple[str, ...]:
+    """The groups of one command wait for each other, because a request may pass from one to the next.
+
+    If the command is not known, as for a request of an earlier version, all stopping groups do.
+    """
+    command = request.own_command
+    return tuple(name for name in stopping if command is None or name in command.drained)
 
 
 def _sum_counts(counts: Collection[int | None]) -> int | None:
