@@ -10,8 +10,10 @@ from yrnode.cli.verify import format_text
 from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, NOT_REACHED, RankReport, VerificationReport
 
 GOOD, DOWN = RankReport("rank/a/0", "ok", "ok"), RankReport("rank/a/1", "Connection refused", "not tested")
-NO_HITS = RankReport("rank/a/2", "ok", "ok", uses_external_cache=True, external_cache="no hit for a prompt that …")
-ALONE = replace(NO_HITS, external_cache="not tested, because it is alone")
+NO_HITS = RankReport(
+    "rank/a/2", "ok", "ok", uses_external_cache=True, external_cache="no hit for a prompt that …", has_missed=True
+)
+ALONE = replace(NO_HITS, external_cache="not tested, because it is alone", has_missed=False)
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import aiohttp
 
 from yrnode.model.check_params import ResumeParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, fail, not_tested, ok, unknown
+from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
@@ -26,6 +27,7 @@ from yrnode.timing import run_with_timeout
 TOKENS = 16
 """More than one step of speculative decoding has."""
 ATTEMPTS = 3
+MAX_ERROR_LENGTH = 160
 _AGENT_APIS = (marks.MESSAGES, marks.RESPONSES)
 
 
@@ -142,6 +144,10 @@ class ResumeCheck(PromptCheck):
         prompt = completion.Prompt(text, {**prompt.fields, "stream": True, "ignore_eos": True})
         server = self.attach_owner(self.get_activity(subject))
         status, body = await completion.request_completion(http, server, prompt, TOKENS)
+        if status >= 500 and status != 501:
+            words = shorten_text(self.context.redact(str(body)), MAX_ERROR_LENGTH)
+            outcome = "did not continue" if steps else "lacks its marks"
+            raise _NoProof(f"the test stream {outcome} (HTTP {status}): {words}")
         return status, _find_marks(str(body))
 
 

@@ -29,7 +29,7 @@ USUAL_HIT_TOKENS = 5000
 SEED_BITS = 56
 TIMED_OUT = "long prompt timed out"
 UNAVAILABLE = "long prompt: HTTP 503"
-NO_HIT = "no hit for a prompt that "
+"""Nodes exchange these two as codes, also with version 0.3.0, so they cannot change."""
 NO_SECOND_RANK = f"{NOT_TESTED}it needs two working ranks with the same model and block format"
 
 
@@ -66,6 +66,7 @@ class Member:
     hit: Hit | None = None
     source: str = ""
     result: str = ""
+    has_missed: bool = False
     counts: CacheCounts = field(default_factory=CacheCounts)
     withheld: str = ""
 
@@ -117,7 +118,7 @@ class CacheVerification:
             if member.error == TIMED_OUT:
                 long = "prompts with external cache hits" if member.counts.external_hits else "long prompts"
                 member.error = f"{long} time out, short ones are answered"
-            member.result = self._describe(member) if self._is_external and not member.error else ""
+            member.result = self._evaluate_member(member) if self._is_external and not member.error else ""
 
     async def _search_length(self) -> None:
         """Longer prompts go to two ranks only, until one has a hit."""
@@ -224,7 +225,7 @@ class CacheVerification:
         result = await member.send_prompt(prompt.seed, prompt.words, LONG_PROMPT_TIMEOUT_S + 2 * prompt.seconds)
         return result, await read_rise(member.rank.read_counts, before, result.tokens)
 
-    def _describe(self, member: Member) -> str:
+    def _evaluate_member(self, member: Member) -> str:
         length = self._length
         if member.hit is Hit.PROVEN:
             return "ok"
@@ -237,7 +238,10 @@ class CacheVerification:
         has_own_result = length.is_proven or (must_hit and not length.is_exhausted) or member in self._sources
         tested = member if has_own_result else self._sources[-1]
         if tested.hit is Hit.NONE and must_hit:
-            return NOT_TESTED + self._doubt if self._doubt else f"{NO_HIT}{member.source} has stored"
+            if self._doubt:
+                return NOT_TESTED + self._doubt
+            member.has_missed = True
+            return f"no hit for a prompt that {member.source} has stored"
         if tested.hit is None or tested.hit is Hit.NONE:
             return NOT_TESTED + (
                 self._doubt or length.end_reason or "a rank did not take a prompt that is long enough"

@@ -23,7 +23,6 @@ from yrnode.programs.base.checks.http import describe_request_error, send_reques
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.cache_verification import (
-    NO_HIT,
     TIMED_OUT,
     CacheVerification,
     Member,
@@ -52,6 +51,7 @@ if TYPE_CHECKING:
 NOT_CONFIGURED = "not configured"
 NOT_REACHED = "node not reached"
 UNTESTABLE = f"not tested: {NO_HANDSHAKE}"
+"""Nodes exchange it as a code, also with version 0.3.0, so it cannot change."""
 TIMEOUT_S = 60.0
 METRICS_TIMEOUT_S = 10.0
 CHAT_TOKENS = 8
@@ -125,6 +125,8 @@ class RankReport:
     external_cache: str = ""
     not_tested: str = ""
     withheld: str = ""
+    has_missed: bool = False
+    """It has not found a prompt in the external cache that had to be there."""
     logged_errors: Mapping[str, str] = field(default_factory=dict)
 
     def redact(self, redact: Callable[[str], str]) -> RankReport:
@@ -138,11 +140,6 @@ class RankReport:
     @property
     def passed(self) -> bool:
         return self.health == "ok" and self.completion in ("ok", UNTESTABLE)
-
-    @property
-    def has_missed(self) -> bool:
-        """It has not found a prompt in the external cache that had to be there."""
-        return self.external_cache.startswith(NO_HIT)
 
     @property
     def external_hits(self) -> int | str:
@@ -245,7 +242,12 @@ async def verify_ranks(
         await CacheVerification(list(members.values()), is_external, blocks.doubt).run()
         for at, m in members.items():
             reports[at] = replace(
-                reports[at], completion=m.error or "ok", counts=m.counts, external_cache=m.result, withheld=m.withheld
+                reports[at],
+                completion=m.error or "ok",
+                counts=m.counts,
+                external_cache=m.result,
+                withheld=m.withheld,
+                has_missed=m.has_missed,
             )
     async with _open_session() as http:
         router_result = await _check_routers(http, routers) if routers else NOT_CONFIGURED
