@@ -85,7 +85,9 @@ async def test_an_engine_fails_only_if_its_process_stays_stopped(child: subproce
     clock = Clock()
     context = create_context(clock=clock)
     activity = context.get_shared(RankContext).get_activity(RANK.component, RANK.instance)
-    check = EngineCheck(CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": True}), context)
+    check = EngineCheck(
+        CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": True, "log_file": "rank.log"}), context
+    )
     assert (await check.probe(RANK)).status is UNKNOWN
     process = process_table.read_process(child.pid)
     assert process is not None
@@ -108,7 +110,9 @@ async def test_an_engine_fails_only_if_its_process_stays_stopped(child: subproce
     assert (await check.probe(RANK)).status is OK
     assert not activity.process_stopped
     # A rank on another node may be the one that computes.
-    distributed = EngineCheck(CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": False}), context)
+    distributed = EngineCheck(
+        CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": False, "log_file": "rank.log"}), context
+    )
     await distributed.probe(RANK)
     clock.now += 60.0
     assert (await distributed.probe(RANK)).measurements == {}
@@ -131,7 +135,7 @@ async def test_the_cpu_time_of_children_counts(child, works: bool, monkeypatch: 
     clock = Clock()
     context = create_context(clock=clock)
     context.get_shared(RankContext).get_activity(RANK.component, RANK.instance).engine_processes = [table[6]]
-    spec = CheckSpec("x", period_s=1.0, timeout_s=1.0, params={"alone": True})
+    spec = CheckSpec("x", period_s=1.0, timeout_s=1.0, params={"alone": True, "log_file": "rank.log"})
     engine, process = EngineCheck(spec, context), ProcessCheck(spec, context)
     for at in range(20):
         table[7] = child(at)
