@@ -49,7 +49,8 @@ class GoodStarts:
 
     async def _load_starts(self) -> None:
         # A damaged file counts as empty: its content is only shown.
-        self._saved = await asyncio.to_thread(self._file.load) or {}
+        saved = await asyncio.to_thread(self._file.load)
+        self._saved = saved or {}
 
     def observe_groups(self, snapshot: Snapshot) -> None:
         """Called on each reconcile, because a group may serve for only a moment."""
