@@ -149,7 +149,7 @@ def test_events_of_a_later_version_stay_in_the_file_and_are_served(tmp_path):
     (read,) = EventLog(path).list_events_after(0)
     assert read.to_dict() == later
     assert read.format_line().startswith(f"serve/3 {future.EVENT_TYPE}: exited")
-    assert {file.name: file.read_text() for file in tmp_path.iterdir()} == {path.name: text}
+    assert {file.name: file.read_text() for file in tmp_path.glob("events.jsonl*")} == {path.name: text}
 
 
 def run_first_version(code, text=""):

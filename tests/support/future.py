@@ -15,6 +15,7 @@ _TABLES = {
         "weights_changed_at",
         "versions",
         "fingerprints",
+        "idle_tiers",
     ),
 }
 """Their keys are names, not fields."""

@@ -52,4 +52,5 @@ class DowntimeLog:
         self._ended += [downtime for downtime in extended if downtime not in self._lasting]
 
     def save_record(self, now: float, observed_at: float, *, has_ended: bool) -> Future[None]:
-        return self._file.save(LastRecord(now, observed_at, self._boot, self.idle_tiers, has_ended, self.downtimes))
+        record = LastRecord(now, observed_at, self._boot, self.idle_tiers, has_ended, self.downtimes)
+        return self._file.save(replace(record, unknown_fields=self.last_record.unknown_fields))
