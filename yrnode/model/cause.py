@@ -14,7 +14,7 @@ MAX_DETAIL_LENGTH = 300
 class Reason(OpenEnum):
     """The kind of a cause. Decisions depend on it, and metrics have it as a label.
 
-    A new one needs a substitute below, and advice in `explain/incidents/advice.py`.
+    A new one needs advice in `explain/incidents/advice.py`. If a decision reads it, it also needs a substitute below.
     """
 
     START = "start"  # first start, or a start after a shutdown
@@ -55,9 +55,6 @@ class Reason(OpenEnum):
 
     # Only of problems, which restart nothing.
     CHECK_WARNING = "check-warning"  # a check fails that does not restart its component by itself
-    NOT_ANSWERING = "not-answering"  # a rank gives no answers or only errors, and is not restarted yet
-    ASLEEP = "asleep"  # an operator has put the engines of a rank to sleep, or has paused them
-    WRONG_ANSWERS = "wrong-answers"  # a rank fails probes that its model has passed before
     CHECK_POSTPONED = "check-postponed"  # a check has not passed with its stricter new settings
     DAEMON_ABSENT = "daemon-absent"  # a machine answers, but its yrnode is not registered in etcd
     NODE_CONFLICT = "node-conflict"  # the address or the name of a node is missing or used twice
@@ -73,14 +70,18 @@ class Reason(OpenEnum):
     NOT_ROUTED = "not-routed"  # the router does not pass requests to a ready group
     NO_REMEDY = "no-remedy"  # requests through the router fail, and no further remedy is tried
     PAUSED = "paused"  # an operator has paused healing
-    RESTART_WITHHELD = "restart-withheld"  # a restart is due, and `restarts.only_exits` leaves it to an operator
     REPEATED_FAILURES = "repeated-failures"  # several failures without a stable period
     RESTART_LIMIT = "restart-limit"  # there are no more restarts until an operator requests one
     RECOVERING = "recovering"  # the engines of a group recover without a restart
     SCALED_DOWN = "scaled-down"  # a group serves without the ranks that it has lost
+    SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
+
+    # Further problems, which version 0.1.0 reads as `CHECK_WARNING`. Add a new one at the end.
+    NOT_ANSWERING = "not-answering"  # a rank gives no answers or only errors, and is not restarted yet
+    ASLEEP = "asleep"  # an operator has put the engines of a rank to sleep, or has paused them
     RESOURCE_LOW = "resource-low"  # open files, threads, memory or another resource is nearly used up
+    WRONG_ANSWERS = "wrong-answers"  # a rank fails probes that its model has passed before
     HOST_FAULT = "host-fault"  # a component cannot start, and a check of the host has found a possible cause
-    NOTIFY_FAILED = "notify-failed"  # a notification was not accepted, or cannot be sent
     HOST_CHANGED = "host-changed"  # a periodic check of the host has found what will end or prevent the service
     DEGRADED = "degraded"  # yrnode has dropped something, or fails to do something again and again
     START_STUCK = "start-stuck"  # a starting process answers, but one of its checks keeps failing
@@ -88,40 +89,25 @@ class Reason(OpenEnum):
     FEATURE_FAILS = "feature-fails"  # a feature of a rank has not been seen to work, and its log has errors for it
     SLOW_REPLICA = "slow-replica"  # much slower than its equals under a like load
     IDLE_REPLICA = "idle-replica"  # without requests, while a replica has a queue
-    DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
-    FOREIGN_BACKEND = "foreign-backend"  # the router has a backend that yrnode has not added
     ROUTER_BUSY = "router-busy"  # the sample proxy takes no rank back while it counts unfinished requests
     OVERLOAD = "overload"  # requests wait in a relay, because the ranks have no room
-    SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
+    DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
+    FOREIGN_BACKEND = "foreign-backend"  # the router has a backend that yrnode has not added
+    NOTIFY_FAILED = "notify-failed"  # a notification was not accepted, or cannot be sent
+    RESTART_WITHHELD = "restart-withheld"  # a restart is due, and `restarts.only_exits` leaves it to an operator
 
 
+_FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]
 REASON_SUBSTITUTES = {
+    **dict.fromkeys(_FURTHER_PROBLEMS, Reason.CHECK_WARNING),
     Reason.ETCD_MEMBERS_LOST: Reason.ETCD_UNAVAILABLE,
     Reason.ETCD_OVERLOADED: Reason.ETCD_UNAVAILABLE,
     Reason.ETCD_ERRORS: Reason.ETCD_UNAVAILABLE,
     Reason.ETCD_MOVED: Reason.ETCD_UNAVAILABLE,
     Reason.WRONG_IMAGE: Reason.REVISION_BLOCKED,
-    Reason.NOT_ANSWERING: Reason.CHECK_WARNING,
-    Reason.ASLEEP: Reason.CHECK_WARNING,
     Reason.SERVICE_FAILED: Reason.CHECK_WARNING,
     Reason.NO_REMEDY: Reason.NOT_ROUTED,
-    Reason.RESOURCE_LOW: Reason.CHECK_WARNING,
     Reason.MODEL_COLLAPSED: Reason.CHECK_FAILED,
-    Reason.WRONG_ANSWERS: Reason.CHECK_WARNING,
-    Reason.HOST_FAULT: Reason.CHECK_WARNING,
-    Reason.HOST_CHANGED: Reason.CHECK_WARNING,
-    Reason.DEGRADED: Reason.CHECK_WARNING,
-    Reason.START_STUCK: Reason.CHECK_WARNING,
-    Reason.LOGGED_ERROR: Reason.CHECK_WARNING,
-    Reason.FEATURE_FAILS: Reason.CHECK_WARNING,
-    Reason.SLOW_REPLICA: Reason.CHECK_WARNING,
-    Reason.IDLE_REPLICA: Reason.CHECK_WARNING,
-    Reason.ROUTER_BUSY: Reason.CHECK_WARNING,
-    Reason.OVERLOAD: Reason.CHECK_WARNING,
-    Reason.DEADLY_REQUEST: Reason.CHECK_WARNING,
-    Reason.FOREIGN_BACKEND: Reason.CHECK_WARNING,
-    Reason.NOTIFY_FAILED: Reason.CHECK_WARNING,
-    Reason.RESTART_WITHHELD: Reason.CHECK_WARNING,
 }
 """For each reason that version 0.1.0 does not know: one with which it decides the same (`substitutes.py`)."""
 

@@ -16,7 +16,8 @@ import pytest
 from tests.policy.snapshots import DEATH, record, view
 from tests.support.waiting import until
 from yrnode.config.layout import list_group_backends
-from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, RestartRequest
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, OperatorCommand, RestartRequest
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
@@ -25,6 +26,7 @@ from yrnode.model.routing import Desired
 from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.daemon.node_handle import NodeHandle
+from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.persisted_state import LADDER_FILE, PersistedState
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
@@ -203,6 +205,23 @@ async def test_a_drain_that_cannot_be_saved_applies(lab: RequestedNode, tmp_path
     blocker = prevent_saving(tmp_path)
     assert blocker.name in (await lab.drain())["save_error"]
     assert lab.node_state.operator_requests["n0"].drain_s == 5.0
+
+
+@pytest.mark.parametrize(
+    ("targets", "has_command", "waits"),
+    [(["all"], True, True), (["serve", "other"], True, False), (["serve", "other"], False, True)],
+    ids=["one command", "two with the same text", "an earlier version"],
+)
+async def test_the_groups_of_one_command_drain_together(tmp_path, monkeypatch, targets, has_command, waits) -> None:
+    other = "  other: {ranks: {n0: 1}, devices: {n0: [1]}, port: 7200, model: m}\n"
+    lab = RequestedNode(tmp_path, CLUSTER_FILE.replace("state_dir:", f"{other}state_dir:"))
+    await lab.draining.close()
+    monkeypatch.setattr("yrnode.policy.operator.impact.may_serve", lambda *_: True)
+    for target in targets:
+        command = OperatorCommand("stop") if has_command else None
+        apply_request(lab.node_state, "stop", target, Cause(Reason.OPERATOR, "stop requested"), 5.0, command)
+    groups = {drain.target: set(drain.groups) for drain in lab.draining._list_drains()}
+    assert groups == {name: {"serve", "other"} if waits else {name} for name in ("serve", "other")}
 
 
 async def test_the_stop_after_a_drain_keeps_its_reason(lab: RequestedNode, monkeypatch: pytest.MonkeyPatch) -> None:
