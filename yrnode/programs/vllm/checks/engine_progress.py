@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
+from yrnode.model.json_text import decode_body
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import stall_limit
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
@@ -20,6 +21,7 @@ from yrnode.programs.vllm.checks.per_engine import select_worst_result
 from yrnode.programs.vllm.checks.rank_check import RankCheck, RankContext
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client import cache_counters
+from yrnode.programs.vllm.client.completion import describe_error
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
     EngineReading,
@@ -163,7 +165,7 @@ class EngineProgressCheck(RankCheck):
         try:
             status, page = await run_with_timeout(request, WAIT_SHARE * LATE_READING_S)
             if status != 200:
-                raise ValueError(f"HTTP {status}")
+                raise ValueError(f"HTTP {status} {describe_error(decode_body(page))}".rstrip())
             readings = parse_metrics_by_engine(page, self._ranks)
         except READ_ERRORS as e:
             self._record_missing_metrics(activities, describe_request_error(e))

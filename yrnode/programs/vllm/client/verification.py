@@ -24,6 +24,7 @@ from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.cache_verification import (
     TIMED_OUT,
+    UNAVAILABLE,
     CacheVerification,
     Member,
     PromptReceiver,
@@ -104,7 +105,9 @@ class RankToVerify:
             return PromptResult(error=TIMED_OUT)
         except aiohttp.ClientError as e:
             return PromptResult(error=f"long prompt: {describe_request_error(e)}")
-        error = f"long prompt: HTTP {status}" if status >= 500 else ""
+        error = UNAVAILABLE if status == 503 else ""
+        if status >= 500 and not error:
+            error = f"long prompt: HTTP {status}: {completion.describe_error(body)}"
         return PromptResult(status == 200, error, completion.count_prompt_tokens(body) or words)
 
 
