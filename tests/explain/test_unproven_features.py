@@ -103,6 +103,7 @@ HISTORIES = {
     "the file asks for no transfer": (TRANSFER, ALWAYS, (), "", None),
     "the worker is down": (PUT, ALWAYS[:4], (), "worker", None),
     "a peer is lost": (TRANSFER, [5, 30], (), "peer", None),
+    "only the previous instance had hits": (PUT, ALWAYS, [-60], "no metrics", (40, 700)),
     "an old error in the log of an adopted rank": (PUT, [0], (), "adopted", None),
 }
 
@@ -120,7 +121,8 @@ async def test_when_errors_are_a_problem(name, tmp_path, monkeypatch):
     for now in range(0, 701, 5):
         node.now, node.fault = now, circumstance if 10 <= now <= 80 else ""
         path.write_text(line * sum(at <= now for at in errors))
-        history.add_sample(RANK, 1, CacheCounts(external_hits=sum(at <= now for at in hits)), now)
+        sampled_at = -60 if circumstance == "no metrics" else now
+        history.add_sample(RANK, 1, CacheCounts(external_hits=sum(at <= now for at in hits)), sampled_at)
         await watch.read_ranks()
         shown += [now] * len(detect_failing_features(node.create_snapshot(now)))
     assert shown == (list(range(expected[0], expected[1] + 1, 5)) if expected else [])

@@ -8,6 +8,8 @@ import pytest
 
 from tests.policy.incident_snapshots import cluster, get_status
 from yrnode import setbacks
+from yrnode.cli.status_summary import format_summary
+from yrnode.explain.incidents.chinese import WORDS_ZH
 from yrnode.node.coordination import etcd_monitor
 from yrnode.node.state import NodeState
 from yrnode.store.errors import LeaseExpired, StoreError, StoreUnavailable
@@ -57,7 +59,11 @@ async def test_errors_of_etcd_in_the_status(monkeypatch, error, seconds, is_sync
         monitor._update_status(second != "X")
         monitor._report_failures()
     observed = {name: getattr(state, name) for name in ("problems", "etcd_error", "etcd_available")}
-    problems = get_status(cluster(cluster_synced=is_synced, **observed))["problems"]
+    status = get_status(cluster(cluster_synced=is_synced, **observed))
+    problems = status["problems"]
+    assert len({problem["message"] for problem in problems}) == len(problems)
+    assert ("do not reach this node" in " ".join(format_summary(status))) != is_synced
+    assert state.etcd_error.message in WORDS_ZH
     assert {problem["kind"] for problem in problems} == kinds
     for problem in problems:
         assert str(error) in problem["detail"]

@@ -20,7 +20,7 @@ from tests.support.node import RunningNode, yrnode
 from tests.support.proxy import Switched, http_answer
 from tests.support.waiting import until
 from yrnode.node import background
-from yrnode.node.coordination.etcd_monitor import EtcdMonitor
+from yrnode.node.coordination.etcd_monitor import HARMLESS_OUTAGE_S, PERIOD_S, EtcdMonitor
 from yrnode.node.state import NodeState
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.operations import Alarm, Status
@@ -121,7 +121,9 @@ def test_a_response_that_is_not_etcds(lab: NodeBehindProxy, answer: str) -> None
         lab.proxy.cut()
         lab.proxy.open()
 
-    check_nothing_restarts(lab, lambda: lab.proxy.say(http_answer(*TEMPORARY_ERRORS[answer])), 3, end)
+    # Shorter outages in a row, on this shared node, would rightly be reported as frequent failures.
+    seconds = HARMLESS_OUTAGE_S + 2 * PERIOD_S
+    check_nothing_restarts(lab, lambda: lab.proxy.say(http_answer(*TEMPORARY_ERRORS[answer])), seconds, end)
 
 
 # alarms of a fake etcd

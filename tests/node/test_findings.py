@@ -9,8 +9,12 @@ from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from yrnode import setbacks
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.incident import NodeTime, Problem
+from yrnode.model.spec import CheckSpec
 from yrnode.node.detectors import detect_setbacks
+from yrnode.node.runner.prober import count_error_answers
+from yrnode.policy.components.health import add_result
 from yrnode.policy.published_health import limit_problems
 from yrnode.saved_file import SavedFile
 
@@ -72,6 +76,27 @@ def test_frequent_failures_count_despite_successes(clock, attempts, period_s, fa
             setbacks.FAILURES.end("save")
     found = [str(problem.cause) for problem in detect_setbacks(clock).values()]
     assert found == [f"yrnode often cannot save: {failures} attempts have failed (Input/output error)"][:failures]
+
+
+@pytest.mark.parametrize(
+    ("probes", "is_shown"),
+    [
+        (".x" * 4, True),
+        (".xx" * 4, True),
+        pytest.param("x" + ".x" * 3, False, id="the start does not count"),
+        pytest.param(".xxx" * 4, False, id="the check itself reports them"),
+        pytest.param(".t" * 4, False, id="a busy server"),
+    ],
+)
+def test_frequent_errors_of_a_server_count_below_the_threshold(clock, probes, is_shown):
+    results = {".": ok("HTTP 200"), "x": fail("HTTP 500 (no pool)", answered=1), "t": fail("no answer", timed_out=1)}
+    spec = CheckSpec("health", period_s=5, timeout_s=1, failure_threshold=3)
+    history = CheckHistory()
+    for probe in f"{probes}.":
+        clock.now += spec.period_s
+        count_error_answers("get an answer", history, results[probe])
+        history = add_result(history, results[probe], clock.now, spec)
+    assert [problem.cause.detail for problem in detect_setbacks(clock).values()] == ["HTTP 500 (no pool)"] * is_shown
 
 
 def test_problems_that_are_not_published_are_counted():

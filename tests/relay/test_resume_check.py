@@ -16,11 +16,11 @@ from yrnode.relay.rank import marks, switch
 
 
 class CheckWithoutNode(ResumeCheck):
-    spec = SimpleNamespace(timeout_s=120.0)
+    spec = SimpleNamespace(timeout_s=120.0, period_s=0.0)
     lane = SimpleNamespace(run=asyncio.to_thread)
 
     def __init__(self, http, url, directory):
-        self.context = SimpleNamespace(http=http)
+        self.context = SimpleNamespace(http=http, redact=str)
         self.shared = RankContext()
         server = {"url": url, "model": "tiny", "key": "", "is_prefill": False, "is_encoder": False}
         self.params = {**server, "group": "blue", "working_dir": directory}
@@ -45,3 +45,15 @@ async def test_a_failed_api_is_turned_off_alone(tmp_path, monkeypatch, path, fau
         result = await check.probe(SimpleNamespace(component="rank/blue/0", instance="1", is_ready=False))
     assert result.detail == "a cut test stream has continued" + f"; streams of {path} do not continue" * is_off
     assert [file.name for file in tmp_path.iterdir()] == [switch.name_off_file(marks.find_api(path))] * is_off
+
+
+@pytest.mark.parametrize("status", [400, 500])
+async def test_an_error_has_the_words_of_the_rank(tmp_path, status):
+    async def rank(_):
+        return web.json_response({"error": {"message": "no streams"}}, status=status)
+
+    async with RawTestServer(rank) as server, aiohttp.ClientSession() as http:
+        check = CheckWithoutNode(http, f"http://127.0.0.1:{server.port}", tmp_path)
+        result = await check.probe(SimpleNamespace(component="rank/blue/0", instance="1", is_ready=False))
+    assert result.shown_status == "unknown"
+    assert result.detail.endswith(f"(HTTP {status}: no streams)")

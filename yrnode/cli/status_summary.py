@@ -16,7 +16,13 @@ if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson, VersionsJson
 
 WRITER = CardWriter()
-_POSTPONING = (Reason.ETCD_UNAVAILABLE, Reason.ETCD_DATA_LOST, Reason.NODES_DIFFER)
+_POSTPONING = (
+    Reason.ETCD_UNAVAILABLE,
+    Reason.ETCD_OVERLOADED,
+    Reason.ETCD_ERRORS,
+    Reason.ETCD_DATA_LOST,
+    Reason.NODES_DIFFER,
+)
 _OLD_DAEMON = "this node's daemon is still yrnode 0.1.0; restart yrnode to upgrade it"
 
 

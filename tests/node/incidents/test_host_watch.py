@@ -122,3 +122,11 @@ async def test_a_missing_npu_explains_a_failed_start_until_it_returns(host, befo
 async def test_the_numbers_of_a_container_explain_no_failed_start(host):
     host.fail_start()
     assert not await host.check(RENUMBERED, RENUMBERED)
+
+
+async def test_a_silent_tool_is_no_problem_after_a_good_start(host):
+    await host.check(GOOD)
+    host.fail_start()
+    assert await host.check(*[SILENT] * 6)
+    host.state.adopt_component(ComponentView(host.spec, ComponentState.READY, 0.0))
+    assert not await host.check(GOOD)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, field
 
 import aiohttp
@@ -170,6 +171,6 @@ async def test_a_new_instance_has_a_new_history(http: aiohttp.ClientSession, ser
     await check.probe()
     await check.probe(11.0)
     history = check.context.get_shared(RankContext).cache_history.ranks["rank/serve/0"]
-    assert history.count_window(60.0, check.clock.now) is not None
+    assert history.count_window(60.0, time.monotonic()) is not None
     await check.probe(11.0, "i2")
-    assert history.count_window(60.0, check.clock.now) is None
+    assert history.count_window(60.0, time.monotonic()) is None

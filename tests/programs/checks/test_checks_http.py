@@ -226,7 +226,12 @@ def test_an_invalid_certificate_is_unknown_and_refers_to_yrnode_check() -> None:
         (503, {"reason": "probe_timeout", "engine_ranks": [2, 5]}, "fail", "2, 5"),
         (503, {"reason": "engine_dead"}, "fail", "engine_dead"),
         (503, {"reason": "sleeping", "engine_ranks": [0]}, "unknown", "sleeping"),
-        (503, {"reason": "probe_failed", "error": "RuntimeError('507011')"}, "fail", "probe_failed"),
+        (
+            503,
+            {"reason": "probe_failed", "error": "RuntimeError('507011')"},
+            "fail",
+            "probe_failed (RuntimeError('507011'))",
+        ),
         (
             503,
             {"reason": "probe_failed", "error": "NPUWorker does not implement probe_forward"},
@@ -235,6 +240,8 @@ def test_an_invalid_certificate_is_unknown_and_refers_to_yrnode_check() -> None:
         ),
         (503, [], "unknown", "503"),
         (401, {}, "unknown", "401"),
+        (500, {"error": {"message": "no engine"}}, "unknown", "HTTP 500: no engine"),
+        (502, "bad gateway", "unknown", "HTTP 502: bad gateway"),
     ],
 )
 async def test_answers(

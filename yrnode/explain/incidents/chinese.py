@@ -51,6 +51,9 @@ WORDS_ZH = {
     "stopped": "已停止",
     "unknown": "未知",
     "etcd unreachable": "etcd 不可达",
+    "etcd is overloaded": "etcd 过载",
+    "etcd rejects requests": "etcd 拒绝请求",
+    "requests to etcd often fail": "对 etcd 的请求频繁失败",
     "no updates from etcd": "未收到 etcd 的更新",
 }
 

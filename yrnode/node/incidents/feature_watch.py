@@ -28,6 +28,7 @@ RECONNECT_S = 30.0
 class _WatchedRank:
     output: OutputReader
     features: dict[Feature, FeatureEvidence]
+    since: float
     dependencies: set[tuple[str, str, int]] = field(default_factory=set)
     excused_until: float = -math.inf
 
@@ -90,7 +91,9 @@ class FeatureWatch:
     def _count_hits(self, rank: ComponentView, feature: Feature) -> float:
         """vLLM has one counter for the tokens that any connector has supplied, to tests and to clients."""
         samples = self._history.ranks.get(rank.name)
-        hits = samples.latest.counts.external_hits if samples and samples.latest else 0.0
+        latest = samples.latest if samples else None
+        # An earlier sample may be of the previous instance.
+        hits = latest.counts.external_hits if latest and latest.at >= self._watched[rank.instance].since else 0.0
         if rank.spec.get_params("canary", PromptParams)["is_decode"]:
             # Its canary needs a transfer, which also shows without metrics.
             is_answered = rank.get_result("canary").shown_status is CheckStatus.OK
@@ -100,4 +103,4 @@ class FeatureWatch:
 
 def _begin_watch(rank: ComponentView) -> _WatchedRank:
     features = {feature: FeatureEvidence(feature) for feature in list_features(rank.spec.argv)}
-    return _WatchedRank(OutputReader(rank.spec.log_file, rank.instance), features)
+    return _WatchedRank(OutputReader(rank.spec.log_file, rank.instance), features, time.monotonic())

@@ -103,7 +103,7 @@ class HostWatch:
         if any(outage.ended_at is None for outage in state.mount_outages.values()):
             return
         is_first = not self._records
-        self._failing = _list_failing_revisions(state)
+        self._set_failing(_list_failing_revisions(state))
         self._records = {r: self._records.get(r, {}) for r in sorted(state.revisions.installed.values())}
         results = [await asyncio.to_thread(self._check_revision, revision) for revision in self._records]
         faults = [finding for found, _ in results for finding in found]
@@ -111,6 +111,13 @@ class HostWatch:
         self._changes = [] if is_first else [finding for _, found in results for finding in found]
         self._report_findings(faults, [finding for finding in self._changes if finding not in faults])
         self._due_at = time.monotonic() + (SHORT_PERIOD_S if is_first or self._failing else PERIOD_S)
+
+    def _set_failing(self, revisions: set[str]) -> None:
+        """When starts begin to fail or succeed again, a tool that had no answer is tried at once."""
+        for revision in revisions ^ self._failing:
+            for record in self._records.get(revision, {}).values():
+                record.skipped_runs = 0
+        self._failing = revisions
 
     def _check_revision(self, revision: str) -> tuple[list[Finding], list[Finding]]:
         """Return the findings that may explain a failed start, and the changes of the host. Runs in a thread."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
-from yrnode.model.check_result import CheckHistory, CheckResult, fail, unknown
+from yrnode.model.check_result import CheckHistory, CheckResult, CheckStatus, fail, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.node import background
 from yrnode.process.instance import Instance
@@ -61,11 +61,13 @@ class Prober:
         check = health_checks.create_check(self.instance.spec.kind, spec, self.context)
         guard = CpuStarvationGuard(check)
         task = f"run the check {spec.name} of {self.instance.spec.name}"
+        answers = f"get a good answer to the check {spec.name} of {self.instance.spec.name}"
         try:
             while not self._closed:
                 if self._may_run(spec):
                     with guard.measure_probe(spec.timeout_s):
                         result = await self._probe(check, spec)
+                    count_error_answers(answers, self.get_histories()[spec.name], result)
                     self.report(self.instance.id, spec.name, guard.adjust_result(result))
                     if "no_verdict" in result.measurements:
                         FAILURES.add(task, result.detail)
@@ -79,6 +81,7 @@ class Prober:
                 await (asyncio.sleep(spec.gate_period_s) if is_gate else wait_turn(spec.period_s, self.offset_s))
         finally:
             FAILURES.forget(task)
+            FAILURES.forget(answers)
             with contextlib.suppress(Exception):
                 await check.close()
 
@@ -113,3 +116,12 @@ class Prober:
         """End all checks."""
         self._closed = True
         await background.cancel_tasks(*(task for _, task in self._running.values()))
+
+
+def count_error_answers(subject: str, previous: CheckHistory, result: CheckResult) -> None:
+    """Count a server's errors that end before the check's threshold, because nothing else would show them."""
+    if result.status is not CheckStatus.OK:
+        return
+    if previous.passed and not previous.failing and "answered" in previous.last_result.measurements:
+        FAILURES.add(subject, previous.last_result.detail, previous.consecutive_failures)
+    FAILURES.end(subject)

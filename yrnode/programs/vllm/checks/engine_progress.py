@@ -21,7 +21,7 @@ from yrnode.programs.vllm.checks.per_engine import select_worst_result
 from yrnode.programs.vllm.checks.rank_check import RankCheck, RankContext
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client import cache_counters
-from yrnode.programs.vllm.client.completion import describe_error
+from yrnode.programs.vllm.client.completion import describe_response
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
     EngineReading,
@@ -145,7 +145,7 @@ class EngineProgressCheck(RankCheck):
         self._record_demand(activities, load, readings)
         if is_due:
             self._metrics_read_at = now
-            self._record_figures(subject, activities, page, now)
+            self._record_figures(subject, activities, page)
         if any(activity.client_errors >= CLIENT_ERRORS for activity in activities):
             self._errors_may_be_rejections = await may_be_before(http, url, REJECTIONS_COUNTED_SINCE)
         starved = [activity for activity in activities if _may_wait_for_full_rank(activity, now)]
@@ -165,7 +165,7 @@ class EngineProgressCheck(RankCheck):
         try:
             status, page = await run_with_timeout(request, WAIT_SHARE * LATE_READING_S)
             if status != 200:
-                raise ValueError(f"HTTP {status} {describe_error(decode_body(page))}".rstrip())
+                raise ValueError(describe_response(status, decode_body(page)))
             readings = parse_metrics_by_engine(page, self._ranks)
         except READ_ERRORS as e:
             self._record_missing_metrics(activities, describe_request_error(e))
@@ -244,9 +244,9 @@ class EngineProgressCheck(RankCheck):
             return ok(f"{requests}, some make progress", **facts)
         return ok(f"{requests}, making progress" if activity.client_requests else "idle")
 
-    def _record_figures(
-        self, subject: CheckSubject, activities: list[EngineActivity], page: bytes, now: float
-    ) -> None:
+    def _record_figures(self, subject: CheckSubject, activities: list[EngineActivity], page: bytes) -> None:
+        # Their readers use this clock, which does not stand still while the daemon is stalled.
+        now = time.monotonic()
         group = subject.component.rpartition("/")[0]
         names = [f"{group}/{rank}" for rank in self._ranks] or [subject.component]
         # These counters are only displayed and must not change the result.
@@ -259,7 +259,7 @@ class EngineProgressCheck(RankCheck):
             engines = zip(names, self._meters, activities, parse_latencies(page, self._ranks), strict=True)
             is_sent_twice = router is not None and router.sends_requests_twice
             for name, meter, activity, latencies in engines:
-                if sample := meter.measure(activity, latencies, time.monotonic(), is_sent_twice=is_sent_twice):
+                if sample := meter.measure(activity, latencies, now, is_sent_twice=is_sent_twice):
                     self.shared.traffic.add_sample(self.params["group"], name, sample)
 
     async def close(self) -> None:

@@ -9,10 +9,11 @@ import aiohttp
 
 from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, fail, not_tested, ok, unknown
-from yrnode.model.json_text import parse_json
+from yrnode.model.json_text import decode_body
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error, send_request
+from yrnode.programs.vllm.client.completion import describe_error, describe_response
 
 PATH = "/health_generate"
 SERVER_TIMEOUT_FACTOR = 0.8
@@ -39,13 +40,15 @@ class HealthGenerateCheck(Check):
 def _evaluate_answer(status: int, body: bytes) -> CheckResult:
     if status == 200:
         return ok(f"{PATH}: HTTP 200")
+    answer = decode_body(body)
     try:
-        answer = parse_json(body)
         reason = answer["reason"]
         ranks = ", ".join(map(str, answer.get("engine_ranks", ())))
-    except (ValueError, KeyError, TypeError):
-        return unknown(f"{PATH}: HTTP {status}")
+    except (KeyError, TypeError):
+        return unknown(f"{PATH}: {describe_response(status, answer)}")
     detail = shorten_text(f"{PATH}: {reason}{ranks and f' at engine {ranks}'}", 160)
+    if answer.get("error"):
+        detail += f" ({describe_error(answer)})"
     if b"does not implement" in body:
         return not_tested(f"the workers of this vLLM do not implement {PATH}")
     # An engine sleeps only on request.

@@ -15,7 +15,6 @@ import aiohttp
 
 from yrnode.model.check_params import ResumeParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, fail, not_tested, ok, unknown
-from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
@@ -27,7 +26,6 @@ from yrnode.timing import run_with_timeout
 TOKENS = 16
 """More than one step of speculative decoding has."""
 ATTEMPTS = 3
-MAX_ERROR_LENGTH = 160
 _AGENT_APIS = (marks.MESSAGES, marks.RESPONSES)
 
 
@@ -120,20 +118,25 @@ class ResumeCheck(PromptCheck):
     async def _cut_and_resume(self, subject: CheckSubject) -> CheckResult:
         """The rank itself compares the replayed events. The later ones may differ, as an NPU rounds differently."""
         text = completion.create_short_prompt().text
-        status, found = await self._request_marks(subject, text, b"")
+        status, body = await self._request_stream(subject, text, b"")
         if 400 <= status < 500 or status == 501:
-            return not_tested(f"it rejects the test stream (HTTP {status})")
+            return not_tested(f"it rejects the test stream ({self._describe_answer(status, body)})")
+        found = _find_marks(str(body))
         steps = _take_first_half(found)
         if marks.END not in found:
-            raise _NoProof(f"the test stream lacks its marks (HTTP {status})")
+            raise _NoProof(f"the test stream lacks its marks ({self._describe_answer(status, body)})")
         if not steps:
             return not_tested("the test stream has a single event")
-        status, found = await self._request_marks(subject, text, steps)
-        if marks.END not in found:
-            raise _NoProof(f"the test stream did not continue (HTTP {status})")
+        status, body = await self._request_stream(subject, text, steps)
+        if marks.END not in _find_marks(str(body)):
+            raise _NoProof(f"the test stream did not continue ({self._describe_answer(status, body)})")
         return ok("a cut test stream has continued")
 
-    async def _request_marks(self, subject: CheckSubject, text: str, steps: bytes) -> tuple[int, list[bytes]]:
+    def _describe_answer(self, status: int, body: Any) -> str:
+        """It is redacted here, because it may be saved as the reason for serving without resumption."""
+        return "HTTP 200" if status == 200 else self.context.redact(completion.describe_response(status, body))
+
+    async def _request_stream(self, subject: CheckSubject, text: str, steps: bytes) -> tuple[int, Any]:
         http = self.context.http
         prompt = completion.Prompt(text, {marks.ARGUMENTS: marks.create_ticket(steps)})
         if self.server.is_decode:
@@ -143,12 +146,7 @@ class ResumeCheck(PromptCheck):
             prompt = await handshake.prefill_prompt(http, prefill, self.spec.timeout_s / 4, prompt)
         prompt = completion.Prompt(text, {**prompt.fields, "stream": True, "ignore_eos": True})
         server = self.attach_owner(self.get_activity(subject))
-        status, body = await completion.request_completion(http, server, prompt, TOKENS)
-        if status >= 500 and status != 501:
-            words = shorten_text(self.context.redact(str(body)), MAX_ERROR_LENGTH)
-            outcome = "did not continue" if steps else "lacks its marks"
-            raise _NoProof(f"the test stream {outcome} (HTTP {status}): {words}")
-        return status, _find_marks(str(body))
+        return await completion.request_completion(http, server, prompt, TOKENS)
 
 
 def _build_prompt_fields(api: str) -> dict[str, Any]:

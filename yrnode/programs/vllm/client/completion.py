@@ -225,14 +225,14 @@ def evaluate_completion(
     if status == 400 and _NOT_FINITE in describe_error(body):
         return fail(f"{kind.name}: its values are not finite (HTTP 400: {describe_error(body)})", invalid_body=1)
     if status in (401, 403):
-        return _reject(f"canary not authorised (HTTP {status})")
+        return _reject(f"canary not authorised ({describe_response(status, body)})")
     if 400 <= status < 500 or status == 501:
         outcome = "not supported" if status in _OTHER_KIND else "rejected"
-        return _reject(f"canary {outcome} (HTTP {status}: {describe_error(body)})")
+        return _reject(f"canary {outcome} ({describe_response(status, body)})")
     if status == 503:
-        return fail(f"{kind.name}: HTTP {status}: {describe_error(body)}", unavailable=1)
+        return fail(f"{kind.name}: {describe_response(status, body)}", unavailable=1)
     if status != 200:
-        return fail(f"{kind.name}: HTTP {status}: {describe_error(body)}")
+        return fail(f"{kind.name}: {describe_response(status, body)}")
     try:
         lacks_usage = by_router and not body.get("usage")
         answer = {**body, "usage": {"completion_tokens": 1}} if lacks_usage else body
@@ -248,6 +248,11 @@ def evaluate_completion(
 def _reject(reason: str) -> CheckResult:
     """The server works, which is enough for a start, but the engine was not tested."""
     return unknown(f"{reason}: the server responds, but the engine was not tested", passes_gate=True, refused=1)
+
+
+def describe_response(status: int, body: Any) -> str:
+    """The status, and the words of the server if it has sent any."""
+    return f"HTTP {status}: {describe_error(body)}" if body else f"HTTP {status}"
 
 
 def describe_error(body: Any) -> str:

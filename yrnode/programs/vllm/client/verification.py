@@ -19,6 +19,7 @@ import aiohttp
 
 from yrnode.explain.status.cache_stats import CacheCounts, sum_counts
 from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.model.json_text import decode_body
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
@@ -107,7 +108,7 @@ class RankToVerify:
             return PromptResult(error=f"long prompt: {describe_request_error(e)}")
         error = UNAVAILABLE if status == 503 else ""
         if status >= 500 and not error:
-            error = f"long prompt: HTTP {status}: {completion.describe_error(body)}"
+            error = f"long prompt: {completion.describe_response(status, body)}"
         return PromptResult(status == 200, error, completion.count_prompt_tokens(body) or words)
 
 
@@ -306,8 +307,8 @@ def _describe(result: CheckResult) -> str:
 
 async def _check_rank(http: aiohttp.ClientSession, rank: RankToVerify) -> RankReport:
     try:
-        status, _ = await send_request(http, "GET", f"{rank.server.url}/health")
-        health = "ok" if status == 200 else f"HTTP {status}"
+        status, body = await send_request(http, "GET", f"{rank.server.url}/health")
+        health = "ok" if status == 200 else completion.describe_response(status, decode_body(body))
         if rank.server.is_decode and not rank.prefill_servers:
             result = UNTESTABLE
         else:
