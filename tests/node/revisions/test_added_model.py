@@ -6,7 +6,9 @@ import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.explain.availability.observation import observe_serving
+from yrnode.explain.incidents.headline import evaluate_headline
 from yrnode.explain.incidents.overview import build_overview
+from yrnode.explain.incidents.parts import Condition, HeadlinePart
 from yrnode.explain.incidents.routers import list_unrouted_nodes
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState
@@ -65,3 +67,16 @@ def test_the_same_holds_without_a_router(has_served, level):
     two = TwoRevisions(SMALL, {"router": None})
     start_small(two, Phase.STARTING, has_served=has_served)
     assert observe(two.create_snapshot())[1] == level
+
+
+@pytest.mark.parametrize("has_router", [True, False])
+@pytest.mark.parametrize(("old_model", "state"), [("small", "starting"), ("retired", "reduced")])
+def test_a_model_whose_only_group_is_swapped_has_an_outage(old_model, state, has_router):
+    before = {"groups.green": {"ranks": {"c": 1}, "model": old_model}} | ({} if has_router else {"router": None})
+    routed = {"router.groups": ["blue", "small"]} if has_router else {}
+    two = TwoRevisions(SMALL | {"groups.green": None} | routed, before)
+    two.state.set_rollout("router", RolloutState(two.new, good=two.old))
+    start_small(two, Phase.STARTING, has_served=False)
+    parts = dict.fromkeys(["blue", "router"] if has_router else ["blue"], HeadlinePart(Condition.READY))
+    headline = evaluate_headline(parts | {"small": HeadlinePart(Condition.STARTING)}, two.create_snapshot())
+    assert headline.state.value == state

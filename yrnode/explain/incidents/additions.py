@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from yrnode.explain.incidents.parts import Condition, HeadlinePart
 from yrnode.model.layout import ROUTER
 from yrnode.model.revision import get_number
@@ -14,6 +16,18 @@ def is_being_added(name: str, part: HeadlinePart, snapshot: Snapshot) -> bool:
     if part.condition is not Condition.STARTING or part.loss or name not in snapshot.group_layouts:
         return False
     return _is_new_group(name, snapshot) or _is_new_to_a_router(name, snapshot)
+
+
+def replaces_missing_group(name: str, working: Collection[str], snapshot: Snapshot) -> bool:
+    """Whether a group that no longer works has served its model, in the last revision that lacked it."""
+    rendered = snapshot.revisions.rendered
+    models = snapshot.group_layouts[name].served_names
+    for revision in sorted(rendered, key=get_number, reverse=True):
+        layouts = rendered[revision].layouts
+        groups = set(rendered[revision].router.groups or layouts)
+        if name not in groups:
+            return any(models & layouts[other].served_names for other in groups.difference(working))
+    return False
 
 
 def _is_new_group(name: str, snapshot: Snapshot) -> bool:

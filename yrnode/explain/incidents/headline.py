@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from yrnode.explain.incidents.additions import is_being_added
+from yrnode.explain.incidents.additions import is_being_added, replaces_missing_group
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Snapshot
@@ -64,7 +64,8 @@ def _list_required_parts(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) 
     working = [name for name in required if parts[name].condition in WORKING]
     if not working or not layout.can_answer_with(working):
         return required
-    return [name for name in required if not is_being_added(name, parts[name], snapshot)]
+    added = {name for name in required if is_being_added(name, parts[name], snapshot)}
+    return [name for name in required if name not in added or replaces_missing_group(name, working, snapshot)]
 
 
 def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> Headline:
