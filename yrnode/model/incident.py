@@ -106,6 +106,7 @@ class NodeHealth:
     lost_machines: tuple[IncidentSummary, ...] = ()
     """Only one node publishes them."""
     deadly_requests: tuple[DeadlyRequest, ...] = ()
+    shutting_down: bool = False
 
 
 @dataclass(frozen=True)

@@ -53,6 +53,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         revisions=build_revision_report(snapshot),
         deadly_requests=snapshot.deadly_requests,
         holds_router_address=snapshot.holds_router_address,
+        shutting_down=snapshot.shutting_down,
         unreachable_replicas=tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed),
     )
 

@@ -38,6 +38,8 @@ def test_the_records_survive_a_reboot_and_a_power_cut():
         boot(node, disk, REBOOT_S)
         print(node.cli("availability").stdout)
         assert read_availability(node)["not_serving"]["planned_s"] > REBOOT_S
+        outages = [i for i in read_availability(node)["intervals"] if i["state"] == "not-serving"]
+        assert "yrnode was shut down" in outages[0]["cause"]["text"]
         numbers = [event["seq"] for event in node.events()]
         assert numbers == list(range(1, len(numbers) + 1))
 

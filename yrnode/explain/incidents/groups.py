@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from yrnode.explain.incidents.parts import Condition, HeadlinePart, create_unknown_part, find_requested_stop
+from yrnode.explain.incidents.parts import (
+    Condition,
+    HeadlinePart,
+    create_shutdown_part,
+    create_unknown_part,
+    find_requested_stop,
+)
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import IncidentSummary, Problem
@@ -92,7 +98,7 @@ def _evaluate_phases(
         return _evaluate_faults(faults, snapshot)
     transient = set(phases.values()) - {Phase.READY.value, Condition.UNHEALTHY.value, Condition.UNKNOWN.value}
     if record.state is GroupState.STOPPING or transient:
-        return _evaluate_start(record, phases, snapshot)
+        return _evaluate_start(name, record, phases, snapshot)
     if lost:
         return HeadlinePart(Condition.UNREACHABLE, min(lost))
     return create_unknown_part(unknown[0], snapshot) if unknown else _evaluate_lost_ranks(name, record, snapshot)
@@ -113,19 +119,33 @@ def _evaluate_lost_ranks(name: str, record: GroupRecord, snapshot: Snapshot) -> 
     return HeadlinePart(Condition.READY, since, f"with {count - len(record.recovery.lost_ranks)} of {count} ranks")
 
 
-def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> HeadlinePart:
+def _evaluate_start(name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> HeadlinePart:
     """A group without an incident starts, or restarts on request."""
     since = snapshot.to_monotonic(record.began_at) if record.began_at else None
     reason = record.cause.reason
     is_incomplete = any(n in snapshot.absent_nodes or value == Phase.STOPPED.value for n, value in phases.items())
-    if reason is Reason.SHUTDOWN and (is_incomplete or snapshot.shutting_down):
-        return HeadlinePart(Condition.STOPPED, since, f"yrnode was shut down on {record.written_by}")
+    is_ending = snapshot.shutting_down or _is_writer_ending(name, record, snapshot)
+    if reason is Reason.SHUTDOWN and (is_incomplete or is_ending):
+        return create_shutdown_part(record.written_by, since)
+    if snapshot.shutting_down and snapshot.node_name in phases:
+        # The record still has the cause of the last start.
+        return create_shutdown_part(snapshot.node_name)
     if reason in (Reason.START, Reason.SHUTDOWN):
         return HeadlinePart(Condition.STARTING)
     if reason in (Reason.OPERATOR, Reason.COUPLED):
         return HeadlinePart(Condition.RESTARTING, since, record.cause.message)
     # The cause of an incident that is over does not explain this start.
     return HeadlinePart(Condition.RESTARTING)
+
+
+def _is_writer_ending(name: str, record: GroupRecord, snapshot: Snapshot) -> bool:
+    """Whether the other node that has written the record of a shutdown still stops its ranks."""
+    writer = snapshot.cluster.nodes.get(record.written_by)
+    report = snapshot.cluster.phase_reports(name).get(record.written_by)
+    if writer is None or report is None or record.written_by == snapshot.node_name:
+        return False
+    # Its record may arrive before its health.
+    return writer.health.shutting_down or report.generation < record.generation
 
 
 def evaluate_cache(name: str, snapshot: Snapshot, incident: IncidentSummary | None) -> HeadlinePart:

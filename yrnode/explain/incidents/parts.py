@@ -57,6 +57,10 @@ def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> 
     return None
 
 
+def create_shutdown_part(node: str, since: float | None = None) -> HeadlinePart:
+    return HeadlinePart(Condition.STOPPED, since, f"yrnode was shut down on {node}")
+
+
 def create_unknown_part(node: str, snapshot: Snapshot) -> HeadlinePart:
     if not snapshot.etcd_available:
         return HeadlinePart(Condition.UNKNOWN, snapshot.etcd_status_since, snapshot.etcd_error.message)

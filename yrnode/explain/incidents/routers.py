@@ -6,7 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from yrnode.explain.incidents.lost_machines import attribute_to_loss
-from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart, create_unknown_part, find_requested_stop
+from yrnode.explain.incidents.parts import (
+    WORKING,
+    Condition,
+    HeadlinePart,
+    create_shutdown_part,
+    create_unknown_part,
+    find_requested_stop,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import Phase
 from yrnode.model.incident import Affected, IncidentSummary, NodeHealth, Problem
@@ -95,6 +102,8 @@ def _evaluate_router(
     ready = [name for name in layout.groups if groups[name].condition is Condition.READY]
     if set(ready) <= set(health.routed_groups):
         return HeadlinePart(Condition.READY)
+    if health.shutting_down:
+        return create_shutdown_part(node)
     since = snapshot.unrouted_since.get(node, snapshot.now)
     is_late = snapshot.now - since >= ROUTER_START_S
     return HeadlinePart(Condition.UNHEALTHY, since) if is_late else HeadlinePart(Condition.STARTING)
