@@ -70,3 +70,5 @@ def test_a_command_line_that_was_accepted_before_needs_no_correction():
     assert advice["action_needed"]
     assert "vllm 1 -> 2" in advice["text"]
     assert "cluster file" not in advice["text"]
+    assert (advice["kind"], advice["commands"]) == ("configuration", ["yrnode apply", "yrnode rollout"])
+    assert "原来的 vLLM" in ChineseCardWriter()._describe_advice(advice)

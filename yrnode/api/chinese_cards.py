@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.cards import CardWriter
 from yrnode.explain.incidents import chinese, start_advice
+from yrnode.model.cause import Reason
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
@@ -63,6 +64,8 @@ class ChineseCardWriter(CardWriter):
         values = {name: chinese.PLACES_ZH.get(value, value) for name, value in advice["values"].items()}
         template = chinese.PATTERN_ADVICE_ZH.get(values.get("pattern", "")) or chinese.ADVICE_ZH[advice["kind"]]
         notes = values.get("notes", "").split()
+        if advice["kind"] == Reason.CONFIGURATION and "served" in notes:
+            template = start_advice.NO_LONGER_ACCEPTED[1]
         if error := KNOWN_ERRORS.get(values.get("error", "")):
             template = chinese.ERROR_ADVICE_ZH[values["error_form"]].replace("{advice}", template)
             values |= {"meaning": error.meaning[1], "cure": error.choose_cure("served" in notes)[1]}

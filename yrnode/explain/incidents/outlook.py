@@ -73,13 +73,14 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
     failure = _select_explaining_cause(last_attempt, incident.culprits[0])
     start = failure if last_attempt is None or failure.reason in START_FAILURES else last_attempt
     history = start_advice.find_history(target.name, start, record, snapshot) if record else None
-    if history is not None and cause.reason is Reason.CONFIGURATION:
-        # The same command line was accepted before, so the cluster file needs no correction.
-        cause = replace(cause, reason=Reason.RESTART_LIMIT)
     advice = create_advice(cause, snapshot, target.name)
+    is_no_longer_accepted = history is not None and cause.reason is Reason.CONFIGURATION
+    if is_no_longer_accepted:
+        advice = replace(advice, text=start_advice.NO_LONGER_ACCEPTED[0].format(**advice.values))
     if obstacle is not None and cause.reason is Reason.OPERATOR:
         advice = replace(advice, action_needed=True)
-    if record is not None and (obstacle is None or cause.reason in (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)):
+    is_repeated = cause.reason in (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)
+    if record is not None and (obstacle is None or is_repeated or is_no_longer_accepted):
         # An operator's restart and a rollout reset the count, and may have brought the cure. A record without the
         # incident has not counted it yet.
         is_counted = record.failures > 0 or record.incident is None

@@ -22,6 +22,11 @@ NOTES = {
     "recompiled": ("the try with an empty directory for compiled files has failed", "改用空编译目录的尝试也已失败。"),
 }
 """In English and Chinese. They follow the text of the advice."""
+NO_LONGER_ACCEPTED = (
+    "restore the vLLM of {node} and restart {target}, or roll out a revision that suits the present one",
+    "需要处理：请恢复 {node} 上原来的 vLLM 并重启 {target}，或上线适配当前 vLLM 的修订版本。",
+)
+"""The advice for a rejected command line with which the group has served."""
 
 
 def find_history(group: str, failure: Cause, record: GroupRecord, snapshot: Snapshot) -> StartHistory | None:
