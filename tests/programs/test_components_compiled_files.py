@@ -7,6 +7,7 @@ import json
 import mmap
 import os
 import subprocess
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.vllm.preflight.fast_recovery import check_compiled_files
 from yrnode.programs.vllm.spec import compiled_files
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables, keep_compile_dir, prepare_compile_dir
+from yrnode.setbacks import Setbacks
 
 ROOT, PREFIX = "VLLM_CACHE_ROOT", "PYTHONPYCACHEPREFIX"
 PACKAGES = "lib/python3.11/site-packages"
@@ -179,6 +181,30 @@ def test_an_unusable_directory_is_reported_and_not_used(
         (finding,) = check_compiled_files(context)
         assert problem in finding.message
         assert prepare_compile_dir(context.specs[-1]) == {}
+
+
+@pytest.mark.parametrize(("options", "problem", "is_used"), [("ro", "read-only", False), ("size=500m", "1 GB", True)])
+def test_a_try_that_the_directory_prevents_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, problem: str, is_used: bool
+) -> None:
+    monkeypatch.setattr(compiled_files, "DROPS", drops := Setbacks(600))
+    with tmpfs("2g") as volume:
+        rank = replace(create_rank(tmp_path), compile_dir=volume / "compiled")
+        shared = prepare_compile_dir(rank)
+        assert ROOT in shared
+        subprocess.run(["mount", "-o", f"remount,{options}", volume], check=True)
+        expected = shared if is_used else {}
+        assert (prepare_compile_dir(rank), drops.list_recent(time.monotonic())) == (expected, {})
+        assert prepare_compile_dir(rank, recompile=True) == expected
+        keep_compile_dir(rank)
+        assert choose_compile_variables(rank) == expected
+    (drop,) = drops.list_recent(time.monotonic()).values()
+    assert problem in str(drop.error)
+
+
+def test_a_rank_that_writes_no_bytecode_keeps_its_own_in_the_try(tmp_path: Path) -> None:
+    rank = replace(create_rank(tmp_path), env={PREFIX: "/bytecode", "PYTHONDONTWRITEBYTECODE": "1"})
+    assert prepare_compile_dir(rank, recompile=True).keys() & {ROOT, PREFIX} == {ROOT}
 
 
 def test_a_frozen_mount_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,6 +45,7 @@ VARIABLES = {
 KEPT_VERSIONS = 3
 MIN_FREE_BYTES = 1024**3
 TIMEOUT_S = 10.0
+_TRIES = "tries with an empty directory for compiled files"
 _PACKAGES = ("vllm", "vllm_ascend", "torch", "torch_npu")
 _SAMPLE_MODULES = ("vllm/v1/engine/core.py", "torch/__init__.py", "transformers/__init__.py")
 """Every start imports them."""
@@ -66,7 +67,7 @@ def prepare_compile_dir(spec: ComponentSpec, recompile: bool = False) -> dict[st
         return creating.result()
     log.warning("%s starts without %s and may compile again: %s", spec.name, KEY, problem)
     if recompile:
-        DROPS.add("tries with an empty directory for compiled files", f"{KEY}: {problem}")
+        DROPS.add(_TRIES, f"{KEY}: {problem}")
     return {}
 
 
@@ -120,9 +121,11 @@ def _list_variables(spec: ComponentSpec, directory: Path) -> dict[str, str]:
         own = _get_own_directories(spec, directory).find_present()
         # With the variable, Python ignores installed bytecode. Once used, the directory is complete.
         needs_bytecode = os.path.exists(directory / BYTECODE) or _lacks_bytecode(list_package_dirs(spec))
+    # A directory that Python never fills would slow every start.
+    writes_bytecode = "PYTHONDONTWRITEBYTECODE" not in spec.env
     variables = {}
     for part, names in VARIABLES.items():
-        is_needed = part != BYTECODE or needs_bytecode or names[0] in spec.env
+        is_needed = part != BYTECODE or (writes_bytecode and (needs_bytecode or names[0] in spec.env))
         is_chosen = own is None and any(name in spec.env for name in names)
         if is_needed and not is_chosen and names[0] not in spec.unset_env:
             variables[names[0]] = str((own or directory) / part)
@@ -135,6 +138,10 @@ def _list_variables(spec: ComponentSpec, directory: Path) -> dict[str, str]:
 def _create_directories(spec: ComponentSpec, top: Path, recompile: bool) -> dict[str, str]:
     directory = _choose_directory(spec, top)
     own = _get_own_directories(spec, directory)
+    # Compiling again needs as much space as a new version, and etcd may use the same disk.
+    if recompile and (problem := find_unusable(top, spec)):
+        DROPS.add(_TRIES, f"{KEY}: {problem}")
+        recompile = False
     make_passable(top)
     directory.parent.mkdir(0o700, exist_ok=True)
     if spec.account is not None:
