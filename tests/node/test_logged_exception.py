@@ -1,5 +1,7 @@
 """A worker logs an exception and stays alive, so its group hangs instead of exiting."""
 
+import json
+
 import pytest
 
 from tests.support.cluster import cluster
@@ -31,4 +33,6 @@ def test_the_group_restarts_once(nodes):
 def test_the_restart_does_not_wait_for_the_stall_limit(nodes):
     """The record of a group keeps a limit that has caused a restart."""
     assert stored(nodes["n0"], "serve")["longest_stall_s"] == 0
-    assert "a planted fault" in nodes["n0"].cli("incidents").stdout
+    culprit = json.loads(nodes["n0"].get("/incidents?name=serve/2")[1])["culprits"][0]
+    assert culprit["component"] == "rank/serve/1"
+    assert "a planted fault" in culprit["detail"]

@@ -14,6 +14,7 @@ from tests.policy.snapshots import DEATH, RANKS, serve, snapshot, view
 from tests.policy.snapshots import record as group_record
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView
@@ -172,6 +173,15 @@ def test_a_check_that_only_reports_proves_no_hang(observing: str) -> None:
 def test_an_engine_hangs(results: dict[str, Any], text: str | None) -> None:
     found = find(create(RANKS[0], **results))
     assert (found is None) if text is None else (found is not None and text in found)
+
+
+@pytest.mark.parametrize(("recoveries", "stalled_s", "hangs"), [(0, 90, True), (1, 90, False), (1, 180, True)])
+def test_an_exception_before_a_recovery_proves_no_hang(recoveries: int, stalled_s: int, hangs: bool) -> None:
+    rank = create(RANKS[0], engine=RAISED, canary=missed(2), progress=stalled(stalled_s))
+    s = snapshot(rank, create(RANKS[1]))
+    group = s.groups["serve"]
+    group = replace(group, record=replace(group.record, recovery=EngineRecovery(count=recoveries)))
+    assert bool(find_failure(rank, replace(s, groups={**s.groups, "serve": group}))) is hangs
 
 
 def test_ranks_without_cpu_time_hang_if_no_rank_of_the_group_uses_any() -> None:

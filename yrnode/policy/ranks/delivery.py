@@ -131,7 +131,7 @@ def _find_silence(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
     if "stalled_s" not in progress or not (missed or _is_untested(rank)):
         return None
     is_idle = missed >= MISSED_CANARIES and _is_group_idle(rank, snapshot)
-    is_proven = is_idle or _hangs_after_exception(rank)
+    is_proven = is_idle or _hangs_after_exception(rank, snapshot)
     if "queued" in progress and not is_proven:
         return None
     cause = _explain_silence(rank, test, is_idle, snapshot)
@@ -141,9 +141,13 @@ def _find_silence(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
     return Symptom(message, cause, progress["stalled_s"], limit_s, ("engine", "progress", "canary"))
 
 
-def _hangs_after_exception(rank: ComponentView) -> bool:
+def _hangs_after_exception(rank: ComponentView, snapshot: Snapshot) -> bool:
     """A step has failed and no work has followed, so the stall is neither a long prompt nor a compilation."""
     if "raised" not in rank.get_result("engine").measurements:
+        return False
+    group = snapshot.groups.get(rank.restart_unit)
+    if group is not None and group.record.recovery.count:
+        # A recovery inside the engines has handled an exception, and the step after it may be a long one.
         return False
     if _is_untested(rank):
         return _get_progress(rank)["stalled_s"] >= UNTESTED_FROZEN_S
@@ -154,7 +158,7 @@ def _explain_silence(rank: ComponentView, test: str, is_idle: bool, snapshot: Sn
     progress = _get_progress(rank)
     members = _list_group_members(rank, snapshot)
     stall = f"no progress for {progress['stalled_s']:.0f} s"
-    if _hangs_after_exception(rank):
+    if _hangs_after_exception(rank, snapshot):
         exception = rank.get_result("engine").detail
         raised = classify_rank_error(Cause(Reason.HUNG, f"{stall} after a worker's exception", exception, rank.name))
         return replace(raised, is_symptom=is_victim(raised.error))
