@@ -45,8 +45,8 @@ class OperatorCommand:
     verb: Name
     note: Text = ""
     seq: Count = 0
-    drained: tuple[Name, ...] = ()
-    """All targets that this command drains."""
+    id: Name = ""
+    """Equal in the requests for all its targets."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "note")

@@ -11,6 +11,7 @@ Example: `yrnode restart worker`, on a node whose ranks restart with their worke
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -127,7 +128,7 @@ def _stop_groups(
         targets = [request.target]
         # Only its own daemon can end the drain of a node.
         drained = [request.target] if drained and request.target not in node_state.absent_nodes else []
-    command = replace(command, drained=tuple(drained)) if command else None
+    command = replace(command, id=secrets.token_hex(4)) if command else None
     for name in targets:
         waits = name in drained and not is_stopped(name, request.snapshot)
         record_request(node_state, name, cause, run=waits, drain_s=drain_s if waits else 0.0, command=command)

@@ -247,13 +247,14 @@ class Draining:
         await background.cancel_tasks(self._task)
 
 
-def _list_joint_groups(request: OperatorRequest, stopping: Iterable[str]) -> tuple[str, ...]:
+def _list_joint_groups(request: OperatorRequest, stopping: Mapping[str, OperatorRequest]) -> tuple[str, ...]:
     """The groups of one command wait for each other, because a request may pass from one to the next.
 
     If the command is not known, as for a request of an earlier version, all stopping groups do.
     """
-    command = request.own_command
-    return tuple(name for name in stopping if command is None or name in command.drained)
+    own = request.own_command
+    commands = {name: other.own_command for name, other in stopping.items()}
+    return tuple(name for name, other in commands.items() if own is None or other is None or other.id == own.id)
 
 
 def _sum_counts(counts: Collection[int | None]) -> int | None:
