@@ -66,7 +66,7 @@ def run_import(tmp_path, monkeypatch, capsys):
 def test_a_server_in_a_container_gets_only_the_variables_of_the_container(run_import, command):
     found = run_import(f"export HOST_ONLY=1\nsource /usr/local/Ascend/host.sh\n{command}")
     assert (found.group["model"], found.group["port"], found.group["env"]) == ("/m", 81, {"A": "a"})
-    assert found.has_note("yrnode starts no container")
+    assert found.has_note("the container is not imported")
     assert not found.list_lines("unresolved")
 
 

@@ -106,7 +106,7 @@ def test_ordinary_surroundings_need_no_note(read: Read, text: str) -> None:
         (f"{SERVE} <file", 1, "no input"),
         (f"numactl -N 0 {SERVE}", 1, "numactl -N 0: the cluster file has no key"),
         (f"nohup taskset -c 0-3 {SERVE}", 1, "taskset -c 0-3: "),
-        (f"docker exec c bash -c '{SERVE}'", 1, "docker exec c: yrnode starts no container"),
+        (f"docker exec c bash -c '{SERVE}'", 1, "docker exec c: the container is not imported"),
         (f"export A=1\nsudo {SERVE}", 2, "sudo removes"),
         (f"ssh node1 {SERVE}", 1, "its node is not known"),
         (f"{SERVE} \\\n  # --a \\\n  --b 1", 3, "--b 1: bash runs this as a command"),

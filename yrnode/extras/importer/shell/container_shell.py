@@ -8,8 +8,8 @@ from yrnode.extras.importer.shell.context import RunContext
 from yrnode.extras.importer.shell.state import Doubt, Doubts, ShellState, ShellVariable
 
 _NO_CONTAINER = (
-    "yrnode starts no container, and the file has the paths, ports and NPUs as they are inside; "
-    "run yrnode in such a container, or change them"
+    "the container is not imported, and the file has the paths, ports and NPUs as they are inside; "
+    "write its image and mounts below deploy, or change the file for the host"
 )
 _NOT_READ = "this file is not read; write its variables into env, with VLLM_API_KEY if it has one"
 _NOT_STARTED = "this script does not start the container, so its own variables are not known; write them into env"
