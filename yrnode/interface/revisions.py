@@ -50,6 +50,7 @@ class TargetJson(TypedDict):
     withdrawn: Annotated[str, Doc("why its rollout was withdrawn")]
     failed_on: Annotated[str, Doc("a replica, or this target on another node, on which the same change has failed")]
     rejection: Annotated[str, Doc("why its rollout would be rejected now")]
+    rejected_by: Annotated[list[str], Doc("the nodes that its rollout needs, and that reject the revision")]
     fenced_nodes: Annotated[list[str], Doc("the fenced nodes that it needs; a rollout then goes on without it")]
 
 
@@ -89,7 +90,7 @@ class RevisionJson(TypedDict):
     applied_by: Annotated[str, Doc("the user and the node that applied it")]
     applied_at: Annotated[float, Doc("when, in seconds since 1970")]
     scripts_edited: Annotated[bool, Doc("a script of `env_from` was edited for it")]
-    changes: Annotated[list[ChangeJson] | None, Doc("the differences from the previous one in the list")]
+    changes: Annotated[list[ChangeJson] | None, Doc("the differences from the previous valid one in the list")]
     text: NotRequired[Annotated[str, Doc("the cluster file, redacted; not in the history")]]
     warnings: NotRequired[Annotated[list[str], Doc("its doubtful values, each with its line; not in the history")]]
 

@@ -80,7 +80,8 @@ class EtcdJson(TypedDict):
 
 
 class CheckJson(TypedDict):
-    status: Annotated[str, Doc("the last result", CheckStatus)]
+    status: Annotated[str, Doc("the last result; `unknown` also if nothing was tested", CheckStatus)]
+    is_awaited: Annotated[bool, Doc("it has neither succeeded yet, nor found that it cannot test")]
     detail: Annotated[str, Doc("what the check has seen")]
     age_s: Annotated[float | None, Doc("the time since its last run")]
     duration_s: Annotated[float | None, Doc("how long that took")]
@@ -89,6 +90,13 @@ class CheckJson(TypedDict):
     failure_periods: Annotated[int, Doc("how often it has begun to fail")]
     run_count: Annotated[int, Doc("all its runs")]
     unknown_count: Annotated[int, Doc("runs without a result")]
+
+
+class UnprovenJson(TypedDict):
+    feature: Annotated[str, Doc("what the cluster file asks for, such as `external cache`")]
+    error: Annotated[str, Doc("a recent error for it from the log, or empty")]
+    error_age_s: Annotated[float | None, Doc("the time since the last one")]
+    is_lasting: Annotated[bool, Doc("the errors began with the start, or have been repeated")]
 
 
 class ProgressJson(TypedDict):
@@ -129,6 +137,7 @@ class ComponentJson(ComponentSummaryJson):
     failures: Annotated[int, Doc("its failure count")]
     checks: Annotated[dict[str, CheckJson], Doc("its checks")]
     not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a part of it, otherwise empty")]
+    unproven: Annotated[list[UnprovenJson], Doc("the features of a rank that have not been seen to work")]
     group: Annotated[str | None, Doc("its group")]
     standby: Annotated[StandbyJson | None, Doc("the process that is prepared to replace it")]
     should_run: Annotated[bool, Doc("no operator has stopped it")]
@@ -173,12 +182,18 @@ class PeerJson(TypedDict):
     clock_offset_s: Annotated[float | None, Doc("how far its clock is from this node's")]
 
 
+class OperatorCommandJson(TypedDict):
+    verb: Annotated[str, Doc("`stop` or `drain`")]
+    note: Annotated[str, Doc("the text of its `--reason`")]
+
+
 class OperatorRequestJson(TypedDict):
     should_run: Annotated[bool, Doc("false after a stop")]
     paused: Annotated[bool, Doc("automatic starts, stops and restarts are suspended")]
     requested_by: Annotated[str, Doc("the user that made the request")]
     reason: Annotated[str, Doc("the reason given for it")]
     requested_at: Annotated[str, Doc("when it was made")]
+    command: Annotated[OperatorCommandJson | None, Doc("set if a stop or a drain of 0.4.0 or later has made it")]
 
 
 class BackendJson(TypedDict):
@@ -206,6 +221,7 @@ class DrainJson(TypedDict):
     deregistered: Annotated[bool, Doc("the router has removed the ranks")]
     unfinished_requests: Annotated[int | None, Doc("null if a rank does not report them")]
     detail: Annotated[str, Doc("why one of these two is not known")]
+    command: Annotated[OperatorCommandJson | None, Doc("set if a command of 0.4.0 or later drains the whole node")]
 
 
 class FailedTaskJson(TypedDict):
@@ -230,6 +246,7 @@ class StatusJson(ClusterStatusJson):
     at: Annotated[str, Doc("the time of this status")]
     ready: Annotated[bool, Doc("this node's components are ready, and its groups are served")]
     reasons: Annotated[list[str], Doc("why it is not ready")]
+    unready: Annotated[dict[str, str], Doc("`reasons` by component or group. The empty name is the node itself")]
     config: Annotated[ConfigJson, Doc("the current revision, and what runs it")]
     versions: Annotated[VersionsJson, Doc("which node runs which yrnode")]
     shutting_down: Annotated[bool, Doc("the daemon is ending")]

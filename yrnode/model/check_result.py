@@ -16,6 +16,7 @@ CheckName = Literal[
     "process", "processes", "progress", "quorum", "ring", "sleep",
 ]  # fmt: skip
 """The checks that a decision reads by name, so that mypy finds a misspelled one. No other check is listed here."""
+NOT_TESTED = "not tested, because "
 
 
 class CheckStatus(str, Enum):
@@ -47,6 +48,7 @@ class Measurements(TypedDict, total=False):
     asleep: float  # flag of `sleep`
     stopped_s: float  # `engine`: for how long one of its processes has been seen stopped
     no_cpu: float  # flag of `engine`: its processes use no CPU time, and it waits for no rank of another node
+    raised: float  # flag of `engine`: a worker has logged an exception, and no work was done since
     server_busy: float  # flag of `engine`: the API server computes
     works: float  # flag of `progress`: the engine has just done work
     clients_succeed: float  # flag of `progress`, `canary`: a request that this node did not send has just succeeded
@@ -75,7 +77,8 @@ class Measurements(TypedDict, total=False):
 @dataclass(frozen=True)
 class CheckResult:
     """`passes_gate`: an unknown result that completes a start, because the component answered and rejected only the
-    test request. `waited_s`: the time that the timeout limits, if that is not the duration of the probe."""
+    test request. `waited_s`: the time that the timeout limits, if that is not the duration of the probe.
+    `is_tested`: see `not_tested`."""
 
     status: CheckStatus
     detail: str
@@ -83,10 +86,16 @@ class CheckResult:
     measurements: Measurements = field(default_factory=Measurements)
     passes_gate: bool = False
     waited_s: float = field(default=0.0, compare=False)
+    is_tested: bool = True
 
     def __post_init__(self) -> None:
         # It may quote the output of another program.
         truncate_fields(self, "detail")
+
+    @property
+    def shown_status(self) -> CheckStatus:
+        """The status for operators, to whom "ok" means that a test has succeeded."""
+        return self.status if self.is_tested else CheckStatus.UNKNOWN
 
 
 def ok(detail: str, **measurements: Unpack[Measurements]) -> CheckResult:
@@ -99,6 +108,14 @@ def fail(detail: str, **measurements: Unpack[Measurements]) -> CheckResult:
 
 def unknown(detail: str, *, passes_gate: bool = False, **measurements: Unpack[Measurements]) -> CheckResult:
     return CheckResult(CheckStatus.UNKNOWN, detail, measurements=measurements, passes_gate=passes_gate)
+
+
+def not_tested(reason: str, **measurements: Unpack[Measurements]) -> CheckResult:
+    """Nothing has failed, and nothing was seen to work. It is shown as unknown.
+
+    Decisions take it as a pass, so it completes a start, ends an earlier failure and holds up no rollout.
+    """
+    return CheckResult(CheckStatus.OK, NOT_TESTED + reason, measurements=measurements, is_tested=False)
 
 
 def untestable(detail: str) -> CheckResult:

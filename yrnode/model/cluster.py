@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
+from yrnode.model.availability import Downtime
 from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
@@ -38,6 +39,20 @@ class RestartRequest(Extensible):
 
 
 @dataclass(frozen=True)
+class OperatorCommand:
+    """The command behind a request. `note`: the text of its `--reason`. `seq`: that of the request."""
+
+    verb: Name
+    note: Text = ""
+    seq: Count = 0
+    id: Name = ""
+    """Equal in the requests for all its targets."""
+
+    def __post_init__(self) -> None:
+        truncate_fields(self, "note")
+
+
+@dataclass(frozen=True)
 class OperatorRequest(Extensible):
     """What an operator requests for a target: a component, a group, a node, or `all`, which can only be paused.
 
@@ -55,6 +70,8 @@ class OperatorRequest(Extensible):
     mod_revision: int = field(default=0, compare=False)
     restart: RestartRequest | None = None
     rollout: RolloutRequest | None = None
+    command: OperatorCommand | None = None
+    """Only of a stop or a drain."""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "requested_by", "reason")
@@ -63,6 +80,11 @@ class OperatorRequest(Extensible):
     def stops_target(self) -> bool:
         """At once, or after a drain."""
         return not self.should_run or self.drain_s > 0
+
+    @property
+    def own_command(self) -> OperatorCommand | None:
+        """A node before 0.4.0 copies the command of the previous request, as it does with any unknown field."""
+        return self.command if self.command and self.command.seq == self.seq else None
 
 
 def is_later(seq: int, other: int) -> bool:
@@ -98,6 +120,7 @@ class NodeRegistration:
     ladder: LadderReport = field(default_factory=LadderReport)
     secret: Name = field(default="", repr=False)
     """With this credential the daemon administers the routers of other nodes."""
+    downtimes: tuple[Downtime, ...] = ()
 
     def __post_init__(self) -> None:
         facts = {truncate_text(name): truncate_text(value) for name, value in self.facts.items()}

@@ -7,11 +7,12 @@ from dataclasses import FrozenInstanceError, dataclass, field, fields
 from enum import Enum
 from functools import cached_property
 
-from yrnode.model.cause import Cause
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
 from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.etcd_member import EtcdSearch
+from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.incident import DeadlyRequest, FaultReport, Incident, IncidentSummary, NodeTime
 from yrnode.model.layout import GroupLayout, RouterLayout
@@ -27,11 +28,13 @@ from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import Backend, DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
+from yrnode.model.start_history import StartHistory
 from yrnode.model.traffic import RelayCounts
 from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 
 _NO_HISTORY = CheckHistory()
+ETCD_UNREACHABLE = Cause(Reason.ETCD_UNAVAILABLE, "etcd unreachable")
 
 
 @dataclass(frozen=True)
@@ -40,6 +43,20 @@ class Failure:
 
     at: float
     cause: Cause
+
+
+@dataclass(frozen=True)
+class NodeProblem:
+    """A problem that this node has found. Its cause has the words of the program or tool that has reported it."""
+
+    cause: Cause
+    since: float
+    """Monotonic seconds."""
+    blocks: tuple[str, ...] = ()
+    """The groups and components that cannot recover while it lasts."""
+    count: int = 0
+    failed_at: float = 0.0
+    """For a task of yrnode: its failures in a row, and the time of the last one."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +97,7 @@ class ComponentView:
     ready_at: float | None = None
     start_duration_s: float | None = None
     checks: Mapping[str, CheckHistory] = field(default_factory=dict)
+    features: Mapping[Feature, FeatureEvidence] = field(default_factory=dict)
     last_failure: Failure | None = None
     failure_count: int = 0
     restart_count: int = 0
@@ -273,18 +291,6 @@ class StartTimes:
     outdated: frozenset[str] = frozenset()
 
 
-@dataclass(frozen=True)
-class TaskFailure:
-    """A failure of one of yrnode's own background tasks.
-
-    `count`: consecutive failures. `at`: the last one, in monotonic seconds. `error`: one line.
-    """
-
-    count: int
-    at: float
-    error: str
-
-
 @dataclass
 class NodeView:
     """What a node knows about itself and the cluster. `NodeState` changes these fields, and `Snapshot` freezes them.
@@ -300,6 +306,8 @@ class NodeView:
     # EtcdMonitor
     etcd_available: bool = False
     etcd_status_since: float = 0.0
+    etcd_error: Cause = ETCD_UNREACHABLE
+    """What to show while this node cannot use etcd. Its detail is the last error of a request."""
     etcd_failure: Failure | None = None
     """The end of the last outage of etcd, or its last loss of data."""
     write_rejection: WriteRejection | None = None
@@ -370,8 +378,8 @@ class NodeView:
     # `record_node_check`
     node_checks: Mapping[str, CheckHistory] = field(default_factory=dict)
     """Checks of the host, such as free disk space."""
-    # `record_findings`
-    findings: Mapping[str, Mapping[str, Failure]] = field(default_factory=dict)
+    # `report_problems`
+    problems: Mapping[str, Mapping[str, NodeProblem]] = field(default_factory=dict)
     """By source and subject. Only shown."""
     # TrafficWatch
     requests_in_flight: tuple[tuple[float, Mapping[str, int]], ...] = ()
@@ -417,11 +425,11 @@ class NodeView:
     # ClockMonitor
     wall_offset_s: float = 0.0
     """The wall clock minus the monotonic clock."""
-    # BackgroundTasks, and StepErrors
-    failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
-    """yrnode's own background tasks that have failed and not recovered yet."""
     # StartTimeHistory; its `ranks`: StartTracker
     start_times: StartTimes = field(default_factory=StartTimes)
+    # GoodStarts
+    start_histories: Mapping[str, StartHistory] = field(default_factory=dict)
+    """By group, if it has served on this node with its present settings. Only shown."""
     # ReadAhead
     weights: Mapping[str, WeightStatus] = field(default_factory=dict)
     """By group. Only shown."""
@@ -443,6 +451,20 @@ class NodeView:
     """By node: since when its router has lacked a group that is ready."""
     repetitions: Mapping[str, Repetition] = field(default_factory=dict)
     """By incident, oldest first. Only shown."""
+
+    def find_problems(self, reason: Reason) -> dict[str, NodeProblem]:
+        """Return those of one kind, by subject."""
+        problems = (item for found in self.problems.values() for item in found.items())
+        return {subject: problem for subject, problem in problems if problem.cause.reason is reason}
+
+    @property
+    def failed_tasks(self) -> dict[str, NodeProblem]:
+        """yrnode's own tasks and steps that have failed and not recovered yet."""
+        return self.find_problems(Reason.INTERNAL_ERROR)
+
+    @property
+    def shown_rejection(self) -> WriteRejection | None:
+        return self.write_rejection or self.rejected_write
 
     def create_snapshot(self, now: float, jitter: float = 0.0) -> Snapshot:
         # Without the constructor, which checks every assignment: a reconcile takes several snapshots.
@@ -477,10 +499,6 @@ class Snapshot(NodeView, Moment):
     @property
     def is_fully_stopped(self) -> bool:
         return all(component.state is ComponentState.STOPPED for component in self.components.values())
-
-    @property
-    def shown_rejection(self) -> WriteRejection | None:
-        return self.write_rejection or self.rejected_write
 
     def to_node_time(self, monotonic: float) -> NodeTime:
         return NodeTime(self.node_name, min(max(0.0, round(monotonic + self.wall_offset_s, 3)), END - 1))

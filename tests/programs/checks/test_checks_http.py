@@ -61,6 +61,14 @@ async def test_only_status_200_passes(http: aiohttp.ClientSession, serve: Serve,
     assert str(status) in result.detail
 
 
+async def test_a_failure_has_the_words_of_the_server(http: aiohttp.ClientSession, serve: Serve) -> None:
+    async def respond(request: web.Request) -> web.Response:
+        return web.Response(status=503, text="the database\nis locked")
+
+    url = await serve(web.get("/health", respond)) + "/health"
+    assert (await get(http, url)).detail == f"{url}: HTTP 503 (the database is locked)"
+
+
 async def test_a_closed_port_fails(http: aiohttp.ClientSession) -> None:
     url = f"http://127.0.0.1:{free_port()}"
     for result in (await get(http, f"{url}/health"), await complete(http, url)):
@@ -218,10 +226,22 @@ def test_an_invalid_certificate_is_unknown_and_refers_to_yrnode_check() -> None:
         (503, {"reason": "probe_timeout", "engine_ranks": [2, 5]}, "fail", "2, 5"),
         (503, {"reason": "engine_dead"}, "fail", "engine_dead"),
         (503, {"reason": "sleeping", "engine_ranks": [0]}, "unknown", "sleeping"),
-        (503, {"reason": "probe_failed", "error": "RuntimeError('507011')"}, "fail", "probe_failed"),
-        (503, {"reason": "probe_failed", "error": "NPUWorker does not implement probe_forward"}, "ok", "not used"),
+        (
+            503,
+            {"reason": "probe_failed", "error": "RuntimeError('507011')"},
+            "fail",
+            "probe_failed (RuntimeError('507011'))",
+        ),
+        (
+            503,
+            {"reason": "probe_failed", "error": "NPUWorker does not implement probe_forward"},
+            "ok",
+            "not tested, because",
+        ),
         (503, [], "unknown", "503"),
         (401, {}, "unknown", "401"),
+        (500, {"error": {"message": "no engine"}}, "unknown", "HTTP 500: no engine"),
+        (502, "bad gateway", "unknown", "HTTP 502: bad gateway"),
     ],
 )
 async def test_answers(

@@ -123,6 +123,18 @@ ADVICE = {
         "如长时间未恢复，请检查运行 etcd 的 {etcd} 及网络。",
         "YrnodeEtcdUnavailable",
     ),
+    Reason.ETCD_OVERLOADED: _watch(
+        "etcd 过载",
+        "reduce the load on etcd, or give it a faster disk on {etcd}; restarts may be delayed",
+        "如持续如此，请降低 etcd 的负载，或在 {etcd} 上为其换用更快的磁盘；重启可能因此延迟。",
+        "YrnodeEtcdUnavailable",
+    ),
+    Reason.ETCD_ERRORS: _watch(
+        "etcd 请求失败",
+        "look for this error in the log of etcd on {etcd}; restarts may be delayed",
+        "如持续如此，请在 {etcd} 上的 etcd 日志中排查该错误；重启可能因此延迟。",
+        "YrnodeEtcdUnavailable",
+    ),
     Reason.CHECK_WARNING: _watch(
         "检查告警",
         "read the log on {node}; this check alone restarts nothing",
@@ -160,6 +172,14 @@ ADVICE = {
     Reason.LOGGED_ERROR: _watch(
         "日志报错", "read the log on {node}", "如持续如此，请在 {node} 上查看日志。", "A rank cannot start", _LOGS
     ),
+    Reason.FEATURE_FAILS: _act(
+        "功能未生效",
+        "read the errors on {node}, remove their cause, and test again; yrnode restarts nothing for this",
+        "需要处理：请在 {node} 上查看报错，排除原因后重新测试；yrnode 不会因此重启任何组件。",
+        "YrnodeCheckFails",
+        _LOGS,
+        "yrnode verify",
+    ),
     Reason.SLOW_REPLICA: _watch(
         "副本过慢",
         "compare the NPUs, CPUs and flags of {target} with those of its replicas; nothing restarts",
@@ -184,6 +204,13 @@ ADVICE = {
         "如持续如此，请向客户端获取该请求，并连同 rank 日志反馈给 vLLM。",
         "A request crashes the engine",
         "yrnode incidents",
+    ),
+    Reason.ROUTER_BUSY: _act(
+        "路由无法重新加入 rank",
+        "restart the router on {node}, which cuts its requests; with router.relay, yrnode does that and holds them",
+        "需要处理：请重启 {node} 上的路由（会中断其请求）；配置 router.relay 后，yrnode 会自动重启并暂存请求。",
+        "YrnodeReduced",
+        "yrnode restart router",
     ),
     Reason.FOREIGN_BACKEND: _act(
         "未知的后端",

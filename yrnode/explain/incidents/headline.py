@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
+from yrnode.explain.incidents.additions import is_being_added, replaces_missing_group
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Snapshot
@@ -56,10 +57,21 @@ def list_required_groups(groups: Mapping[str, HeadlinePart], layout: RouterLayou
     return tuple(required)
 
 
-def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> Headline:
-    """`parts`: the serving groups and the router. Without a router, every group is required."""
+def _list_required_parts(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> list[str]:
+    """Without a router, every group is required. While one model serves, another that is being added is not."""
     layout = snapshot.router_layout
-    required = (*list_required_groups(parts, layout), ROUTER) if layout.nodes else tuple(parts)
+    required = [*list_required_groups(parts, layout), ROUTER] if layout.nodes else list(parts)
+    working = [name for name in required if parts[name].condition in WORKING]
+    if not working or not layout.can_answer_with(working):
+        return required
+    added = {name for name in required if is_being_added(name, parts[name], snapshot)}
+    return [name for name in required if name not in added or replaces_missing_group(name, working, snapshot)]
+
+
+def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> Headline:
+    """`parts`: the serving groups and the router."""
+    layout = snapshot.router_layout
+    required = _list_required_parts(parts, snapshot)
     for state, conditions in _STATES.items():
         if found := {name: parts[name] for name in required if parts[name].condition in conditions}:
             is_outage = state in (ServingState.NOT_SERVING, ServingState.STOPPED)
@@ -98,10 +110,15 @@ def describe_headline(headline: Headline, now: float | None = None) -> str:
 
 def describe_parts(headline: Headline) -> str:
     """Example: "green is draining (kernel update)"."""
-    parts = ", ".join(f"{name} is {part.condition.value}" for name, part in headline.parts.items())
-    parts = parts.replace("is failed", "has failed").replace(f"{ROUTER} is {Condition.UNANSWERED.value}", FAILURE)
+    parts = ", ".join(_describe_part(name, part.condition) for name, part in headline.parts.items())
     detail = _join_details(headline)
     return f"{parts} ({detail})" if detail else parts
+
+
+def _describe_part(name: str, condition: Condition) -> str:
+    if name == ROUTER and condition is Condition.UNANSWERED:
+        return FAILURE
+    return f"{name} has failed" if condition is Condition.FAILED else f"{name} is {condition.value}"
 
 
 def _join_details(headline: Headline) -> str:

@@ -40,6 +40,8 @@ class HeadlinePart:
     since: float | None = None
     detail: str = ""
     loss: Incident | None = None
+    is_unrouted: bool = False
+    """The group is ready, but the router lacks it."""
 
 
 def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> HeadlinePart | None:
@@ -55,9 +57,13 @@ def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> 
     return None
 
 
+def create_shutdown_part(node: str, since: float | None = None) -> HeadlinePart:
+    return HeadlinePart(Condition.STOPPED, since, f"yrnode was shut down on {node}")
+
+
 def create_unknown_part(node: str, snapshot: Snapshot) -> HeadlinePart:
     if not snapshot.etcd_available:
-        return HeadlinePart(Condition.UNKNOWN, snapshot.etcd_status_since, "etcd unreachable")
+        return HeadlinePart(Condition.UNKNOWN, snapshot.etcd_status_since, snapshot.etcd_error.message)
     if not snapshot.cluster_synced or not node:
         return HeadlinePart(Condition.UNKNOWN, None, "no updates from etcd")
     absence = snapshot.absent_nodes.get(node)

@@ -6,7 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from yrnode.explain.incidents.lost_machines import attribute_to_loss
-from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart, create_unknown_part, find_requested_stop
+from yrnode.explain.incidents.parts import (
+    WORKING,
+    Condition,
+    HeadlinePart,
+    create_shutdown_part,
+    create_unknown_part,
+    find_requested_stop,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import Phase
 from yrnode.model.incident import Affected, IncidentSummary, NodeHealth, Problem
@@ -20,7 +27,6 @@ from yrnode.policy.routing.route import find_service_failure
 
 ROUTER_START_S = 20.0
 """A router starts and receives its backends within this time."""
-NOT_IN_ROUTER = "not in the router"
 _RANKS = {
     Condition.READY: 0,
     Condition.UNKNOWN: 1,
@@ -96,6 +102,8 @@ def _evaluate_router(
     ready = [name for name in layout.groups if groups[name].condition is Condition.READY]
     if set(ready) <= set(health.routed_groups):
         return HeadlinePart(Condition.READY)
+    if health.shutting_down:
+        return create_shutdown_part(node)
     since = snapshot.unrouted_since.get(node, snapshot.now)
     is_late = snapshot.now - since >= ROUTER_START_S
     return HeadlinePart(Condition.UNHEALTHY, since) if is_late else HeadlinePart(Condition.STARTING)
@@ -149,7 +157,10 @@ def _find_unrouted_replicas(
     conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
     unrouted = (name for name in ready if name not in routed)
     return {
-        name: HeadlinePart(conditions.get(name, router.condition), router.since, NOT_IN_ROUTER) for name in unrouted
+        name: HeadlinePart(
+            conditions.get(name, router.condition), router.since, "not in the router", is_unrouted=True
+        )
+        for name in unrouted
     }
 
 
@@ -157,12 +168,19 @@ def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
     """Those whose router lacks a ready group although enough are ready. Until then, it may wait with its start."""
     layout = snapshot.router_layout
     present = routers.list_present_routers(snapshot).items()
-    lacking = {node: set(layout.groups) - set(found.health.routed_groups or ()) for node, found in present}
+    lacking = {node: _list_lacking_groups(found.health, snapshot) for node, found in present}
     if not any(lacking.values()):
         return []
     ready = {name for name in layout.groups if _is_ready_for_requests(name, snapshot)}
     runs = {node for node, found in present if routers.should_run(found)}
     return [node for node in lacking if node in runs and ready & lacking[node] and layout.can_answer_with(ready)]
+
+
+def _list_lacking_groups(health: NodeHealth, snapshot: Snapshot) -> set[str]:
+    """During a rollout the routers differ, and each needs only the groups of its own revision."""
+    reported = health.revisions.components.get(ROUTER)
+    own = snapshot.revisions.get_router_layout(reported.rollout.revision) if reported else None
+    return set((own or snapshot.router_layout).groups) - set(health.routed_groups or ())
 
 
 def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
@@ -180,11 +198,13 @@ def _find_routing_problem(
     node: str, router: HeadlinePart, unrouted_replicas: Sequence[str], snapshot: Snapshot, problems: Sequence[Problem]
 ) -> Problem | None:
     """Return a problem for a router that does not work, unless another one explains that."""
-    is_explained = any(routers.is_about_router(p) and p.cause.node in ("", node) for p in problems)
+    own = (problem for problem in problems if problem.cause.node in ("", node))
+    is_explained = any(routers.is_about_router(p) or p.cause.reason is Reason.ROUTER_BUSY for p in own)
     if router.condition is not Condition.UNHEALTHY or is_explained:
         return None
     target = ", ".join(unrouted_replicas) or "the ready ranks"
-    cause = Cause(Reason.NOT_ROUTED, f"passes no requests to {target}", "", ROUTER, node)
+    error = snapshot.router.error if snapshot.router and node == snapshot.node_name else ""
+    cause = Cause(Reason.NOT_ROUTED, f"passes no requests to {target}", error, ROUTER, node)
     return Problem(cause, snapshot.to_node_time(router.since or snapshot.now))
 
 

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from yrnode.compat.deprecated.messages import read_command
 from yrnode.extras.deploy.health import list_fenced_nodes
 from yrnode.extras.deploy.replacement_plan import RoleHealth
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
@@ -15,10 +16,10 @@ from yrnode.policy.ranks.wrong_answers import ANSWERS_CHECK
 from yrnode.policy.revisions.trial import MAX_FAILURES
 
 if TYPE_CHECKING:
-    from yrnode.interface.status import StatusJson
+    from yrnode.interface.status import CheckJson, StatusJson
 
-DRAIN_REASON = "yrnode deploy replaces the container"
-"""By this reason, a later run knows which nodes it has to start again."""
+REQUEST_MARK = "deploy-replaces-container"
+"""The note of its requests, by which a later run finds the nodes to start again. It is stored, so it stays."""
 BLOCKED_AFTER_S = 300.0
 ROUTER_PARTS = (ROUTER, RELAY, KEEPALIVED)
 _COUNTED = {reason.value for reason in COUNTED_REASONS}
@@ -74,15 +75,16 @@ def _is_routed(group: str, status: StatusJson) -> bool:
 
 def list_stopped_by_operator(status: StatusJson) -> set[str]:
     requests = status["operator_requests"].items()
-    return {name for name, each in requests if not each["should_run"] and not each["reason"].endswith(DRAIN_REASON)}
+    return {name for name, each in requests if not each["should_run"] and not _has_mark(name, status)}
 
 
 def is_drained_by_deploy(status: StatusJson) -> bool:
-    if request := status["operator_requests"].get(status["node"]):
-        return request["reason"].endswith(DRAIN_REASON)
-    # A request is listed only after the end of its drain.
-    parts = status["service"]["parts"].values()
-    return bool(status["drain"]) and any(part["detail"].endswith(DRAIN_REASON) for part in parts)
+    return _has_mark(status["node"], status)
+
+
+def _has_mark(target: str, status: StatusJson) -> bool:
+    command = read_command(target, status)
+    return command is not None and command["note"] == REQUEST_MARK
 
 
 def list_awaited(status: StatusJson, groups: Collection[str], ignored: Collection[str]) -> Iterator[str]:
@@ -93,11 +95,16 @@ def list_awaited(status: StatusJson, groups: Collection[str], ignored: Collectio
         answers = component["checks"].get(ANSWERS_CHECK)
         if component["state"] != "ready":
             yield f"{name} is {component['state']} ({component['reason']})"
-        elif answers and answers["status"] != "ok":
+        elif answers and _is_awaited(answers):
             yield f"{name} has not passed the check of its answers"
     for name, group in status["cluster_groups"].items():
         if name in groups and group["state"] != "ready":
             yield f"{name} is {group['state']}"
+
+
+def _is_awaited(check: CheckJson) -> bool:
+    """A test that is off or impossible is not awaited. A daemon before 0.4.0 reports only the status."""
+    return check["status"] == "fail" or check.get("is_awaited", check["status"] != "ok")
 
 
 def list_failures(status: StatusJson, groups: Collection[str], ignored: Collection[str]) -> Iterator[str]:

@@ -21,10 +21,11 @@ from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
 from yrnode.config.programs import name_etcdctl
+from yrnode.model import feature
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
-from yrnode.node import background, traffic_watch
-from yrnode.node.availability.recorder import AVAILABILITY_FILE, SYNC_PERIOD_S, AvailabilityRecorder
+from yrnode.node import background, detectors, traffic_watch
+from yrnode.node.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
 from yrnode.node.coordination.address_monitor import start_address_checks
@@ -39,8 +40,8 @@ from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.findings import record_foreign_backends, record_setbacks, record_withheld_restarts
-from yrnode.node.incidents import host_faults, host_watch
+from yrnode.node.incidents import host_watch
+from yrnode.node.incidents.feature_watch import FeatureWatch
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
 from yrnode.node.incidents.start_errors import read_start_errors
@@ -49,6 +50,7 @@ from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.persisted_state import PersistedState
+from yrnode.node.ranks.good_starts import GoodStarts
 from yrnode.node.ranks.read_ahead import ReadAhead
 from yrnode.node.ranks.standbys import Standbys
 from yrnode.node.ranks.start_tracker import StartTracker
@@ -99,7 +101,6 @@ from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
 ETCD_TIMEOUT_S = 2.0
-WITHHELD_PERIOD_S = 1.0
 FILES_PERIOD_S = 5.0
 FILES_OFFSET_S = DAEMON_OFFSET_S + 0.25
 """Between the turns of the checks, when the event loop is idle."""
@@ -186,6 +187,8 @@ def build_node(
     restore_node(state, node.persisted_state, runners, events)
     follow_revisions(state, time.monotonic())
     runners.follow_components()
+    feature_watch = FeatureWatch(state, metrics.cache_history)
+    node.add_tasks(background.start_periodic_task("features", feature_watch.read_ranks, feature.READ_PERIOD_S))
     _start_host_checks(node, revisions.validator, groups.registrar)
 
     supervisor = Supervisor(
@@ -198,8 +201,9 @@ def build_node(
         runners,
         routing,
         starts=node.add_part(StartTracker(state, node.directories.state_dir)),
+        good_starts=node.add_part(GoodStarts(state, node.directories.state_dir)),
         incidents=IncidentTracker(state, events),
-        recorder=_start_recorder(node),
+        recorder=_start_recorder(node, groups.registrar),
         engines=node.add_part(EngineMonitors(state, node.get_running_cluster, checks)),
         errors=step_errors,
     )
@@ -219,6 +223,7 @@ def _open_node(cluster: Cluster, library: RevisionLibrary, stack: AsyncExitStack
     directories = layout.get_node_directories(cluster, state.node_name)
     persisted_state = PersistedState(directories.state_dir)
     events = EventLog(directories.state_dir / "events.jsonl", redact=state.redact)
+    stack.callback(events.close)
     keys = ClusterKeys(cluster.cluster)
     credentials = load_credentials(cluster)
     store = connect(cluster, timeout_s=ETCD_TIMEOUT_S, credentials=credentials)
@@ -392,16 +397,14 @@ def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: Etc
     node.add_part(ReadAhead(node.state))
     start_times = StartTimeHistory(node.directories.state_dir / START_TIMES_FILE)
     start_file_task = partial(background.start_periodic_task, period_s=FILES_PERIOD_S, offset_s=FILES_OFFSET_S)
-    record_withheld = partial(record_withheld_restarts, node.state, node.events)
+    run_detectors = partial(detectors.run_detectors, node.state, node.events)
     # Separate tasks, so that instances are still recorded while the mount of the logs does not answer.
     node.add_tasks(
         start_file_task("logs", partial(limit_logs, node.state, runners, node.events, directory_monitor.disk_growth)),
         start_file_task("start times", partial(start_times.publish_times, node.state)),
         start_file_task("instance records", runners.save_records),
         start_file_task("start errors", partial(read_start_errors, node.state, node.events, runners)),
-        start_file_task("setbacks", partial(record_setbacks, node.state, node.events)),
-        start_file_task("foreign backends", partial(record_foreign_backends, node.state, node.events)),
-        background.start_periodic_task("withheld restarts", record_withheld, WITHHELD_PERIOD_S),
+        background.start_periodic_task("problems", run_detectors, detectors.PERIOD_S),
         start_file_task("instances", runners.maintain_instances),
         background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),
     )
@@ -414,28 +417,28 @@ def _start_system_details(node: _Node) -> None:
     node.add_tasks(
         background.start_periodic_task("system counters", details.sample, SAMPLE_PERIOD_S),
         background.start_task("system findings", details.report_findings),
-        background.start_task("resources", partial(monitor_resources, node.state, node.events, control_group)),
+        background.start_task("resources", partial(monitor_resources, node.state, control_group)),
     )
 
 
 def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: NodeRegistrar) -> None:
     if needs_address_check(node.cluster, node.state.node_name):
         node.add_tasks(start_address_checks(node.cluster, node.store, node.state, node.events))
-    check_host = partial(host_faults.check_host, node.state, node.events, validator.create_context)
-    watch_host = partial(host_watch.watch_host, node.state, node.events, validator.create_context)
+    watch = host_watch.HostWatch(node.state, node.events, validator.create_context)
     node.add_tasks(
-        background.start_periodic_task("host faults", check_host, host_faults.PERIOD_S),
-        background.start_task("host watch", watch_host),
+        background.start_periodic_task(
+            "host watch", watch.check_host, host_watch.POLL_PERIOD_S, is_needed=watch.is_due
+        )
     )
     revisions = node.state.revisions
     if revisions.check.revision and (context := validator.create_context(revisions.current)):
         _publish_facts(registrar, context)
 
 
-def _start_recorder(node: _Node) -> AvailabilityRecorder:
+def _start_recorder(node: _Node, registrar: NodeRegistrar) -> AvailabilityRecorder:
     history = HistoryStore(node.store, node.keys.availability)
     recorder = node.add_part(
-        AvailabilityRecorder(node.state, history, node.directories.state_dir / AVAILABILITY_FILE)
+        AvailabilityRecorder(node.state, history, node.directories.state_dir, registrar.publish_downtimes)
     )
     node.add_tasks(background.start_periodic_task("availability", recorder.synchronize, SYNC_PERIOD_S))
     return recorder

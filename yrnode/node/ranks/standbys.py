@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from yrnode import threads
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.feature import Feature, FeatureEvidence
+from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
 from yrnode.model.units import MB
@@ -24,12 +25,14 @@ from yrnode.process.launch import HandOver, InstanceOwner, LaunchError
 from yrnode.process.standby import Standby
 from yrnode.programs.datasystem.worker_memory import read_budget
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
-from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
+from yrnode.programs.vllm.logs.engine_errors import find_last_exception
+from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python
 
 log = logging.getLogger("yrnode.node")
 
 PERIOD_S = 1.0
+TRACEBACK_LINES = 50
 
 
 class Standbys:
@@ -70,9 +73,21 @@ class Standbys:
                 snapshot = self._node_state.create_snapshot(time.monotonic())
                 status = await asyncio.to_thread(self._update_standby, rank, snapshot)
                 self._set_status(rank, status if self._standbys[rank].record else None)
+                if rank in snapshot.components:
+                    self._record_evidence(snapshot.components[rank], status)
                 if status is None and rank not in self._node_state.components:
                     del self._standbys[rank]
                     self._attempted.pop(rank, None)
+
+    def _record_evidence(self, rank: ComponentView, status: StandbyStatus | None) -> None:
+        """An exception before the standby was ready lasts, because it is not started again."""
+        standby = self._standbys[rank.name]
+        works = status is not None and status.state is StandbyState.WAITING
+        evidence = FeatureEvidence(Feature.STANDBY, works=works)
+        if rank.spec.standby and (exception := find_last_exception(standby.failed_output[-TRACEBACK_LINES:])):
+            error = self._node_state.redact(f"{exception}; see {standby.log_file}")
+            evidence = replace(evidence, error=error, last_at=rank.ready_at or 0.0, is_lasting=True)
+        self._node_state.record_features(rank.name, rank.instance, {Feature.STANDBY: evidence})
 
     def _update_standby(self, rank: str, snapshot: Snapshot) -> StandbyStatus | None:
         standby = self._standbys[rank]
@@ -93,7 +108,7 @@ class Standbys:
         if not snapshot.cluster_synced or self._attempted.get(rank) == attempt:
             return
         self._attempted[rank] = attempt
-        spec = replace(spec, env={**prepare_compile_dir(spec), **spec.env})
+        spec = replace(spec, env={**spec.env, **choose_compile_variables(spec)})
         if change := standby.describe_change(spec):
             standby.end_process(change)
         if standby.record is None and (problem := _start_standby(standby, spec, snapshot)):

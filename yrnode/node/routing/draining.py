@@ -20,6 +20,7 @@ from yrnode.explain.availability.present_roles import list_single_points
 from yrnode.explain.availability.single_points import describe_drain
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import OperatorCommand, OperatorRequest
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
@@ -116,7 +117,8 @@ class Draining:
         }
         if not dry_run and has_effect:
             cause, origin = operator_requests.create_causes(self._node_state, "drain", requester, reason)
-            operator_requests.record_request(self._node_state, target, cause, drain_s=timeout_s)
+            command = OperatorCommand("drain", state.redact(reason))
+            operator_requests.record_request(self._node_state, target, cause, drain_s=timeout_s, command=command)
             self._events.emit(target, EventType.OPERATOR_DRAIN, origin)
             answer["save_error"] = await self._groups.confirm_requests_saved()
         return answer
@@ -137,9 +139,8 @@ class Draining:
         requests = snapshot.operator_requests
         stopping = find_draining_targets(self._access.cluster.groups, requests)
         return [
-            # Groups that stop together wait for each other, because a request may pass from one to the next.
             *(
-                Drain(name, r.seq, tuple(n for n in stopping if stopping[n].reason == r.reason), r.drain_s, r.reason)
+                Drain(name, r.seq, _list_joint_groups(r, stopping), r.drain_s, r.reason)
                 for name, r in stopping.items()
                 if name in snapshot.groups
                 and choose_draining_node(snapshot.groups[name], r.requested_by, snapshot) == node
@@ -238,11 +239,22 @@ class Draining:
         if drain.restarts:
             self._node_state.request_group_restart(drain.target, cause)
             return
-        operator_requests.apply_request(self._node_state, "stop", drain.target, cause)
+        command = self._node_state.operator_requests[drain.target].own_command
+        operator_requests.apply_request(self._node_state, "stop", drain.target, cause, command=command)
         self._groups.save_requests()
 
     async def close(self) -> None:
         await background.cancel_tasks(self._task)
+
+
+def _list_joint_groups(request: OperatorRequest, stopping: Mapping[str, OperatorRequest]) -> tuple[str, ...]:
+    """The groups of one command wait for each other, because a request may pass from one to the next.
+
+    If the command is not known, as for a request of an earlier version, all stopping groups do.
+    """
+    own = request.own_command
+    commands = {name: other.own_command for name, other in stopping.items()}
+    return tuple(name for name, other in commands.items() if own is None or other is None or other.id == own.id)
 
 
 def _sum_counts(counts: Collection[int | None]) -> int | None:

@@ -30,6 +30,7 @@ from yrnode.setbacks import FAILURES
 from yrnode.telemetry.events import EventLog
 from yrnode.timing import compute_backoff, wait_for_event
 
+_READ = "read the ranks of the router"
 _CHANGE = "change the ranks of the router"
 RECONCILE_PERIOD_S = 1.0
 CONFIRM_PERIOD_S = 0.2
@@ -41,6 +42,8 @@ MIN_RETRY_DELAY_S = 1.0
 MAX_RETRY_DELAY_S = 30.0
 BUSY_ATTEMPTS = 3
 """The sample proxy may be idle for a moment."""
+REPORTED_REFUSALS = 5
+"""With so many, which take 15 s, a busy proxy is a problem."""
 READD_CONFIRMED_S = 10.0
 """A draining backend that was added again counts as serving if it is still listed after this time. One version of the
 sample proxy keeps such a backend, another removes it after its last request, and neither reports which it does."""
@@ -91,6 +94,8 @@ class Retry:
 
     at: float = 0.0
     attempts: int = 0
+    is_refused: bool = False
+    """The last attempt has found the router busy."""
 
 
 class RouterReconciler:
@@ -185,7 +190,7 @@ class RouterReconciler:
         """Use the router's API. Return the seconds until the next reconcile."""
         try:
             # A router that starts does not listen yet.
-            with FAILURES.attempt("read the ranks of the router", *(() if router.missing_gates else (RouterError,))):
+            with FAILURES.attempt(_READ, *(() if router.missing_gates else (RouterError,))):
                 listed = await client.list_backends(REQUEST_TIMEOUT_S)
         except RouterError as e:
             # The router's health check decides whether it is restarted.
@@ -204,11 +209,15 @@ class RouterReconciler:
         self._is_restoring = False
         due = [change for change in changes if now >= self._get_retry(change).at]
         errors = await asyncio.gather(*(self._request_change(client, change) for change in due))
-        if error := next(filter(None, errors), ""):
+        error = next(filter(None, errors), "")
+        retries = {change.backend.rank: self._get_retry(change) for change in changes}
+        refusals = {rank: retry.attempts for rank, retry in retries.items() if retry.is_refused}
+        # A refusal has a problem of its own.
+        if error and not refusals:
             FAILURES.add(_CHANGE, error)
         elif not changes:
             FAILURES.end(_CHANGE)
-        self._publish_status(error)
+        self._publish_status(error, tuple(rank for rank in refusals if refusals[rank] >= REPORTED_REFUSALS))
         return CONFIRM_PERIOD_S if due else RECONCILE_PERIOD_S
 
     def _reset_observed_state(self, instance: str) -> None:
@@ -219,6 +228,8 @@ class RouterReconciler:
         self._observed = ObservedBackends()
         self._registered = set()
         self._retries = {}
+        FAILURES.forget(_READ)
+        FAILURES.forget(_CHANGE)
 
     def _drop_completed_retries(self) -> None:
         """Forget the changes that the router has made. If one is needed again, it is requested without delay."""
@@ -277,8 +288,10 @@ class RouterReconciler:
         except RouterError as e:
             if change.operation is Operation.REMOVE:
                 self._observed.draining.discard(backend.url)
-            elif isinstance(e, RouterBusy) and attempts >= BUSY_ATTEMPTS:
-                self._restart_behind_relay(backend.rank)
+            elif isinstance(e, RouterBusy):
+                self._retries[backend.url, change.operation] = replace(self._get_retry(change), is_refused=True)
+                if attempts >= BUSY_ATTEMPTS:
+                    self._restart_behind_relay(backend.rank)
             return f"cannot {change.operation.value} {backend.rank}: {e}"
         return ""
 
@@ -288,7 +301,7 @@ class RouterReconciler:
             self._node_state.request_restart(ROUTER, cause)
             self._node_state.wake.set()
 
-    def _publish_status(self, error: str) -> None:
+    def _publish_status(self, error: str, refused_ranks: tuple[str, ...] = ()) -> None:
         """Update the router's part of the status page."""
         state = self._node_state
         cluster = self._access.cluster
@@ -305,6 +318,7 @@ class RouterReconciler:
             unknown,
             state.redact(error),
             time.monotonic(),
+            refused_ranks,
         )
         if state.router is not None and _list_serving(state.router) == _list_serving(status):
             status = replace(status, changed_at=state.router.changed_at)

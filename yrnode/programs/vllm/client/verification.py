@@ -19,12 +19,13 @@ import aiohttp
 
 from yrnode.explain.status.cache_stats import CacheCounts, sum_counts
 from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.model.json_text import decode_body
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.cache_verification import (
-    NO_HIT,
     TIMED_OUT,
+    UNAVAILABLE,
     CacheVerification,
     Member,
     PromptReceiver,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
 NOT_CONFIGURED = "not configured"
 NOT_REACHED = "node not reached"
 UNTESTABLE = f"not tested: {NO_HANDSHAKE}"
+"""Nodes exchange it as a code, also with version 0.3.0, so it cannot change."""
 TIMEOUT_S = 60.0
 METRICS_TIMEOUT_S = 10.0
 CHAT_TOKENS = 8
@@ -104,7 +106,9 @@ class RankToVerify:
             return PromptResult(error=TIMED_OUT)
         except aiohttp.ClientError as e:
             return PromptResult(error=f"long prompt: {describe_request_error(e)}")
-        error = f"long prompt: HTTP {status}" if status >= 500 else ""
+        error = UNAVAILABLE if status == 503 else ""
+        if status >= 500 and not error:
+            error = f"long prompt: {completion.describe_response(status, body)}"
         return PromptResult(status == 200, error, completion.count_prompt_tokens(body) or words)
 
 
@@ -112,7 +116,7 @@ class RankToVerify:
 class RankReport:
     """The result of one rank. `counts`: tokens, counted while it received the long prompts, which a decode
     rank does not get, and neither one that `generates` no text. `external_cache`: the result of its test.
-    `withheld`: why a long prompt was not sent to it."""
+    `withheld`: why a long prompt was not sent to it. `logged_errors`: by feature that was not seen to work."""
 
     name: str
     health: str
@@ -125,6 +129,9 @@ class RankReport:
     external_cache: str = ""
     not_tested: str = ""
     withheld: str = ""
+    has_missed: bool = False
+    """It has not found a prompt in the external cache that had to be there."""
+    logged_errors: Mapping[str, str] = field(default_factory=dict)
 
     def redact(self, redact: Callable[[str], str]) -> RankReport:
         """Its texts have responses of other programs."""
@@ -137,11 +144,6 @@ class RankReport:
     @property
     def passed(self) -> bool:
         return self.health == "ok" and self.completion in ("ok", UNTESTABLE)
-
-    @property
-    def has_missed(self) -> bool:
-        """It has not found a prompt in the external cache that had to be there."""
-        return self.external_cache.startswith(NO_HIT)
 
     @property
     def external_hits(self) -> int | str:
@@ -164,6 +166,7 @@ class RankReport:
             "external_cache": self.external_cache,
             "not_tested": self.not_tested,
             "long_prompt_withheld": self.withheld,
+            "logged_errors": dict(self.logged_errors),
         }
 
 
@@ -198,10 +201,10 @@ class VerificationReport:
 
     @property
     def passed(self) -> bool:
-        """The router and every rank work, and each had a hit in the external cache if that was tested."""
+        """The router and every rank work, and no feature of a rank has missed a hit or logged errors."""
         if self.router not in ("ok", NOT_CONFIGURED) or self.gaps or not all(r.passed for r in self.ranks):
             return False
-        return not any(rank.has_missed for rank in self.ranks)
+        return not any(rank.has_missed or rank.logged_errors for rank in self.ranks)
 
     def to_dict(self) -> VerificationJson:
         return {
@@ -243,7 +246,12 @@ async def verify_ranks(
         await CacheVerification(list(members.values()), is_external, blocks.doubt).run()
         for at, m in members.items():
             reports[at] = replace(
-                reports[at], completion=m.error or "ok", counts=m.counts, external_cache=m.result, withheld=m.withheld
+                reports[at],
+                completion=m.error or "ok",
+                counts=m.counts,
+                external_cache=m.result,
+                withheld=m.withheld,
+                has_missed=m.has_missed,
             )
     async with _open_session() as http:
         router_result = await _check_routers(http, routers) if routers else NOT_CONFIGURED
@@ -299,8 +307,8 @@ def _describe(result: CheckResult) -> str:
 
 async def _check_rank(http: aiohttp.ClientSession, rank: RankToVerify) -> RankReport:
     try:
-        status, _ = await send_request(http, "GET", f"{rank.server.url}/health")
-        health = "ok" if status == 200 else f"HTTP {status}"
+        status, body = await send_request(http, "GET", f"{rank.server.url}/health")
+        health = "ok" if status == 200 else completion.describe_response(status, decode_body(body))
         if rank.server.is_decode and not rank.prefill_servers:
             result = UNTESTABLE
         else:
