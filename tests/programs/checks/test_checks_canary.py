@@ -460,6 +460,15 @@ async def test_a_wake_up_that_does_not_end_is_no_sleep(rank: Rank) -> None:
         assert rank.checks.activity.is_asleep is is_asleep
 
 
+async def test_a_server_that_does_not_report_its_sleep_is_not_shown_as_awake(rank, serve):
+    sleep = create_check("rank", replace(rank.checks.canary_spec, name="sleep"), rank.checks.context)
+    assert (await sleep.probe(RANK)).shown_status is OK
+    sleep.params = {**sleep.params, "url": await serve()}
+    result = await sleep.probe(RANK)
+    assert (result.shown_status, rank.checks.activity.is_asleep) == (UNKNOWN, False)
+    assert result.detail == "not tested, because the server does not report whether it sleeps"
+
+
 async def test_a_headless_server_passes_if_its_engines_work_for_clients(http, serve) -> None:
     rank = await start_rank(http, serve, status=503)
     checks, results = Checks(http, rank.url, ranks=(0,), idle=False), []

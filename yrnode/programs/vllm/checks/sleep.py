@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from yrnode.model.check_params import SleepParams
-from yrnode.model.check_result import CheckResult, ok, unknown
+from yrnode.model.check_result import CheckResult, not_tested, ok, unknown
 from yrnode.model.json_text import parse_json
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error
@@ -26,10 +26,11 @@ class SleepCheck(RankCheck):
     _read_at = 0.0
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
-        result = ok("awake")
         try:
-            self._state = await run_with_timeout(self._read_state(), WAIT_SHARE * self.spec.timeout_s)
+            answers = await run_with_timeout(self._read_answers(), WAIT_SHARE * self.spec.timeout_s)
+            self._state = next((_STATES[name] for name in answers if answers[name]), "")
             self._read_at = self.get_time()
+            result = ok("awake") if answers else not_tested("the server does not report whether it sleeps")
         except READ_ERRORS as e:
             result = unknown(f"/is_sleeping: {describe_request_error(e)}")
             if self.get_time() - self._read_at >= MAX_WAKE_UP_S or self.get_activity(subject).process_stopped:
@@ -40,9 +41,12 @@ class SleepCheck(RankCheck):
             self.get_engine_activity(subject, engine).is_asleep = is_asleep
         return ok(self._state, asleep=1) if self._state else result
 
-    async def _read_state(self) -> str:
-        for name, state in _STATES.items():
-            page = await read_page(self.context.http, f"{self.params['url']}/{name}")
-            if page and parse_json(page)[name]:
-                return state
-        return ""
+    async def _read_answers(self) -> dict[str, bool]:
+        """Return those of the routes that the server offers, up to the first that is true."""
+        answers = {}
+        for name in _STATES:
+            if page := await read_page(self.context.http, f"{self.params['url']}/{name}"):
+                answers[name] = parse_json(page)[name]
+                if answers[name]:
+                    break
+        return answers
