@@ -19,12 +19,17 @@ jobs:
   tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        # All tests together take longer than a job may run.
+        part: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
+          && '["change"]' || '["heavy", "not heavy"]') }}
     container:
       # The tests unpack programs of Debian 12, create namespaces, and boot systemd.
       image: python:3.11-bookworm
       options: --privileged --init --shm-size 8g
-    env:
-      IS_CHANGE: ${{ github.event_name == 'push' || github.event_name == 'pull_request' }}
     steps:
       - name: Install the programs of a host
         run: |
@@ -36,12 +41,12 @@ jobs:
           # The tests of upgrades build earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
-      - if: env.IS_CHANGE == 'true'
+      - if: matrix.part == 'change'
         run: .ci/run
         timeout-minutes: 90
-      - if: env.IS_CHANGE == 'false'
+      - if: matrix.part != 'change'
         uses: mamba-org/setup-micromamba@v2
-      - if: env.IS_CHANGE == 'false'
-        run: make test-all
+      - if: matrix.part != 'change'
+        run: make test-all ARGS="-k '${{ matrix.part }}'"
         env:
           YRNODE_TEST_DEADLINE_FACTOR: 2

@@ -1,4 +1,4 @@
-"""Watch a healthy cluster for problems. YRNODE_TEST_HEALTHY_S says for how many seconds."""
+"""Watch a healthy cluster for problems, for as many seconds as YRNODE_TEST_HEALTHY_S gives."""
 
 import os
 import time
