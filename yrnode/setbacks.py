@@ -26,7 +26,7 @@ class Setback:
     """The recent failures or drops of one subject. Times are monotonic seconds."""
 
     error: Exception | str
-    """The last one, in the words of the program that has reported it."""
+    """The last one, as the program has reported it."""
     first_at: float
     last_at: float = 0.0
     count: int = 0

@@ -100,7 +100,7 @@ HISTORIES = {
     "loads are cured": (GET, ALWAYS[:4], ALWAYS, "", (40, 120)),
     "decode computes each prompt itself": (TRANSFER, ALWAYS, ALWAYS, "decode", (40, 700)),
     "one transfer fails": (TRANSFER, [0], ALWAYS, "decode", None),
-    "the file asks for no transfer": (TRANSFER, ALWAYS, (), "", None),
+    "the file enables no transfer": (TRANSFER, ALWAYS, (), "", None),
     "the worker is down": (PUT, ALWAYS[:4], (), "worker", None),
     "a peer is lost": (TRANSFER, [5, 30], (), "peer", None),
     "only the previous instance had hits": (PUT, ALWAYS, [-60], "no metrics", (40, 700)),

@@ -1,4 +1,4 @@
-"""The status has the words with which etcd refuses requests, also if it refuses only some."""
+"""The status has the message with which etcd refuses requests, also if it refuses only some."""
 
 import contextlib
 from types import SimpleNamespace

@@ -7,7 +7,7 @@ HEALTHY_S = float(os.environ.get("YRNODE_TEST_HEALTHY_S", "0"))
 
 
 def assert_no_problem(read_statuses, seconds=HEALTHY_S, except_for=None):
-    """`read_statuses`: a function for each node. `except_for`: words in the detail of a problem that is true."""
+    """`read_statuses`: a function for each node. `except_for`: a part of the detail of a problem that is true."""
     end = time.monotonic() + seconds
     seen = {}
     while time.monotonic() < end:

@@ -93,7 +93,7 @@ class CheckJson(TypedDict):
 
 
 class UnprovenJson(TypedDict):
-    feature: Annotated[str, Doc("what the cluster file asks for, such as `external cache`")]
+    feature: Annotated[str, Doc("what the cluster file enables, such as `external cache`")]
     error: Annotated[str, Doc("a recent error for it from the log, or empty")]
     error_age_s: Annotated[float | None, Doc("the time since the last one")]
     is_lasting: Annotated[bool, Doc("the errors began with the start, or have been repeated")]

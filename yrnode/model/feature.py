@@ -1,4 +1,4 @@
-"""What the cluster file asks of a rank, and can fail while the rank still answers."""
+"""What the cluster file enables for a rank, and can fail while the rank still answers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Feature(Enum):
 
 @dataclass(frozen=True)
 class FeatureError:
-    """An error for a feature, in the words of the log."""
+    """An error for a feature, quoted from the log."""
 
     text: str
     refutes_hits: bool = False

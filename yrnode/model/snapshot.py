@@ -47,7 +47,7 @@ class Failure:
 
 @dataclass(frozen=True)
 class NodeProblem:
-    """A problem that this node has found. Its cause has the words of the program or tool that has reported it."""
+    """A problem that this node has found. Its cause quotes the program or tool that has reported it."""
 
     cause: Cause
     since: float

@@ -29,7 +29,7 @@ def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[
     """A problem that may explain others precedes them."""
     published = [problem for node in sorted(health) for problem in health[node].problems]
     if not snapshot.etcd_available:
-        # The problem of the postponed work then has the same words.
+        # The problem of the postponed work then has the same message.
         published = [problem for problem in published if problem.cause.reason is not snapshot.etcd_error.reason]
     return [
         *_find_absent_nodes(snapshot),

@@ -39,7 +39,7 @@ FAILURE = "requests through the router fail"
 TRANSFER_DETAIL = "KV transfer from"
 """In the result of a test request that a decode rank has failed.
 
-It is part of the stored format and must not be reworded: nodes of earlier versions write it and look for it.
+It is part of the stored format and must not be reworded: nodes of earlier versions write it and compare it.
 """
 _START_FAILURES = (Reason.START_FAILED, Reason.START_TIMEOUT)
 

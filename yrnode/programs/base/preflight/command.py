@@ -31,7 +31,7 @@ class CommandResult:
     timed_out: bool = field(default=False, compare=False)
 
     def describe_failure(self) -> str:
-        """Return why the output is of no use, in the words of the program."""
+        """Return why the output is of no use, and quote the program."""
         words = shorten_text(" ".join(f"{self.stderr} {self.output}".split()), 120)
         return self.error or (f"unknown output: {words}" if words else "no output")
 

@@ -251,7 +251,7 @@ def _reject(reason: str) -> CheckResult:
 
 
 def describe_response(status: int, body: Any) -> str:
-    """The status, and the words of the server if it has sent any."""
+    """The status, and the message of the server if it has sent any."""
     return f"HTTP {status}: {describe_error(body)}" if body else f"HTTP {status}"
 
 

@@ -37,12 +37,12 @@ def has_store(argv: Sequence[str]) -> bool:
 
 def list_features(argv: Sequence[str]) -> list[Feature]:
     """Those that the rank with this command line may have."""
-    is_asked_for = {
+    is_enabled = {
         Feature.CACHE: has_store(argv),
         Feature.TRANSFER: any(map(_may_copy_blocks, list_rank_connectors(argv))),
         Feature.EVENTS: "kv-events-config" in parse_command_line(argv),
     }
-    return [feature for feature, is_asked in is_asked_for.items() if is_asked]
+    return [feature for feature in is_enabled if is_enabled[feature]]
 
 
 def _may_copy_blocks(connector: Connector) -> bool:
