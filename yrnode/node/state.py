@@ -103,7 +103,8 @@ class NodeState(NodeView):
             return False
         spec = next(c for c in view.spec.checks if c.name == check)
         previous = view.checks[check]
-        result = qualify_result(view, check, result)
+        with self.catch("results of features"):
+            result = qualify_result(view, check, result)
         history = health.add_result(previous, self.redact_result(result, previous.last_result), now, spec)
         waiting = view.state is ComponentState.STARTING and result.measurements.get("waits")
         deadline = view.deadline

@@ -8,7 +8,10 @@ from pathlib import Path
 
 from yrnode.explain.availability.downtimes import LastRecord, begin_downtimes, find_idle_tiers
 from yrnode.model.availability import Downtime, History
+from yrnode.model.cause import Reason
+from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
+from yrnode.node import background
 from yrnode.process import process_table
 from yrnode.saved_file import SavedFile
 
@@ -31,14 +34,17 @@ class DowntimeLog:
     def __init__(self, state_dir: Path, saved: History, snapshot: Snapshot) -> None:
         self._file = SavedFile(state_dir / DOWNTIMES_FILE, LastRecord)
         self._boot = identify_boot()
-        self.idle_tiers = find_idle_tiers(snapshot)
         last = self._file.load()
         # If the history is much newer, a version without this record has run since.
         if last is None or saved.until > last.saved_at + 2 * RECORD_PERIOD_S:
             last = LastRecord(0.0, 0.0, self._boot, {})
         self.last_record = last
         self._ended = list(last.downtimes)
-        self._lasting = begin_downtimes(last, self._boot, self.idle_tiers)
+        self._lasting: list[Downtime] = []
+        self.idle_tiers: dict[Tier, Reason] = {}
+        with background.continue_after_error("downtimes"):
+            self.idle_tiers = find_idle_tiers(snapshot)
+            self._lasting = begin_downtimes(last, self._boot, self.idle_tiers)
 
     @property
     def downtimes(self) -> tuple[Downtime, ...]:

@@ -26,6 +26,7 @@ from yrnode.explain.availability.timeline import (
 )
 from yrnode.model.availability import Downtime, History, ServingLevel, Timeline
 from yrnode.model.snapshot import Snapshot
+from yrnode.node import background
 from yrnode.node.availability.downtime_log import RECORD_PERIOD_S, DowntimeLog
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
@@ -305,7 +306,8 @@ class AvailabilityRecorder:
 
     async def close(self) -> None:
         snapshot = self._node_state.create_snapshot(time.monotonic())
-        self._downtime_log.follow_components(snapshot, self._local.convert_time(snapshot.now))
+        with background.continue_after_error("downtimes"):
+            self._downtime_log.follow_components(snapshot, self._local.convert_time(snapshot.now))
         saves = self._lane.submit(self._write_file, self._local, self._offset_s), self._save_record(has_ended=True)
         await asyncio.gather(*(wait_until_done(save, FLUSH_TIMEOUT_S) for save in saves))
 
