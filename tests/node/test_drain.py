@@ -126,6 +126,9 @@ def test_only_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
         assert node.cli("start", "d", "--yes").returncode == 0
     assert (stop.result().returncode, "cancelled" in stop.result().stderr) == (1, True)
     assert busy.tokens() == 600
+    ended_at = time.time()
+    # The proxy still drops the rank once it is idle, so yrnode has to add it again.
+    node.wait("its return", lambda: any(e["type"] == "backend-added" and e["at"] > ended_at for e in node.events()))
     node.wait_members(p="in", d="in")
     assert node.pids()[D] == pid
 
