@@ -117,10 +117,10 @@ def test_a_rank_that_is_killed_three_times(node: RunningNode, watcher: Prometheu
     watcher.wait_quiet("YrnodeRestartsOften")
 
 
-def test_a_daemon_without_cpu_time(node: RunningNode) -> None:
+def test_a_daemon_without_cpu_time() -> None:
     """It runs for a few milliseconds each second: it still responds, but reconciles late."""
-    with prometheus(scrape="15s") as watcher:
-        node.wait_ready()
+    # The shared node is scraped every second, which alone would use up that time.
+    with yrnode(node_file(), ready=True) as node, prometheus(scrape="15s") as watcher:
         with stopping_periodically(node.process.pid, run_s=0.02, stop_s=1.0):
             watcher.targets({"n0": node.api})
             watcher.wait("YrnodeLoopSlow", 200, node="n0")
