@@ -133,8 +133,10 @@ def test_a_stuck_request(lab: ObservedMachines, alerts: Prometheus) -> None:
     with lab["n0"].send_request("[fake:stuck]"):
         lab.expect("serving", Problem("check-warning", "rank/prefill/0 on n0", text="stuck"))
         alerts.wait("YrnodeCheckFails", node="n0", component="rank/prefill/0", check="progress")
+        # On a prefill rank, the router's tests count as clients. Only the short threshold fits between two of them.
+        finding = "requests stuck for" if lab.settings.short_times else "a request is stuck for at least"
         # A canary that is just being answered may be counted too.
-        detail = re.compile(r"requests stuck.*\([12] in flight\)")
+        detail = re.compile(rf"{finding} \d+ s \([12] in flight\)")
         lab.wait("the detail", lambda: detail.search(check(lab["n0"], "progress", "rank/prefill/0")[1]))
         assert check(lab["n0"], "canary", "rank/prefill/0")[0] == "ok"
         lab["n0"].complete("other requests are answered")
