@@ -17,6 +17,7 @@ from yrnode.model.notification import NotifyStatus
 from yrnode.model.redaction import Redactor
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.notifications.notifier import Notifier
+from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 
 pytestmark = pytest.mark.long
@@ -33,8 +34,10 @@ class PreparedState:
     port: int
     view: Snapshot = field(default_factory=lambda: SERVES)
     notify: NotifyStatus = field(default_factory=NotifyStatus)
+    problems: dict = field(default_factory=dict)
     may_use_address = True
     redact = Redactor()
+    redact_cause = NodeState.redact_cause
 
     def create_snapshot(self, now: float) -> Snapshot:
         return replace(self.view, now=now)
