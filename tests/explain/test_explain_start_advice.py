@@ -5,13 +5,16 @@ from dataclasses import replace
 
 import pytest
 
-from tests.policy.incident_snapshots import change_cluster, cluster, fault, get_status, stopping
-from tests.policy.snapshots import ME
+from tests.policy.incident_snapshots import add_health, change_cluster, cluster, fault, get_status, stopping
+from tests.policy.snapshots import ME, view
 from yrnode.api.chinese_cards import ChineseCardWriter
-from yrnode.model.cause import Reason
+from yrnode.explain.incidents.node_health import build_health
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
 from yrnode.model.known_errors import KNOWN_ERRORS
+from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
+from yrnode.model.snapshot import Failure
 from yrnode.model.start_history import StartHistory
 from yrnode.policy.components import phase
 
@@ -70,5 +73,41 @@ def test_a_command_line_that_was_accepted_before_needs_no_correction():
     assert advice["action_needed"]
     assert "vllm 1 -> 2" in advice["text"]
     assert "cluster file" not in advice["text"]
-    assert (advice["kind"], advice["commands"]) == ("configuration", ["yrnode apply", "yrnode rollout"])
-    assert "原来的 vLLM" in ChineseCardWriter()._describe_advice(advice)
+    assert (advice["kind"], advice["commands"]) == ("configuration", ["yrnode restart serve"])
+    assert "撤销" in ChineseCardWriter()._describe_advice(advice)
+
+
+def fail_worker(reason, state=ComponentState.FAILED):
+    cause = Cause(reason, "exited with code 1")
+    failure = {"last_failure": Failure(0.0, cause), "last_fault": fault(ME), "failure_count": 3}
+    return view("worker", state, cause=cause, **failure)
+
+
+@pytest.mark.parametrize("node", [ME, "n1"])
+@pytest.mark.parametrize(
+    ("reason", "state", "is_start"),
+    [
+        (Reason.CONFIGURATION, ComponentState.FAILED, True),
+        (Reason.START_FAILED, ComponentState.BACKOFF, True),
+        (Reason.START_TIMEOUT, ComponentState.FAILED, True),
+        (Reason.EXITED, ComponentState.BACKOFF, False),
+    ],
+)
+def test_the_failed_start_of_a_single_component_has_its_history(reason, state, is_start, node):
+    s = cluster(None, fail_worker(reason, state), start_histories={"worker": StartHistory(has_rebooted=True)})
+    if node != ME:
+        s = add_health(cluster(), node, problems=build_health(replace(s, node_name=node)).problems)
+    (problem,) = get_status(s)["problems"]
+    text = problem["advice"]["text"]
+    assert (f"has served on {node} before; the host has rebooted" in text) == is_start
+    assert "cluster file" not in text
+
+
+@pytest.mark.parametrize(
+    ("served", "expected"), [("worker", "undo the change"), ("serve", "correct the cluster file")]
+)
+def test_a_group_that_waits_for_the_worker_gets_the_history_of_the_worker(served, expected):
+    s = cluster(stopping(REJECTED, failures=1), fail_worker(Reason.CONFIGURATION), start_histories={served: SAME})
+    text = get_status(s)["incidents"][0]["advice"]["text"]
+    assert text.startswith(f"action needed: {expected}")
+    assert ("has served" in text) == (served == "worker")

@@ -1,7 +1,9 @@
-"""A real node gets past damaged compiled files, and names what has changed since its group has served."""
+"""A real node gets past damaged compiled files, and names what has changed since a group or component has served."""
 
 import os
+import shutil
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -53,3 +55,36 @@ def test_damaged_files_and_then_a_changed_host(tmp_path: Path) -> None:
         (tmp_path / "broken").unlink()
         node.wait_ready()
         assert [root == own for root in list_roots()[4:8]] == [True, True, False, True]
+
+
+@pytest.mark.parametrize(("component", "name"), [("etcd", "etcd"), ("worker", "dscli")])
+def test_a_replaced_program_rejects_settings_that_have_served(tmp_path: Path, component, name) -> None:
+    real = shutil.which(name) or Path(sys.executable).with_name(name)
+    program = tmp_path / name
+
+    def install(flags: str) -> None:
+        program.write_text(f'#!/bin/sh\n[ "$1" = --version ] || set -- "$@" {flags}\nexec {real} "$@"\n')
+        program.chmod(0o755)
+
+    install("")
+    file = node_file(ranks=1, cache=component == "worker").changed({f"bin.{name}": program})
+    with yrnode(file, ready=True) as node:
+
+        def find_advice() -> str:
+            status = node.status()
+            found = (each["advice"] for key in ("incidents", "problems") for each in status.get(key, ()))
+            return next((advice["text"] for advice in found if advice["kind"] == "configuration"), "")
+
+        install("--removed_flag 1")
+        # A daemon that adopts the process must not take the new program for the one that has served.
+        node.kill()
+        node.start()
+        node.wait_ready()
+        os.kill(node.component(component)["pid"], signal.SIGKILL)
+        advice = node.wait("the advice", find_advice)
+        assert advice.startswith(f"action needed: undo the change on n0 and restart {component}")
+        assert advice.endswith(f"has served on n0 before; changed since: {program}")
+
+        install("")
+        assert node.cli("restart", component, "--yes").returncode == 0
+        node.wait_ready()

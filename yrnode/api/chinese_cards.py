@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.cards import CardWriter
 from yrnode.explain.incidents import chinese, start_advice
+from yrnode.explain.incidents.advice import NO_LONGER_ACCEPTED
 from yrnode.model.cause import Reason
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.text import shorten_names
@@ -65,7 +66,7 @@ class ChineseCardWriter(CardWriter):
         template = chinese.PATTERN_ADVICE_ZH.get(values.get("pattern", "")) or chinese.ADVICE_ZH[advice["kind"]]
         notes = values.get("notes", "").split()
         if advice["kind"] == Reason.CONFIGURATION and "served" in notes:
-            template = start_advice.NO_LONGER_ACCEPTED[1]
+            template = NO_LONGER_ACCEPTED.text_zh
         if error := KNOWN_ERRORS.get(values.get("error", "")):
             template = chinese.ERROR_ADVICE_ZH[values["error_form"]].replace("{advice}", template)
             values |= {"meaning": error.meaning[1], "cure": error.choose_cure("served" in notes)[1]}

@@ -8,6 +8,7 @@ from yrnode.model.cause import Cause
 from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.limits import Count, Delay, Name, Text, WallTime
 from yrnode.model.revision import RevisionReport
+from yrnode.model.start_history import StartHistory
 
 
 @dataclass(frozen=True)
@@ -64,12 +65,13 @@ class Incident(Extensible):
 @dataclass(frozen=True)
 class Problem:
     """A present condition. `blocks`: groups and components that cannot recover while it lasts. `interrupts`: a group
-    that does not serve while it lasts."""
+    that does not serve while it lasts. `history`: for a component without a group that no longer starts."""
 
     cause: Cause
     since: NodeTime
     blocks: tuple[Name, ...] = ()
     interrupts: Name = ""
+    history: StartHistory | None = None
 
 
 @dataclass(frozen=True)

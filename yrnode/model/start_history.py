@@ -1,4 +1,4 @@
-"""How a host differs from the time when a group last started well on it. Only shown, nothing depends on it."""
+"""How a host differs from the time when a group or component last started well on it. It is only shown."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class StartFacts(Extensible):
 
 @dataclass(frozen=True)
 class StartHistory:
-    """The changes of a host on which the group has served with its present settings.
+    """The changes of a host on which a group or component has served with its present settings.
 
     `compile_dir`: where vLLM keeps its compiled files, if that is known.
     """

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from yrnode.explain.incidents.lost_machines import find_witness
+from yrnode.explain.incidents.start_advice import attach_history
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
 from yrnode.model.lifecycle import ComponentState
@@ -26,7 +27,7 @@ _ROOT_CAUSES = (
 def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
     stored = list(_list_stored_problems(snapshot))
     problems = [problem for problem in stored if problem.cause.reason in _ROOT_CAUSES]
-    problems += health.problems
+    problems += [attach_history(problem, snapshot) for problem in health.problems]
     problems += _find_postponed_checks(snapshot)
     problems += [problem for problem in stored if problem.cause.reason not in _ROOT_CAUSES]
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())

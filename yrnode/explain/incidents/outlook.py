@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from yrnode.explain.incidents import start_advice
-from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, ERROR_ADVICE, AdviceTemplate
+from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, ERROR_ADVICE, NO_LONGER_ACCEPTED, AdviceTemplate
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 from yrnode.explain.status.operation_progress import SLOW_START_FACTOR, OperationProgress
 from yrnode.model.cause import HOST_PROBLEMS, START_FAILURES, Cause, Reason
@@ -73,14 +73,17 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
     failure = _select_explaining_cause(last_attempt, incident.culprits[0])
     start = failure if last_attempt is None or failure.reason in START_FAILURES else last_attempt
     history = start_advice.find_history(target.name, start, record, snapshot) if record else None
-    advice = create_advice(cause, snapshot, target.name)
-    is_no_longer_accepted = history is not None and cause.reason is Reason.CONFIGURATION
-    if is_no_longer_accepted:
-        advice = replace(advice, text=start_advice.NO_LONGER_ACCEPTED[0].format(**advice.values))
+    blocker = obstacle if obstacle and obstacle.blocks else None
+    if blocker is not None:
+        history = blocker.history
+    advice = create_advice(cause, snapshot, target.name, has_served=history is not None)
     if obstacle is not None and cause.reason is Reason.OPERATOR:
         advice = replace(advice, action_needed=True)
-    is_repeated = cause.reason in (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)
-    if record is not None and (obstacle is None or is_repeated or is_no_longer_accepted):
+    is_repeated = cause.reason in start_advice.REPEATED_REASONS
+    is_no_longer_accepted = history is not None and cause.reason is Reason.CONFIGURATION
+    if blocker is not None:
+        advice = _add_history(advice, cause.node, history)
+    elif record is not None and (obstacle is None or is_repeated or is_no_longer_accepted):
         # An operator's restart and a rollout reset the count, and may have brought the cure. A record without the
         # incident has not counted it yet.
         is_counted = record.failures > 0 or record.incident is None
@@ -119,7 +122,7 @@ def _explain_error(advice: Advice, failure: Cause, is_retried: bool, has_served:
     return replace(advice, text=text, values=values | {"error": error.name, "error_form": form})
 
 
-def _add_history(advice: Advice, node: str, history: StartHistory | None, failed_starts: int) -> Advice:
+def _add_history(advice: Advice, node: str, history: StartHistory | None, failed_starts: int = 0) -> Advice:
     notes = list(start_advice.list_notes(history, failed_starts))
     if not notes:
         return advice
@@ -166,11 +169,13 @@ def advise_on_problem(problem: Problem, problems: Sequence[Problem], snapshot: S
         return create_advice(cause, snapshot, cause.component.removeprefix("rank/").partition("/")[0])
     affected = Affected(problem.interrupts) if problem.interrupts else Affected(cause.component, cause.node)
     obstacle = _find_blocking_problem(affected, problems) if cause.is_failure and not problem.blocks else None
-    return create_advice((obstacle or problem).cause, snapshot, affected.name)
+    first = obstacle or problem
+    advice = create_advice(first.cause, snapshot, affected.name, has_served=first.history is not None)
+    return _add_history(advice, first.cause.node, first.history)
 
 
-def create_advice(cause: Cause, snapshot: Snapshot, target: str) -> Advice:
-    """`target`: the group or component that has to serve again."""
+def create_advice(cause: Cause, snapshot: Snapshot, target: str, *, has_served: bool = False) -> Advice:
+    """`target`: the group or component that has to serve again. `has_served`: with its settings, on that host."""
     if cause.reason is Reason.ETCD_UNAVAILABLE and snapshot.etcd_search.lost_members and not snapshot.etcd_available:
         cause = Cause(Reason.ETCD_MEMBERS_LOST, "", node=", ".join(snapshot.etcd_search.lost_members))
     # Only for a value in etcd, such as a kind of a later version: a test requires advice for the known ones.
@@ -184,6 +189,8 @@ def create_advice(cause: Cause, snapshot: Snapshot, target: str) -> Advice:
     for plan in automatic.plan_replacements(snapshot) if kind is Reason.NODE_LOST else ():
         if plan.old == cause.node and automatic.can_replace_now(plan, snapshot):
             return replace(advice, commands=(f"yrnode replace {plan.old} {plan.new}",))
+    if kind is Reason.CONFIGURATION and has_served:
+        return _fill_template(NO_LONGER_ACCEPTED, kind, cause, values)
     if kind is Reason.ETCD_FULL and snapshot.shown_rejection is not None:
         return replace(advice, commands=snapshot.shown_rejection.advice)
     return advice

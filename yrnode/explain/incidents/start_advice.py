@@ -4,9 +4,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from yrnode.model.cause import START_FAILURES, Cause, Reason
 from yrnode.model.group import GroupRecord
+from yrnode.model.incident import Problem
 from yrnode.model.layout import SERVICE
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.start_history import StartHistory
@@ -22,11 +24,7 @@ NOTES = {
     "recompiled": ("the try with an empty directory for compiled files has failed", "改用空编译目录的尝试也已失败。"),
 }
 """In English and Chinese. They follow the text of the advice."""
-NO_LONGER_ACCEPTED = (
-    "restore the vLLM of {node} and restart {target}, or roll out a revision that suits the present one",
-    "需要处理：请恢复 {node} 上原来的 vLLM 并重启 {target}，或上线适配当前 vLLM 的修订版本。",
-)
-"""The advice for a rejected command line with which the group has served."""
+REPEATED_REASONS = (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)
 
 
 def find_history(group: str, failure: Cause, record: GroupRecord, snapshot: Snapshot) -> StartHistory | None:
@@ -40,6 +38,17 @@ def find_history(group: str, failure: Cause, record: GroupRecord, snapshot: Snap
         return snapshot.start_histories.get(group)
     report = snapshot.cluster.phase_reports(group).get(failure.node)
     return report.history if report else None
+
+
+def attach_history(problem: Problem, snapshot: Snapshot) -> Problem:
+    """A component without a group has no phase, so its history reaches the other nodes with its problem."""
+    cause = problem.cause
+    component = snapshot.components.get(cause.component)
+    last = component.last_failure if component else None
+    fails_to_start = cause.reason in REPEATED_REASONS and last is not None and last.cause.reason in START_FAILURES
+    if fails_to_start or cause.reason is Reason.CONFIGURATION:
+        return replace(problem, history=snapshot.start_histories.get(cause.component))
+    return problem
 
 
 def list_notes(history: StartHistory | None, failed_starts: int) -> Iterator[str]:

@@ -42,6 +42,7 @@ from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.incidents import host_watch
 from yrnode.node.incidents.feature_watch import FeatureWatch
+from yrnode.node.incidents.good_starts import GoodStarts
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
 from yrnode.node.incidents.start_errors import read_start_errors
@@ -50,7 +51,6 @@ from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.persisted_state import PersistedState
-from yrnode.node.ranks.good_starts import GoodStarts
 from yrnode.node.ranks.read_ahead import ReadAhead
 from yrnode.node.ranks.standbys import Standbys
 from yrnode.node.ranks.start_tracker import StartTracker

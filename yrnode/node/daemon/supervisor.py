@@ -23,9 +23,9 @@ from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.decisions import decide_actions
+from yrnode.node.incidents.good_starts import GoodStarts
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.operator.operator_requests import list_stop_requests
-from yrnode.node.ranks.good_starts import GoodStarts
 from yrnode.node.ranks.start_tracker import StartTracker
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.revision_sync import RevisionSync
@@ -161,7 +161,7 @@ class Supervisor:
         with catch("start phases"):
             self.starts.observe_ranks(self.node_state.create_snapshot(now))
         with catch("good starts"):
-            self.good_starts.observe_groups(snapshot)
+            self.good_starts.observe_starts(snapshot)
         with catch("incidents"):
             self.metrics.observe_restarts(self.incidents.update_incidents(snapshot), snapshot)
         with catch("node health"):

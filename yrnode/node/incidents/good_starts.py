@@ -1,0 +1,138 @@
+"""Save the facts with which each group and component has served here, and compare its later starts with them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from yrnode.model.formats import Extensible
+from yrnode.model.group import GroupState
+from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
+from yrnode.model.snapshot import Snapshot
+from yrnode.model.spec import ComponentSpec
+from yrnode.model.start_history import StartFacts, StartHistory, list_changes
+from yrnode.model.text import shorten_names
+from yrnode.node import background
+from yrnode.node.incidents.start_facts import read_start_facts
+from yrnode.node.runner.start_times import compute_command_digest
+from yrnode.node.state import NodeState
+from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables, keep_compile_dir
+from yrnode.saved_file import SavedFile
+
+GOOD_STARTS_FILE = "good-starts.json"
+KEPT_SETTINGS = 3
+"""A rollout may return to an earlier revision."""
+
+
+@dataclass(frozen=True)
+class GoodStart(Extensible):
+    """The last start with these settings after which the group or component has served."""
+
+    config_digest: str
+    generation: int
+    facts: StartFacts
+    compile_dir: str
+    instance: str = ""
+
+
+@dataclass(frozen=True)
+class PresentStart:
+    """A generation of a group, or an instance of a component without a group."""
+
+    name: str
+    specs: list[ComponentSpec] = field(compare=False)
+    config_digest: str
+    state: GroupState | ComponentState
+    serves: bool
+    generation: int = 0
+    instance: str = ""
+
+
+GoodStartsByName = dict[str, tuple[GoodStart, ...]]
+
+
+class GoodStarts:
+    """Fills `start_histories`. It reads files only when a group or component changes its state."""
+
+    def __init__(self, node_state: NodeState, state_dir: Path) -> None:
+        self._node_state = node_state
+        self._file = SavedFile(state_dir / GOOD_STARTS_FILE, GoodStartsByName, "the facts of a start")
+        self._saved: GoodStartsByName = {}
+        self._loading = background.start_once("good starts", self._load_starts())
+        self._observed: dict[str, PresentStart] = {}
+        self._updates: dict[str, asyncio.Task[None]] = {}
+
+    async def _load_starts(self) -> None:
+        # A damaged file counts as empty: its content is only shown.
+        saved = await asyncio.to_thread(self._file.load)
+        self._saved = saved or {}
+
+    def observe_starts(self, snapshot: Snapshot) -> None:
+        """Called on each reconcile, because a group may serve for only a moment."""
+        for start in (*_list_group_starts(snapshot), *_list_component_starts(snapshot)):
+            name = start.name
+            is_busy = name in self._updates and not self._updates[name].done()
+            if not is_busy and self._observed.get(name) != start:
+                self._observed[name] = start
+                self._updates[name] = background.start_once(f"history of {name}", self._update_history(start))
+
+    async def _update_history(self, start: PresentStart) -> None:
+        compile_dir = await asyncio.to_thread(_keep_compiled_files, start.specs) if start.serves else ""
+        facts = await asyncio.to_thread(read_start_facts, start.specs[0])
+        await self._loading
+        good = next((s for s in self._saved.get(start.name, ()) if s.config_digest == start.config_digest), None)
+        # A new daemon keeps the facts of processes that it adopts: the host may have changed since their start.
+        is_saved = good is not None and (good.generation, good.instance) == (start.generation, start.instance)
+        if start.serves and not is_saved:
+            unknown = good.unknown_fields if good else ()
+            good = GoodStart(
+                start.config_digest, start.generation, facts, compile_dir, start.instance, unknown_fields=unknown
+            )
+            self._save_start(start.name, good)
+        state = self._node_state
+        histories = {name: history for name, history in state.start_histories.items() if name != start.name}
+        if good is not None:
+            changes = state.redact(shorten_names(list_changes(good.facts, facts)))
+            histories[start.name] = StartHistory(facts.boot_id != good.facts.boot_id, changes, good.compile_dir)
+        state.start_histories = histories
+        state.wake.set()
+
+    def _save_start(self, name: str, start: GoodStart) -> None:
+        others = (other for other in self._saved.get(name, ()) if other.config_digest != start.config_digest)
+        self._saved[name] = (start, *others)[:KEPT_SETTINGS]
+        present = {*self._node_state.groups, *self._node_state.components}
+        self._file.save({unit: starts for unit, starts in self._saved.items() if unit in present})
+
+    async def close(self) -> None:
+        await background.cancel_tasks(self._loading, *self._updates.values())
+
+
+def _list_group_starts(snapshot: Snapshot) -> Iterator[PresentStart]:
+    for name, group in snapshot.groups.items():
+        ranks = [member for member in snapshot.list_members(group) if member.spec.kind == "rank"]
+        # After a reboot, etcd may still have the phases from before it.
+        serves = group.ready_since is not None and all(rank.state in PAST_STARTUP for rank in ranks)
+        if specs := [rank.spec for rank in ranks]:
+            yield PresentStart(name, specs, group.config_digest, group.record.state, serves, group.record.generation)
+
+
+def _list_component_starts(snapshot: Snapshot) -> Iterator[PresentStart]:
+    for name, view in snapshot.components.items():
+        target = view.spec.rollout_target
+        revision = snapshot.revisions.rendered.get(snapshot.revisions.installed.get(target, ""))
+        if view.spec.group is None and revision is not None:
+            # The digest of the target lacks the keys that no rollout changes, such as directories.
+            digest = revision.digests.get(target, "") + compute_command_digest(view.spec)
+            serves = view.state in PAST_STARTUP
+            yield PresentStart(name, [view.spec], digest, view.state, serves, instance=view.instance)
+
+
+def _keep_compiled_files(specs: list[ComponentSpec]) -> str:
+    """Return where the first rank has those of vLLM."""
+    if specs[0].kind != "rank":
+        return ""
+    for rank in specs:
+        keep_compile_dir(rank)
+    return {**specs[0].env, **choose_compile_variables(specs[0])}.get("VLLM_CACHE_ROOT", "")
