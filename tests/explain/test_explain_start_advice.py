@@ -73,8 +73,8 @@ def test_a_command_line_that_was_accepted_before_needs_no_correction():
     assert advice["action_needed"]
     assert "vllm 1 -> 2" in advice["text"]
     assert "cluster file" not in advice["text"]
-    assert (advice["kind"], advice["commands"]) == ("configuration", ["yrnode restart serve"])
-    assert "撤销" in ChineseCardWriter()._describe_advice(advice)
+    assert (advice["kind"], advice["commands"]) == ("configuration", ["yrnode apply", "yrnode rollout"])
+    assert "恢复原状" in ChineseCardWriter()._describe_advice(advice)
 
 
 def fail_worker(reason, state=ComponentState.FAILED):
@@ -104,7 +104,7 @@ def test_the_failed_start_of_a_single_component_has_its_history(reason, state, i
 
 
 @pytest.mark.parametrize(
-    ("served", "expected"), [("worker", "undo the change"), ("serve", "correct the cluster file")]
+    ("served", "expected"), [("worker", "restore the earlier state"), ("serve", "correct the cluster file")]
 )
 def test_a_group_that_waits_for_the_worker_gets_the_history_of_the_worker(served, expected):
     s = cluster(stopping(REJECTED, failures=1), fail_worker(Reason.CONFIGURATION), start_histories={served: SAME})

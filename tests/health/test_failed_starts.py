@@ -82,7 +82,7 @@ def test_a_replaced_program_rejects_settings_that_have_served(tmp_path: Path, co
         node.wait_ready()
         os.kill(node.component(component)["pid"], signal.SIGKILL)
         advice = node.wait("the advice", find_advice)
-        assert advice.startswith(f"action needed: undo the change on n0 and restart {component}")
+        assert advice.startswith(f"action needed: restore the earlier state of n0 and restart {component}")
         assert advice.endswith(f"has served on n0 before; changed since: {program}")
 
         install("")

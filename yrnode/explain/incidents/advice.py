@@ -475,9 +475,9 @@ ERROR_ADVICE = {
 CANNOT_START = AdviceTemplate(True, ERROR_ADVICE["cannot-start"], "A rank cannot start", (_LOGS, _RESTART))
 NO_LONGER_ACCEPTED = _act(
     "配置错误",
-    "undo the change on {node} and restart {target}, or roll out a revision that suits the host now",
-    "需要处理：请撤销 {node} 上的变更并重启 {target}，或上线适配主机现状的修订版本。",
+    "restore the earlier state of {node} and restart {target}, or roll out a revision that suits the present one",
+    "需要处理：请将 {node} 恢复原状并重启 {target}，或上线适配主机现状的修订版本。",
     _FAILED,
-    _RESTART,
+    *ADVICE[Reason.CONFIGURATION].commands,
 )
 """For settings that have served, and that the program or the host now rejects."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
+from yrnode.model.rendered import name_process_digest
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.start_history import StartFacts, StartHistory, list_changes
@@ -82,9 +83,13 @@ class GoodStarts:
         compile_dir = await asyncio.to_thread(_keep_compiled_files, start.specs) if start.serves else ""
         facts = await asyncio.to_thread(read_start_facts, start.specs[0])
         await self._loading
-        good = next((s for s in self._saved.get(start.name, ()) if s.config_digest == start.config_digest), None)
+        saved = self._saved.get(start.name, ())
+        good = next((s for s in saved if s.config_digest == start.config_digest), None)
         # A new daemon keeps the facts of processes that it adopts: the host may have changed since their start.
-        is_saved = good is not None and (good.generation, good.instance) == (start.generation, start.instance)
+        if start.instance:
+            is_saved = any(other.instance == start.instance for other in saved)
+        else:
+            is_saved = good is not None and good.generation == start.generation
         if start.serves and not is_saved:
             unknown = good.unknown_fields if good else ()
             good = GoodStart(
@@ -123,8 +128,9 @@ def _list_component_starts(snapshot: Snapshot) -> Iterator[PresentStart]:
         target = view.spec.rollout_target
         revision = snapshot.revisions.rendered.get(snapshot.revisions.installed.get(target, ""))
         if view.spec.group is None and revision is not None:
-            # The digest of the target lacks the keys that no rollout changes, such as directories.
-            digest = revision.digests.get(target, "") + compute_command_digest(view.spec)
+            settings = revision.digests.get(name_process_digest(target)) or revision.digests.get(target, "")
+            # The settings of a target lack the keys that no rollout changes, such as directories.
+            digest = settings + compute_command_digest(view.spec)
             serves = view.state in PAST_STARTUP
             yield PresentStart(name, [view.spec], digest, view.state, serves, instance=view.instance)
 

@@ -41,9 +41,12 @@ def _read_packages(spec: ComponentSpec) -> dict[str, str]:
 def _list_files(spec: ComponentSpec) -> Iterator[tuple[str, str]]:
     """The program, and the files of the command line and of the model, each with its size and its time."""
     program = shutil.which(spec.argv[0], path=spec.env.get("PATH")) or ""
+    values = (argument.partition("=")[2] if argument.startswith("-") else argument for argument in spec.argv)
     # These are written at every start.
     own = {*spec.files, *spec.stale_paths, spec.log_file}
-    paths = [path for path in (program, *spec.argv) if os.path.isabs(path) and Path(path) not in own]
+    paths = [
+        path for path in (program, *spec.program_choices, *values) if os.path.isabs(path) and Path(path) not in own
+    ]
     for model in filter(os.path.isabs, spec.arguments[1:2] if spec.kind == "rank" else ()):
         paths += (os.path.join(model, name) for name in list_directory(model) if name.isprintable())
     for path in paths:
