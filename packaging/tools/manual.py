@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import datetime
 import os
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -61,6 +62,8 @@ def _list_lines() -> Iterator[str]:
     utc = datetime.timezone.utc
     now = datetime.datetime.fromtimestamp(timestamp, utc) if timestamp else datetime.datetime.now(utc)
     yield f'.TH YRNODE 1 "{now.date()}" "yrnode {_escape(__version__)}" "System administration"'
+    # Hyphenation and padded spaces would hide commands and flags from a search. groff 1.23 reads HY and AD.
+    yield from (".nh", ".nr HY 0", ".ad l", ".ds AD l")
     yield from (".SH NAME", _escape("yrnode - run LLM serving with vLLM and the openYuanrong datasystem on a node"))
     yield from (".SH SYNOPSIS", r".B yrnode \fICOMMAND\fR [\fIoption\fR ...]", ".br", ".B yrnode --help | --version")
     yield from (".SH DESCRIPTION", _escape(DESCRIPTION), ".SH COMMANDS")
@@ -122,7 +125,9 @@ def _format_rows(rows: Mapping[str, str]) -> Iterator[str]:
 
 def _escape(text: str) -> str:
     """Escape hyphens, so that they can be copied, leading dots, and letters unknown to old versions of troff."""
-    plain = text.replace("\\", r"\e").replace("-", r"\-")
+    plain = text.replace("\\", r"\e").replace("-", r"\-").replace("…", "...")
+    # A long list of choices may be broken after a comma.
+    plain = re.sub(r",(?=\w)", r",\\:", plain)
     plain = "".join(c if c.isascii() else rf"\[u{ord(c):04X}]" for c in plain)
     return rf"\&{plain}" if plain[:1] in (".", "'") else plain
 

@@ -31,9 +31,9 @@ def section(page: str, verb: str) -> str:
 
 @pytest.mark.parametrize("verb", COMMANDS)
 def test_the_page_lists_the_options_of_each_command(page: str, verb: str) -> None:
-    text = section(page, verb).replace(r"\-", "-").replace(r"\[u2026]", "…")
+    text = section(page, verb).replace(r"\-", "-").replace(r"\:", "")
     for action in manual.list_own_options(create_parser(verb)):
-        assert f"\\fB{manual.format_option(action)}\\fR\n{action.help}" in text
+        assert f"\\fB{manual.format_option(action)}\\fR\n{action.help}".replace("…", "...") in text
 
 
 def test_the_page_lists_common_options_once(page: str) -> None:
@@ -43,7 +43,7 @@ def test_the_page_lists_common_options_once(page: str) -> None:
     assert all(names == shared["run"] for names in shared.values())
     for name in shared["run"]:
         plain = name.replace("-", r"\-")
-        assert page.count(f"\\fB{plain}\\fR") == 1
+        assert page.replace(r"\:", "").count(f"\\fB{plain}\\fR") == 1
 
 
 def test_an_option_that_is_new_is_on_the_page(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,6 +59,16 @@ def test_an_option_that_is_new_is_on_the_page(monkeypatch: pytest.MonkeyPatch) -
 def test_the_date_of_the_page_is_reproducible(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SOURCE_DATE_EPOCH", "86400")
     assert '"1970-01-02"' in manual.manual().splitlines()[0]
+
+
+@pytest.mark.skipif(not shutil.which("groff"), reason="no groff here")
+@pytest.mark.parametrize("width", [60, 78, 120])
+def test_a_search_finds_every_command_and_flag(page: str, width: int) -> None:
+    argv = ["groff", "-man", "-Tascii", "-P-cbou", f"-rLL={width}n"]
+    done = subprocess.run(argv, input=page, capture_output=True, text=True, timeout=scale(30), check=True)
+    assert done.stderr == ""
+    assert [verb for verb in COMMANDS if f"\n   yrnode {verb}" not in done.stdout] == []
+    assert re.findall(r"--\S+-\n", done.stdout) == []
 
 
 @pytest.mark.skipif(not shutil.which("groff"), reason="no groff here")
