@@ -8,6 +8,7 @@ import pty
 import re
 import signal
 import subprocess
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -27,8 +28,16 @@ from yrnode.extras.demo.stack import DemoStack
 from yrnode.process import process_table
 
 
+@pytest.fixture(autouse=True)
+def own_temporary_directory(monkeypatch):
+    """Other test files run demos at the same time. `tmp_path` is too long for the sockets."""
+    with tempfile.TemporaryDirectory() as directory:
+        monkeypatch.setenv("TMPDIR", directory)
+        yield
+
+
 def list_demo_directories() -> set[Path]:
-    return set(Path("/tmp").glob("yrnode-demo-*"))
+    return set(Path(os.environ["TMPDIR"]).glob("yrnode-demo-*"))
 
 
 def list_components(state_dir: str) -> list[process_table.ProcessInfo]:
@@ -47,7 +56,6 @@ def run_once(*args: str, seconds: float = 110) -> dict[str, Any]:
 
 @pytest.mark.long
 def test_once_verifies_the_stack_and_removes_it() -> None:
-    before = list_demo_directories()
     result = run_once()
     assert result["ready"] is True
     assert result["start_duration_s"] > 0
@@ -56,7 +64,7 @@ def test_once_verifies_the_stack_and_removes_it() -> None:
     assert result["verify"]["completion"] is True
     assert result["verify"]["external_cache_hits"] > 0
     assert result["left_over"] == []
-    assert list_demo_directories() == before
+    assert list_demo_directories() == set()
 
 
 @pytest.mark.long
@@ -84,7 +92,6 @@ def test_two_demos_run_at_the_same_time() -> None:
 @pytest.mark.long
 @pytest.mark.heavy
 def test_once_with_two_nodes() -> None:
-    before = list_demo_directories()
     result = run_once("--nodes", "2", seconds=150)
     assert result["ready"] is True
     names = {"n0 etcd", "n0 worker", "n0 rank/serve/0", "n1 worker", "n1 rank/serve/1"}
@@ -93,7 +100,7 @@ def test_once_with_two_nodes() -> None:
     assert result["verify"]["completion"] is True
     assert result["verify"]["external_cache_hits"] > 0
     assert result["left_over"] == []
-    assert list_demo_directories() == before
+    assert list_demo_directories() == set()
 
 
 @pytest.mark.parametrize(
@@ -101,16 +108,14 @@ def test_once_with_two_nodes() -> None:
     [(("--nodes", "0"), "from 1 to 16"), (("--nodes", "17"), "from 1 to 16"), (("--nodes", "x"), "invalid int")],
 )
 def test_a_wrong_number_of_nodes_is_rejected(args: tuple[str, ...], message: str) -> None:
-    before = list_demo_directories()
     done = call_yrnode("demo", *args)
     assert done.returncode == 2
     assert message in done.stderr
-    assert list_demo_directories() == before
+    assert list_demo_directories() == set()
 
 
 @pytest.mark.long
 def test_the_demo_runs_until_ctrl_c() -> None:
-    before = list_demo_directories()
     ours, theirs = pty.openpty()
     child = subprocess.Popen([str(BIN / "yrnode"), "demo"], stdin=theirs, stdout=theirs, stderr=theirs)
     os.close(theirs)
@@ -144,21 +149,20 @@ def test_the_demo_runs_until_ctrl_c() -> None:
             child.wait(scale(60))
         os.close(ours)
     assert list_components(state) == []
-    assert list_demo_directories() == before
+    assert list_demo_directories() == set()
 
 
 @pytest.mark.long
 def test_the_demo_ends_with_all_processes_if_its_daemon_dies() -> None:
-    before = list_demo_directories()
     child = subprocess.Popen([str(BIN / "yrnode"), "demo"], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     daemon = wait_until(lambda: next((p for p in process_table.list_processes() if p.ppid == child.pid), None))
-    new = list_demo_directories() - before
-    state = str(new.pop() / "state")
+    (directory,) = list_demo_directories()
+    state = str(directory / "state")
     wait_until(lambda: list_components(state))
     os.kill(daemon.pid, signal.SIGKILL)
     assert child.wait(scale(60)) == 1
     assert [p for p in list_components(state) if p.state not in "ZX"] == []
-    assert list_demo_directories() == before
+    assert list_demo_directories() == set()
 
 
 def test_flags_without_a_model_are_rejected() -> None:
