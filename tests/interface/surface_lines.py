@@ -15,11 +15,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 SURFACES = Path(__file__).with_name("surfaces")
 _TYPES = {str: "string", bool: "boolean", int: "number", float: "number", list: "array", dict: "object"}
-_BY_NAME = {
+BY_NAME = {
     *("checks", "cluster_groups", "component_nodes", "components", "copy", "env", "failed_tasks", "files", "groups"),
     *("intents", "joined", "lost", "node_checks", "nodes", "operator_requests", "parts", "paused", "peers", "phases"),
     *("ranks", "receivers", "rejected", "remote_commands", "routers", "series", "successors", "values"),
-    *("card", "cards", "labels", "missing_nodes"),
+    *("card", "cards", "gaps", "images", "labels", "left_out", "logged_errors", "max_model_len", "missing_nodes"),
+    *("relays", "steps", "unready"),
 }
 """Keys whose objects have names of nodes, components and the like as their keys."""
 _ANY_VALUE = {"old_value", "new_value", "old", "new"}
@@ -46,7 +47,7 @@ def walk_json(subject, value):
             for item in value:
                 yield from walk(f"{path}[]", "", item)
         elif isinstance(value, dict):
-            is_by_name = key in _BY_NAME or (not path and subject.endswith("starts"))
+            is_by_name = key in BY_NAME or (not path and subject.endswith("starts"))
             for name, item in value.items():
                 yield from walk(f"{path}.*", "", item) if is_by_name else walk(f"{path}.{name}", name, item)
 

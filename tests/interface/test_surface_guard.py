@@ -1,6 +1,7 @@
 """Nothing that a release has offered to programs is gone, and no metric has a new label. See `surfaces/`."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -8,7 +9,7 @@ import sys
 import pytest
 
 from tests.interface.present_surface import PRESENT, describe_present
-from tests.interface.surface_lines import SURFACES, list_breaks, list_missing, read_surface
+from tests.interface.surface_lines import BY_NAME, SURFACES, list_breaks, list_missing, read_surface
 from tests.support.pages import ROOT
 from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_2_0, VERSIONS
 from yrnode.model.event import EventType
@@ -66,6 +67,12 @@ def test_an_addition_passes_and_another_type_does_not():
     recorded = {"json status .a number", "json status .b", "json status .c"}
     present = {"json status .a string", "json status .b object", "flag stop --new"}
     assert list_missing(recorded, present) == ["json status .a number", "json status .c"]
+
+
+def test_the_guard_knows_every_object_whose_keys_are_names(present):
+    """Otherwise it takes each name in a real answer for a key that is not described."""
+    keys = {key for line in present if line.startswith("json ") for key in re.findall(r"(\w+)\.\*", line)}
+    assert keys <= BY_NAME
 
 
 def test_every_type_of_event_shows_its_reasons(present):
