@@ -12,12 +12,14 @@ def replace_file(path: Path, content: bytes, mode: int = 0o600) -> None:
     _create_directory(path.parent)
     new_file = path.with_name(f".{path.name}.new")
     try:
-        with open(new_file, "wb", opener=lambda path, flags: os.open(path, flags, mode)) as f:
+        # A leftover would keep its own mode and owner.
+        new_file.unlink(missing_ok=True)
+        with open(new_file, "xb", opener=lambda path, flags: os.open(path, flags, mode)) as f:
             f.write(content)
             f.flush()
             os.fsync(f.fileno())
         os.replace(new_file, path)
-    except OSError:
+    except BaseException:
         with contextlib.suppress(OSError):
             new_file.unlink()
         raise

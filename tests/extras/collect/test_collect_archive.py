@@ -79,6 +79,29 @@ def test_an_interrupted_archive_leaves_no_file(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == []
 
 
+def test_ctrl_c_during_its_creation_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_open = os.open
+
+    def open_and_interrupt(*args):
+        os.close(real_open(*args))
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", open_and_interrupt)
+        with pytest.raises(KeyboardInterrupt), create_archive(tmp_path / "a.tar.gz"):
+            pass
+    assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    "name", ["nowhere/a.tar.gz", "file/a.tar.gz", "a" * 245 + ".tar.gz"], ids=lambda name: name[:8]
+)
+def test_a_place_that_cannot_be_written(tmp_path: Path, name: str) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(UsageError, match="cannot be written"), create_archive(tmp_path / name):
+        pass
+
+
 def test_no_file_is_overwritten(tmp_path: Path, file_system: str) -> None:
     path = tmp_path / "a.tar.gz"
     path.write_text("mine")
@@ -90,8 +113,6 @@ def test_no_file_is_overwritten(tmp_path: Path, file_system: str) -> None:
             path.write_text("mine")
     assert path.read_text() == "mine"
     assert os.listdir(tmp_path) == ["a.tar.gz"]
-    with pytest.raises(UsageError, match="cannot be written"), create_archive(tmp_path / "nowhere" / "a.tar.gz"):
-        pass
 
 
 def create_failing_source(error: Exception) -> Source:

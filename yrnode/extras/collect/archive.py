@@ -4,8 +4,8 @@ import contextlib
 import errno
 import io
 import os
+import secrets
 import tarfile
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -23,10 +23,8 @@ def create_archive(path: Path) -> Iterator[AddFile]:
     folder = path.name.removesuffix(".tar.gz")
     if os.path.lexists(path):
         raise UsageError(f"{path} exists already; name another file")
-    try:
-        fd, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    except OSError as e:
-        raise UsageError(f"{path} cannot be written: {e.strerror}; name another place") from None
+    # The name is chosen before the file exists, so that Ctrl-C during its creation removes it too.
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
 
     def add_file(name: str, data: bytes) -> None:
         info = tarfile.TarInfo(f"{folder}/{name}")
@@ -36,6 +34,10 @@ def create_archive(path: Path) -> Iterator[AddFile]:
         archive.addfile(info, io.BytesIO(data))
 
     try:
+        try:
+            fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        except OSError as e:
+            raise UsageError(f"{path} cannot be written: {e.strerror}; name another place") from None
         with os.fdopen(fd, "wb") as file:
             with tarfile.open(fileobj=file, mode="w:gz", compresslevel=6) as archive:
                 yield add_file
@@ -51,5 +53,5 @@ def create_archive(path: Path) -> Iterator[AddFile]:
                 raise
             os.rename(temporary, path)
     finally:
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(OSError):
             os.unlink(temporary)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 import subprocess
 import tempfile
@@ -12,7 +11,7 @@ from pathlib import Path
 
 from yrnode.config.etcd import CA, CERT, CERTIFICATE_DNS_NAME, KEY
 from yrnode.model.errors import UsageError
-from yrnode.synced_files import sync_directory
+from yrnode.synced_files import replace_file
 
 CA_KEY = "ca.key"
 SHARED = "all"
@@ -62,7 +61,7 @@ def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -
     ca = ca_dir / CA
     ca_key = _get_key(ca_dir / CA_KEY)
     authority = _create_certificate(ca_key, "/CN=yrnode CA", "authority", (), ca_key, "-selfsign")
-    _write_atomically(ca, authority, 0o644)
+    _write_certificate(ca, authority)
     for name, addresses in directories.items():
         directory = ca_dir / name
         directory.mkdir(parents=True, exist_ok=True)
@@ -70,8 +69,8 @@ def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -
         directory.chmod(0o711)
         key = _get_key(directory / KEY)
         certificate = _create_certificate(key, "/O=yrnode", "node", addresses, ca_key, "-cert", ca)
-        _write_atomically(directory / CERT, certificate, 0o644)
-        _write_atomically(directory / CA, ca.read_bytes(), 0o644)
+        _write_certificate(directory / CERT, certificate)
+        _write_certificate(directory / CA, ca.read_bytes())
 
 
 def is_other_authority(ca_dir: Path, certificate: Path) -> bool:
@@ -102,19 +101,14 @@ def _get_key(path: Path) -> Path:
     """Create the private key if it does not exist."""
     if not path.exists():
         key = _run_openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
-        _write_atomically(path, key, 0o600)
+        replace_file(path, key, 0o600)
     return path
 
 
-def _write_atomically(path: Path, content: bytes, mode: int) -> None:
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent)
-    with open(descriptor, "wb") as stream:
-        stream.write(content)
-        os.fchmod(descriptor, mode)
-        stream.flush()
-        os.fsync(descriptor)
-    os.replace(temporary, path)
-    sync_directory(path.parent)
+def _write_certificate(path: Path, content: bytes) -> None:
+    """Every user can read it, whatever the umask."""
+    replace_file(path, content, 0o644)
+    path.chmod(0o644)
 
 
 def _run_openssl(command: str, *args: object, cwd: str | None = None) -> bytes:
