@@ -33,7 +33,7 @@ class ResultWriter:
         self.reports[report.nodeid].append(report)
         if report.failed:
             # An interrupted run may never print its summary.
-            print(f"\n{report.nodeid} has failed:\n{report.longreprtext}", flush=True)
+            print(f"\n{report.nodeid} has failed:\n{report.longreprtext}\n{report.capstdout}", flush=True)
         if report.when in ("setup", "call"):
             return
         reports = self.reports.pop(report.nodeid)
