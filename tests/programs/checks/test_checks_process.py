@@ -145,6 +145,28 @@ async def test_the_cpu_time_of_children_counts(child, works: bool, monkeypatch: 
     assert ("no_cpu" not in serving.measurements, "resting_s" not in starting.measurements) == (works, works)
 
 
+@pytest.mark.parametrize(
+    ("is_ready", "queue_changes", "is_busy"),
+    [(False, True, False), (False, False, True), (True, True, True)],
+    ids=["a starting engine polls for a transfer", "no test reaches a starting engine", "it serves"],
+)
+async def test_when_the_cpu_time_of_the_api_server_counts(is_ready, queue_changes, is_busy, monkeypatch):
+    table = {}
+    monkeypatch.setattr(process_table, "read_process", table.get)
+    clock = Clock()
+    context = create_context(clock=clock)
+    activity = context.get_shared(RankContext).get_activity(RANK.component, RANK.instance)
+    spec = CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": True, "log_file": "rank.log"})
+    check = EngineCheck(spec, context)
+    for at in range(60):
+        table[5] = ProcessInfo(5, "vllm", "R", 1, 5, 1, 30 * at)
+        clock.now += 1.0
+        if queue_changes and at % 30 == 0:
+            activity.stepped_at = clock.now
+        result = await check.probe(replace(RANK, pid=5, is_ready=is_ready))
+    assert ("server_busy" in result.measurements) == is_busy
+
+
 SERVER = """
 import ctypes, os, sys, time
 def title(name):

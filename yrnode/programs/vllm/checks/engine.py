@@ -19,6 +19,7 @@ from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.base.checks.process import ProcessStateCheck
 from yrnode.programs.vllm.checks.failed_step import FailedStepSearch
 from yrnode.programs.vllm.checks.rank_check import RankCheck
+from yrnode.programs.vllm.checks.start_work import does_queue_stand_still
 
 STOPPED_PERIOD_LIMIT = 3
 BLOCKED_PERIOD_LIMIT = 10
@@ -77,7 +78,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
     def _add_failed_step(self, result: CheckResult, subject: CheckSubject) -> CheckResult:
         if not subject.is_ready:
             return result
-        engines = [self.get_engine_activity(subject, rank) for rank in self.params.get("ranks") or (None,)]
+        engines = self.list_engines(subject)
         found = self._failed_step.find_exception(self.params["log_file"], subject.instance, engines, self.get_time())
         if not found:
             return result
@@ -88,9 +89,12 @@ class EngineCheck(ProcessStateCheck, RankCheck):
         """One that answers nothing is busy if it uses any CPU time, because the host may have little of it."""
         self._server_ticks.append(sum(process.cpu_ticks for process in servers))
         used_s = (self._server_ticks[-1] - self._server_ticks[0]) / process_table.TICKS_PER_S
-        engines = self.params.get("ranks") or (None,)
-        if self.get_engine_activity(subject, engines[0]).is_silent:
+        engines = self.list_engines(subject)
+        if engines[0].is_silent:
             return used_s > 0
+        if not subject.is_ready and not does_queue_stand_still(engines, self.get_time()):
+            # Tests reach the engine. While that polls for a KV transfer, its server uses CPU time too.
+            return False
         return used_s >= BUSY_SHARE * BUSY_PERIODS * self.spec.period_s
 
     def _check_cpu(self, engines: list[ProcessInfo], is_server_busy: bool, now: float) -> CheckResult:

@@ -52,8 +52,7 @@ class EngineProcessesCheck(RankCheck):
         """The API server is left out, because it works for yrnode's checks."""
         is_visible = self._expected and not self.params.get("uses_ray")
         children = [process for process in tree if process.pid != subject.pid and is_visible]
-        engines = [self.get_engine_activity(subject, rank) for rank in self.params.get("ranks") or (None,)]
-        return self._start_work.measure_rest_s(children, engines, self.get_time())
+        return self._start_work.measure_rest_s(children, self.list_engines(subject), self.get_time())
 
     async def _compare_processes(self, subject: CheckSubject) -> CheckResult:
         if not self._expected:

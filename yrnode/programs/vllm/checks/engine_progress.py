@@ -69,7 +69,7 @@ class EngineProgressCheck(RankCheck):
         self._meters = [TrafficMeter() for _ in self._ranks or (None,)]
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
-        activities = [self.get_engine_activity(subject, rank) for rank in self._ranks or (None,)]
+        activities = self.list_engines(subject)
         self._configure(activities)
         error = await self._await_reading(subject, activities)
         now = self.get_time()

@@ -90,6 +90,9 @@ class RankCheck(Check):
         """`engine`: its data-parallel rank, or None for the whole server."""
         return self.shared.get_activity(_name_engine(subject, engine), subject.instance)
 
+    def list_engines(self, subject: CheckSubject) -> list[EngineActivity]:
+        return [self.get_engine_activity(subject, rank) for rank in self.params.get("ranks") or (None,)]
+
     def get_engine_name(self, subject: CheckSubject) -> str:
         return _name_engine(subject, self.params.get("rank"))
 

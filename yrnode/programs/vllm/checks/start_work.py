@@ -13,6 +13,10 @@ BLOCKED_STEP_S = 45.0
 within this time. A compilation blocks its step, and with it the metrics."""
 
 
+def does_queue_stand_still(engines: list[EngineActivity], now: float) -> bool:
+    return any(now - engine.stepped_at >= BLOCKED_STEP_S for engine in engines)
+
+
 class StartWork:
     def __init__(self, now: float) -> None:
         self._worked_at = now
@@ -22,7 +26,7 @@ class StartWork:
         """`processes`: all that the rank has started, since compilers are processes of their own. None at all means
         that its work cannot be seen."""
         is_active = self._meter.detect_work(processes, now)
-        if is_active and any(now - engine.stepped_at >= BLOCKED_STEP_S for engine in engines):
+        if is_active and does_queue_stand_still(engines, now):
             self._worked_at = now
         # An engine that computes a test request, but too late, is only slow.
         self._worked_at = max([self._worked_at, *(engine.worked_at for engine in engines if engine.canary_fails)])
