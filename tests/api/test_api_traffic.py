@@ -82,6 +82,16 @@ def test_an_engine_without_readings_is_unknown_and_keeps_its_hour():
     assert report.history["g"] == ((0, 0, 0),) * 2 + ((3, 30, 0),) * (STEPS - 2)
 
 
+@pytest.mark.parametrize("period_s", [2, 11.99, 12.01, 19])
+def test_the_rates_cover_one_minute_however_rare_the_readings_are(period_s):
+    history = TrafficHistory()
+    for at in range(40):
+        counts = Flow(requests=120 if at == 39 else 0, tokens=5 * period_s)
+        history.add_sample("g", "rank/g/0", TrafficSample(at * period_s, (at + 1) * period_s, counts))
+    rates = history.sum_groups(40 * period_s)["g"].rates
+    assert (rates.requests, rates.tokens) == pytest.approx((2, 5))
+
+
 def test_a_median_beyond_the_last_bound_is_that_bound():
     assert Flow(first_tokens={"+Inf": 3, "10.0": 0, "2.5": 1}).estimate_first_token_s() == 10
 

@@ -24,6 +24,12 @@ class TrafficSample:
     waiting: int = 0
     cache_usage: float = 0.0
 
+    def count_since(self, begin: float) -> Flow:
+        """The share of the counts after that time, if they were spread evenly."""
+        if begin <= self.since:
+            return self.counts
+        return self.counts * ((self.until - begin) / (self.until - self.since))
+
 
 @dataclass
 class TrafficHistory:
@@ -55,8 +61,9 @@ class TrafficHistory:
 
 def _compute_rates(samples: deque[TrafficSample]) -> Traffic:
     last = samples[-1]
-    counts = [sample.counts for sample in samples if sample.counts != _NO_FLOW]
-    rates = sum(counts, _NO_FLOW) * (1 / (last.until - samples[0].since)) if counts else _NO_FLOW
+    begin = max(samples[0].since, last.until - WINDOW_S)
+    counts = [sample.count_since(begin) for sample in samples if sample.counts != _NO_FLOW]
+    rates = sum(counts, _NO_FLOW) * (1 / (last.until - begin)) if counts else _NO_FLOW
     return Traffic(rates, last.running, last.waiting, last.cache_usage)
 
 
