@@ -22,6 +22,7 @@ EXIT_CODES = {
     "1": "failure: the answer is negative, or the command could not be carried out",
     "2": "wrong usage or an invalid cluster file. One line on stderr says what to do",
     "130": "ended by Ctrl-C",
+    "129, 143": "ended by SIGHUP or SIGTERM. A command may take up to 15 s to remove its temporary files",
 }
 SIGNALS = {
     "SIGTERM, SIGINT": "stop all components in order, then exit. During a restart by systemd, only yrnode exits",

@@ -42,10 +42,15 @@ async def run_command(*args: object) -> tuple[int, str, str]:
     return done.returncode, done.stdout, done.stderr
 
 
+def _reset_signals() -> None:
+    """Background jobs ignore Ctrl-C, and nohup ignores SIGHUP. Their children would inherit this."""
+    for number in (signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, signal.SIG_DFL)
+
+
 async def start_process(*args: object, **options: Any) -> asyncio.subprocess.Process:
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
-    # A shell ignores Ctrl-C in background jobs, and their children would inherit this.
-    pipes["preexec_fn"] = lambda: signal.signal(signal.SIGINT, signal.default_int_handler)
+    pipes["preexec_fn"] = _reset_signals
     return await asyncio.create_subprocess_exec(sys.executable, "-m", "yrnode.cli.main", *map(str, args), **pipes)
 
 

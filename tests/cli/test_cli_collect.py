@@ -181,12 +181,13 @@ def is_writing(pid, directory):
         return False
 
 
-async def test_ctrl_c_leaves_no_file(file, tmp_path):
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+async def test_an_interruption_leaves_no_file(file, tmp_path, number):
     (tmp_path / "out").mkdir()
     process = await start_process("collect", tmp_path / "out", "--config", file)
     await until(lambda: is_writing(process.pid, tmp_path / "out"))
-    process.send_signal(signal.SIGINT)
+    process.send_signal(number)
     await asyncio.wait_for(process.communicate(), scale(60))
-    # A shell sees 130 in both cases: CPython may end itself by the signal.
-    assert process.returncode in (130, -signal.SIGINT)
+    # A shell sees the same code in both cases: CPython may end itself by the signal.
+    assert process.returncode in (128 + number, -number)
     assert os.listdir(tmp_path / "out") == []

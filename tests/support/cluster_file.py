@@ -30,6 +30,16 @@ NO_PROBES = {"rank.answers": {"mode": "off"}, "rank.speed": {"mode": "off"}}
 """The `checks` of a test that takes the requests or tokens of a rank for its own."""
 RARE_TESTS = {"rank.canary": {"period": "30m"}, "rank.cache": {"period": "30m"}, **NO_PROBES}
 """The same, if the engines must be idle: those that step notice the exit of another one, and exit too."""
+REMOTE_CLUSTER = """\
+cluster: c
+nodes:
+  n0: {address: 192.0.2.1, ssh: npu1}
+etcd: {nodes: [n0], tls: /etc/yrnode/tls}
+datasystem: false
+groups:
+  serve: {model: /models/m, ranks: {n0: 1}}
+"""
+"""With certificates, and a host that does not exist."""
 
 
 class ClusterFile(dict):

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import print_result
 from yrnode.config.certificates import read_expiry
@@ -54,6 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
+@exit_on_signals()
 def run(args: argparse.Namespace) -> int:
     """Create the files, and print the command that copies them to each node."""
     file = Path(find_file(args.config)).absolute()

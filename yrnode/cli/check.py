@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from yrnode.cli.client import DaemonClient, locate_daemon
+from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.host_options import add_host_options, add_trial_option, open_hosts
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result
@@ -52,6 +53,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_host_options(parser, "with --all")
 
 
+@exit_on_signals()
 def run(args: argparse.Namespace) -> int:
     """Return 0 if yrnode can run, also with warnings; 1 if something prevents it; 2 if the file has errors."""
     if args.schema:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
+from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.host_options import add_host_options, add_trial_option, is_trial_over_ssh, open_hosts
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.remote_files import Collector, add_received_files, collect_nodes, fetch_files, print_file
@@ -75,6 +76,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_host_options(parser, "with --all --trial")
 
 
+@exit_on_signals()
 def run(args: argparse.Namespace) -> int:
     """Return 0 once the archive is complete, or 1 if a node is missing in it. What could not be read is listed in it
     with the reason."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
+from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.host_options import add_host_options, read_supplies
 from yrnode.cli.removal import add_removal_options, run_removal
 from yrnode.cli.table import print_json
@@ -41,6 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_removal_options(parser)
 
 
+@exit_on_signals()
 def run(args: argparse.Namespace) -> int:
     if args.remove or args.purge:
         return run_removal(args)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, get_args
 
 from yrnode.cli.argument_types import parse_count
 from yrnode.cli.changes import print_progress
+from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.host_options import add_host_options, build_deploy_keys, read_supplies
 from yrnode.cli.table import print_json
 from yrnode.config.fields import NAME_PATTERN
@@ -82,6 +83,7 @@ def _list_examples() -> list[str]:
     return sorted(file.stem for file in find_shipped("config").glob("*.yaml") if not file.name.startswith("local-"))
 
 
+@exit_on_signals()
 def run(args: argparse.Namespace) -> int:
     file = Path(args.config or "cluster.yaml")
     if os.path.lexists(file):

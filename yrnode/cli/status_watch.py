@@ -20,6 +20,7 @@ from yrnode.api.card_text import list_card_lines
 from yrnode.api.cards import describe_place
 from yrnode.cli import broken_pipe
 from yrnode.cli.client import DaemonClient, DaemonLocation
+from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.status_summary import WRITER, format_summary
 from yrnode.cli.status_tables import StatusTable, list_tables
 from yrnode.cli.table import format_title
@@ -135,12 +136,10 @@ def _update_terminal(poller: StatusPoller) -> None:
             done.wait(PERIOD_S)
 
     signal.signal(signal.SIGWINCH, lambda number, frame: redraw.set())
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        # An exit restores the terminal.
-        signal.signal(number, lambda number, frame: sys.exit(128 + number))
     # In a thread, so that the page is updated while the daemon hangs.
     threading.Thread(target=poll, daemon=True).start()
-    with Live(console=console, screen=True, auto_refresh=False, transient=True) as live:
+    # An exit restores the terminal.
+    with exit_on_signals(), Live(console=console, screen=True, auto_refresh=False, transient=True) as live:
         try:
             while True:
                 live.update(_render_screen(console, poller), refresh=True)

@@ -1,0 +1,72 @@
+"""Commands that are terminated, or lose their terminal."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.cli.command_line import follow_process
+from tests.support.cluster_file import REMOTE_CLUSTER
+from tests.support.waiting import scale
+
+SIGNAL_SENDER = """\
+#!/bin/sh
+[ -z "$(ls -A "$TMPDIR")" ] || kill -{number:d} $PPID
+cat >/dev/null
+"""
+"""A program that sends a signal to its caller, once that has temporary files."""
+SCRIPT = """\
+import threading
+from signal import *
+from yrnode.cli import exit_signals
+
+signal(SIGHUP, SIG_DFL)
+{before}
+with exit_signals.exit_on_signals():
+    try:
+        raise_signal(SIGHUP)
+    finally:
+        {cleanup}
+        print("clean")
+"""
+
+
+@pytest.mark.parametrize(
+    ("before", "cleanup", "outcome"),
+    [
+        pytest.param("", "raise_signal(SIGHUP); raise_signal(SIGTERM)", (129, "clean\n"), id="further signals"),
+        pytest.param("signal(SIGHUP, SIG_IGN)", "", (0, "clean\n"), id="nohup"),
+        pytest.param("exit_signals.CLEANUP_TIMEOUT_S = 0.1", "threading.Event().wait()", (129, ""), id="it hangs"),
+    ],
+)
+def test_the_cleanup_after_a_hangup(before, cleanup, outcome):
+    argv = [sys.executable, "-c", SCRIPT.format(before=before, cleanup=cleanup)]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(30), check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (*outcome, "")
+
+
+@pytest.mark.parametrize(
+    ("command", "number"),
+    [
+        ("deploy cluster.yaml", signal.SIGHUP),
+        ("init --hosts npu1 --model /models/m --config new.yaml", signal.SIGTERM),
+        ("check --all --trial --config cluster.yaml", signal.SIGTERM),
+        ("collect --all --trial --config cluster.yaml tmp", signal.SIGHUP),
+        ("certs --config cluster.yaml", signal.SIGTERM),
+    ],
+)
+async def test_a_terminated_command_leaves_no_temporary_file(tmp_path, command, number):
+    (tmp_path / "cluster.yaml").write_text(REMOTE_CLUSTER)
+    temporary = tmp_path / "tmp"
+    temporary.mkdir()
+    for name in ("ssh", "openssl"):
+        (tmp_path / name).write_text(SIGNAL_SENDER.format(number=number))
+        (tmp_path / name).chmod(0o755)
+    env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "TMPDIR": str(temporary)}
+    async with follow_process(*command.split(), env=env, cwd=tmp_path) as process:
+        _, errors = await asyncio.wait_for(process.communicate(), scale(60))
+    assert os.listdir(temporary) == []
+    assert (process.returncode, errors) == (128 + number, b"")
