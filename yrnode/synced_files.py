@@ -9,7 +9,7 @@ from pathlib import Path
 
 def replace_file(path: Path, content: bytes, mode: int = 0o600) -> None:
     """Replace the file as a whole. If that fails, the previous file is unchanged."""
-    _create_directory(path.parent)
+    create_directory(path.parent)
     new_file = path.with_name(f".{path.name}.new")
     try:
         # A leftover would keep its own mode and owner.
@@ -35,8 +35,9 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-def _create_directory(path: Path) -> None:
+def create_directory(path: Path, mode: int = 0o777) -> None:
+    """Create it if it is missing. Missing parents get the default mode."""
     if not path.exists():
-        _create_directory(path.parent)
-        path.mkdir(exist_ok=True)
+        create_directory(path.parent)
+        path.mkdir(mode, exist_ok=True)
         sync_directory(path.parent)

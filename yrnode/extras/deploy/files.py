@@ -13,6 +13,7 @@ from yrnode.config.load import ClusterFile
 from yrnode.config.paths import DEFAULT_FILE
 from yrnode.extras.deploy.fleet import HostsFailed
 from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, is_other_authority, issue_certificates
+from yrnode.synced_files import create_directory, replace_file
 
 SECRET = 0o600
 PUBLIC = 0o644
@@ -100,6 +101,7 @@ class Certificates:
         for source in sorted(self._copy.rglob("*.*"), key=lambda path: path.name != CA_KEY):
             target = self.ca_dir / source.relative_to(self._copy)
             if source.is_file() and not (target.exists() and target.read_bytes() == source.read_bytes()):
-                self.ca_dir.mkdir(mode=0o700, exist_ok=True)
-                target.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
-                Path(shutil.copy(source, self.ca_dir / "new")).replace(target)
+                create_directory(self.ca_dir, 0o700)
+                create_directory(target.parent, 0o711)
+                replace_file(target, source.read_bytes())
+                shutil.copymode(source, target)

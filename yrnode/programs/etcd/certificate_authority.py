@@ -11,7 +11,7 @@ from pathlib import Path
 
 from yrnode.config.etcd import CA, CERT, CERTIFICATE_DNS_NAME, KEY
 from yrnode.model.errors import UsageError
-from yrnode.synced_files import replace_file
+from yrnode.synced_files import create_directory, replace_file
 
 CA_KEY = "ca.key"
 SHARED = "all"
@@ -57,14 +57,14 @@ def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -
     so that renewed certificates work together with the old ones. Raises UsageError if openssl is missing or fails.
     """
     ca_dir = ca_dir.absolute()
-    ca_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory(ca_dir, 0o700)
     ca = ca_dir / CA
     ca_key = _get_key(ca_dir / CA_KEY)
     authority = _create_certificate(ca_key, "/CN=yrnode CA", "authority", (), ca_key, "-selfsign")
     _write_certificate(ca, authority)
     for name, addresses in directories.items():
         directory = ca_dir / name
-        directory.mkdir(parents=True, exist_ok=True)
+        create_directory(directory)
         # etcd may run as another user, which must reach its files. Only the key is secret.
         directory.chmod(0o711)
         key = _get_key(directory / KEY)
