@@ -5,7 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.support.cluster_file import node_file
+from tests.support.etcd import free_port
 from tests.support.node import yrnode
 from yrnode import setbacks
 from yrnode.model.cause import Cause, Reason
@@ -13,10 +15,13 @@ from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.spec import CheckSpec
 from yrnode.node.detectors import detect_setbacks
-from yrnode.node.runner.prober import count_error_answers
+from yrnode.node.runner.prober import count_brief_failures
 from yrnode.policy.components.health import add_result
 from yrnode.policy.published_health import limit_problems
+from yrnode.programs.base.checks.http import HttpCheck
+from yrnode.programs.command.service_checks import TcpCheck
 from yrnode.saved_file import SavedFile
+from yrnode.store.http_responses import open_session
 
 
 @pytest.fixture
@@ -94,9 +99,24 @@ def test_frequent_errors_of_a_server_count_below_the_threshold(clock, probes, is
     history = CheckHistory()
     for probe in f"{probes}.":
         clock.now += spec.period_s
-        count_error_answers("get an answer", history, results[probe])
+        count_brief_failures("get an answer", history, results[probe])
         history = add_result(history, results[probe], clock.now, spec)
     assert [problem.cause.detail for problem in detect_setbacks(clock).values()] == ["HTTP 500 (no pool)"] * is_shown
+
+
+@pytest.mark.parametrize("create_check", [HttpCheck, TcpCheck])
+async def test_frequently_refused_connections_count_below_the_threshold(clock, create_check):
+    params = {"url": f"http://127.0.0.1:{free_port()}"}
+    spec = CheckSpec("health", period_s=5, timeout_s=1, failure_threshold=3, params=params)
+    async with open_session() as http:
+        refusal = await create_check(spec, create_context(http)).probe(SUBJECT)
+    history = CheckHistory()
+    for result in [ok(""), refusal] * 5:
+        clock.now += spec.period_s
+        count_brief_failures("get an answer", history, result)
+        history = add_result(history, result, clock.now, spec)
+    (problem,) = detect_setbacks(clock).values()
+    assert problem.cause.detail.endswith("Connection refused")
 
 
 def test_problems_that_are_not_published_are_counted():

@@ -38,6 +38,7 @@ class Measurements(TypedDict, total=False):
     timed_out: float  # flag of any check: its probe was ended at the timeout
     no_verdict: float  # flag of any check: yrnode could not carry it out, or has discarded its result
     answered: float  # flag of a check of a URL: it fails although the server has answered
+    disconnected: float  # flag of a check of a URL: the connection was refused, or ended without a valid answer
     resting_s: float  # `process`, `processes`: for how long a start has not loaded or computed, in steps of 5 s
     missed: float  # `canary`: test requests in a row without an answer
     refused: float  # flag of `canary`: the server rejects the test request, but answers

@@ -67,7 +67,7 @@ class Prober:
                 if self._may_run(spec):
                     with guard.measure_probe(spec.timeout_s):
                         result = await self._probe(check, spec)
-                    count_error_answers(answers, self.get_histories()[spec.name], result)
+                    count_brief_failures(answers, self.get_histories()[spec.name], result)
                     self.report(self.instance.id, spec.name, guard.adjust_result(result))
                     if "no_verdict" in result.measurements:
                         FAILURES.add(task, result.detail)
@@ -118,10 +118,14 @@ class Prober:
         await background.cancel_tasks(*(task for _, task in self._running.values()))
 
 
-def count_error_answers(subject: str, previous: CheckHistory, result: CheckResult) -> None:
-    """Count a server's errors that end before the check's threshold, because nothing else would show them."""
+def count_brief_failures(subject: str, previous: CheckHistory, result: CheckResult) -> None:
+    """Count a server's errors that end before the check's threshold, because nothing else would show them.
+
+    Timeouts do not count, because a healthy server has them under load.
+    """
     if result.status is not CheckStatus.OK:
         return
-    if previous.passed and not previous.failing and "answered" in previous.last_result.measurements:
+    flags = previous.last_result.measurements
+    if previous.passed and not previous.failing and ("answered" in flags or "disconnected" in flags):
         FAILURES.add(subject, previous.last_result.detail, previous.consecutive_failures)
     FAILURES.end(subject)

@@ -10,7 +10,7 @@ from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, not_tested, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
-from yrnode.programs.base.checks.http import HttpCheck, classify_request_error, describe_request_error
+from yrnode.programs.base.checks.http import HttpCheck, classify_connection_error
 from yrnode.programs.base.process_check import build_process_check
 
 MIN_UPTIME_S = 1.0
@@ -44,7 +44,7 @@ class TcpCheck(Check):
         try:
             _, writer = await asyncio.open_connection(url.hostname, url.port)
         except OSError as e:
-            return classify_request_error(e, f"{url.netloc}: {describe_request_error(e)}")
+            return classify_connection_error(e, url.netloc)
         writer.close()
         return ok(f"{url.netloc} accepts connections")
 

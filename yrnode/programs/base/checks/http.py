@@ -35,7 +35,7 @@ class HttpCheck(Check):
         try:
             status, body = await send_request(self.context.http, "GET", url, headers=headers, allow_redirects=False)
         except aiohttp.ClientError as e:
-            return classify_request_error(e, f"{shown}: {describe_request_error(e)}")
+            return classify_connection_error(e, shown)
         result = self.evaluate_status(shown, status, subject)
         if result.status is CheckStatus.FAIL and (words := body[:MAX_READ_BYTES].decode("utf-8", "replace").split()):
             quoted = shorten_text(self.context.redact(" ".join(words)), 160)
@@ -53,6 +53,12 @@ async def send_request(
     # The servers are this cluster's own processes, with certificates for other host names.
     async with http.request(method, url, ssl=False, **options) as response:
         return response.status, await read_at_most(response, limit)
+
+
+def classify_connection_error(error: Exception, url: str) -> CheckResult:
+    """The result of a check that has got no answer from its URL."""
+    result = classify_request_error(error, f"{url}: {describe_request_error(error)}")
+    return fail(result.detail, disconnected=1) if result.status is CheckStatus.FAIL else result
 
 
 def classify_request_error(error: BaseException, detail: str) -> CheckResult:
