@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -74,11 +75,22 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
     if connector := describe_own_connector(choices.line):
         text = write("" if "yuanrong" in connector else "the connector in args")
         return Draft(text, notes, _find_blockers(machines, text))
-    blockers = _find_blockers(machines, write(""))
-    remaining = blockers and _find_blockers(machines, write("a trial"))
-    if of_cache := [finding for finding in blockers if finding not in remaining]:
-        notes += (f"no external KV cache: {finding.message}" for finding in of_cache)
-    return Draft(write(sanitize_text(of_cache[0].message.partition(";")[0]) if of_cache else ""), notes, remaining)
+    return _choose_cache(machines, write, notes)
+
+
+def _choose_cache(machines: Sequence[StagedMachine], write: Callable[[str], str], notes: list[str]) -> Draft:
+    """Leave out the cache if that removes a blocker. `write` takes the reason for that, or an empty string."""
+    with_cache = _inspect_hosts(machines, write(""))
+    blockers = _merge_blockers(machines, with_cache)
+    without_cache = _inspect_hosts(machines, write("a trial")) if blockers else with_cache
+    remaining = _merge_blockers(machines, without_cache)
+    # A message may differ only by a reading, such as the free space of a disk.
+    removed = _count_blockers(with_cache) - _count_blockers(without_cache)
+    causes = [finding.message for finding in blockers if finding.name in removed and finding not in remaining]
+    if not causes:
+        return Draft(write(""), notes, blockers)
+    text = write(sanitize_text(causes[0].partition(";")[0]))
+    return Draft(text, [*notes, *(f"no external KV cache: {cause}" for cause in causes)], remaining)
 
 
 def advise_flags(args: Mapping[str, object]) -> Iterator[str]:
@@ -116,6 +128,10 @@ def _parse_draft(text: str) -> Cluster:
 
 
 def _find_blockers(machines: Sequence[StagedMachine], text: str) -> list[Finding]:
+    return _merge_blockers(machines, _inspect_hosts(machines, text))
+
+
+def _inspect_hosts(machines: Sequence[StagedMachine], text: str) -> dict[str, Inspection]:
     _parse_draft(text)
     # The certificates do not exist yet.
     text = re.sub(r"(?m)^  tls: .*\n", "", text)
@@ -126,6 +142,15 @@ def _find_blockers(machines: Sequence[StagedMachine], text: str) -> list[Finding
         )
         return machine.call(inspect_node, request)
 
-    inspections = run_on_all(machines, inspect)
+    return run_on_all(machines, inspect)
+
+
+def _count_blockers(inspections: Mapping[str, Inspection]) -> Counter[str]:
+    """By the name of their check."""
+    findings = [finding for inspection in inspections.values() for finding in inspection.findings]
+    return Counter(f.name for f in (*findings, *compare_inspections(inspections)) if f.severity is Severity.BLOCKER)
+
+
+def _merge_blockers(machines: Sequence[StagedMachine], inspections: Mapping[str, Inspection]) -> list[Finding]:
     findings = merge_findings((machine, inspections[machine.name].findings) for machine in machines)
     return [f for f in (*findings, *compare_inspections(inspections)) if f.severity is Severity.BLOCKER]
