@@ -22,7 +22,8 @@ EXIT_CODES = {
     "1": "failure: the answer is negative, or the command could not be carried out",
     "2": "wrong usage or an invalid cluster file. One line on stderr says what to do",
     "130": "ended by Ctrl-C",
-    "129, 143": "ended by SIGHUP or SIGTERM. A command may take up to 15 s to remove its temporary files",
+    "129, 143": "ended by SIGHUP or SIGTERM. The commands init, deploy, check, certs and collect first remove "
+    "their temporary files, for up to 15 s",
 }
 SIGNALS = {
     "SIGTERM, SIGINT": "stop all components in order, then exit. During a restart by systemd, only yrnode exits",
