@@ -13,10 +13,6 @@ FROM ${BASE}
 # Installed beside vLLM, because the KV connector and the worker must have the same version.
 ARG DATASYSTEM=openyuanrong-datasystem==0.8.1
 RUN python3 -m pip install --no-cache-dir "${DATASYSTEM}"
-# The yuanrong backend of vllm-ascend 0.23 and 0.26 lacks an argument (docs/reference/checks.md). Other releases are not changed.
-RUN package=$(python3 -c 'import importlib.util as u; print(u.find_spec("vllm_ascend").submodule_search_locations[0])') \
-    && find "$package" -name yuanrong_backend.py -exec sed -i \
-    's/def __init__(self, parallel_config: ParallelConfig):/def __init__(self, parallel_config: ParallelConfig, lazy_init: bool = False):/' {} +
 COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcdctl /usr/local/bin/etcdutl /usr/local/bin/
 # A separate virtual environment, so that vLLM's packages do not change.
 COPY pyproject.toml README.md LICENSE /opt/yrnode-source/

@@ -135,7 +135,7 @@ def _describe_finding(finding: Finding) -> FindingJson:
     }
     if finding.note:
         described["note"] = finding.note
-    return {**described, "command": finding.command} if finding.command else described
+    return described
 
 
 def format_findings(findings: list[Finding]) -> list[str]:

@@ -19,7 +19,7 @@ class FindingJson(TypedDict):
     message: Annotated[str, Doc("what was found")]
     needed: Annotated[str, Doc("what is needed instead")]
     advice: Annotated[str, Doc("what helps")]
-    command: NotRequired[Annotated[str, Doc("a shell command that fixes it, and is safe to repeat")]]
+    command: NotRequired[Annotated[str, Doc("a shell command that fixes it; only releases before 0.5.0 have one")]]
     note: NotRequired[Annotated[str, Doc("how a blocker can be made a warning, or why it has become one")]]
 
 

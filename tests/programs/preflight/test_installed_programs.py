@@ -37,7 +37,7 @@ class YuanrongBackend:
 """
 
 
-def install_ascend(directory, backend=BACKEND, caller=CALLER, datasystem=""):
+def install_ascend(directory, backend=BACKEND, caller=CALLER, datasystem="", **env):
     """A node whose ranks find this vllm-ascend, in a directory with a name that needs quotes."""
     site = directory / "it's a $site"
     # An import would take long and need an NPU.
@@ -45,23 +45,43 @@ def install_ascend(directory, backend=BACKEND, caller=CALLER, datasystem=""):
     write_files(site, files | ({f"{STORE}/backend/yuanrong_backend.py": backend} if backend else {}))
     install_distribution(site, "vllm-ascend", "1.2")
     text = CLUSTER.replace("[python,", f"[{sys.executable},").replace("64MB", f"64MB{datasystem}")
-    return create_context(directory, f"{text}env: {json.dumps({'PYTHONPATH': str(site)})}\n")
+    return create_context(directory, f"{text}env: {json.dumps({'PYTHONPATH': str(site), **env})}\n")
 
 
 def list_problems(context):
     return [finding for finding in check_yuanrong_backend(context) if finding.severity != "good"]
 
 
-def test_the_printed_cure_works_and_can_be_repeated(tmp_path):
-    context = install_ascend(tmp_path)
-    (problem,) = list_problems(context)
-    assert (problem.name, problem.severity) == ("vllm-ascend", "blocker")
-    assert "got an unexpected keyword argument 'lazy_init'" in problem.message
-    assert problem.line.endswith(f"; run: {problem.command}")
-    for _ in range(2):
-        subprocess.run(["sh", "-c", problem.command], check=True)
-        assert list_problems(context) == []
-    assert next(tmp_path.rglob("yuanrong_backend.py")).read_text().count("lazy_init") == 1
+NEWER_BACKEND = (
+    BACKEND.replace("mget_h2d", "mget_h2d_from_multi_buffers")
+    + """
+    def exists(self, keys):
+        return self.client.batch_is_exist(keys)
+
+    def put(self, keys):
+        return self.client.mset_d2h_from_multi_buffers(keys, [], [], None)
+"""
+)
+
+
+@pytest.mark.parametrize("env", [{}, {"VLLM_PLUGINS": "ascend,yrnode_cache"}])
+def test_what_the_plugin_bridges_is_no_problem(tmp_path, env):
+    assert list_problems(install_ascend(tmp_path, NEWER_BACKEND, **env)) == []
+
+
+@pytest.mark.parametrize(
+    ("backend", "caller", "plugins", "severity", "words"),
+    [
+        (BACKEND, CALLER, "ascend", "blocker", "unexpected keyword argument 'lazy_init'"),
+        (NEWER_BACKEND, "", "ascend, yrnode_cache", "blocker", "batch_is_exist"),
+        (BACKEND, "", "", "warning", "no circuit breaker"),
+    ],
+    ids=["keyword", "methods", "no difference"],
+)
+def test_a_rank_that_does_not_load_the_plugin(tmp_path, backend, caller, plugins, severity, words):
+    (problem,) = list_problems(install_ascend(tmp_path, backend, caller, VLLM_PLUGINS=plugins))
+    assert (problem.severity, problem.advice) == (severity, "add yrnode_cache to VLLM_PLUGINS")
+    assert words in problem.message
 
 
 @pytest.mark.parametrize(
@@ -69,13 +89,12 @@ def test_the_printed_cure_works_and_can_be_repeated(tmp_path):
     [
         ({"backend": ""}, "vllm-ascend", "blocker", "1.2: no yuanrong backend"),
         ({"caller": CALLER.replace("lazy_init", "other")}, "vllm-ascend", "blocker", "argument 'other'"),
-        ({"backend": BACKEND.replace(": ParallelConfig", "")}, "vllm-ascend", "blocker", "argument 'lazy_init'"),
         ({"caller": "def ("}, "vllm-ascend", "warning", "could not be checked"),
     ],
 )
-def test_faults_without_a_known_command(tmp_path, changes, name, severity, words):
+def test_faults_that_the_plugin_does_not_bridge(tmp_path, changes, name, severity, words):
     (problem,) = list_problems(install_ascend(tmp_path, **changes))
-    assert (problem.name, problem.severity, problem.command) == (name, severity, "")
+    assert (problem.name, problem.severity) == (name, severity)
     assert words in problem.message
     assert problem.advice
 
@@ -126,12 +145,12 @@ def test_another_backend_needs_no_datasystem(tmp_path):
 def test_a_start_warns_of_the_backend_and_a_revision_that_adds_it_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr(host_checks, "run_start_checks", lambda _: [])
     monkeypatch.setattr(host_checks, "FULL_TIMEOUT_S", 60.0)
-    context = install_ascend(tmp_path)
+    context = install_ascend(tmp_path, backend="")
     reasons, warnings = host_checks.evaluate_start(context.host, context.specs)
     assert reasons == []
-    assert any("run: sed -i" in warning for warning in warnings)
+    assert any("no yuanrong backend" in warning for warning in warnings)
     without = create_context(tmp_path, CLUSTER.replace("ascend_store: {}", ""))
-    assert "run: sed -i" in host_checks.find_revision_problem(context, without, ())
+    assert "no yuanrong backend" in host_checks.find_revision_problem(context, without, ())
     assert host_checks.find_revision_problem(context, context, ()) == ""
 
 

@@ -55,7 +55,7 @@ def _is_shown(finding: Finding, is_trial: bool) -> bool:
 
 def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:
     message = f"{', '.join(nodes)}: {replace(finding, note='').line}"
-    named = Finding(finding.name, finding.severity, message, command=finding.command, note=finding.note)
+    named = Finding(finding.name, finding.severity, message, note=finding.note)
     return replace(named, is_unchecked=finding.is_unchecked)
 
 
@@ -65,7 +65,7 @@ def _advise(finding: Finding, machine: StagedMachine) -> Finding:
     if subject in _SOURCES and finding.was_searched:
         download = format_download_command("vllm-router", machine.platform)
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
-    if machine.container and subject in _OF_IMAGE:
+    if machine.container and subject in _OF_IMAGE and advice != yuanrong_backend.ADD_PLUGIN:
         advice = f"this cannot be mounted, so it needs an image of your own: {advice}"
     return replace(finding, message=finding.message.replace(f"{machine.stage}/files", ""), advice=advice)
 

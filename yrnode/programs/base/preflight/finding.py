@@ -42,8 +42,6 @@ class Finding:
     blocks_start: bool = False
     """`yrnode run` refuses to start, because the start would certainly fail. Other blockers may be wrong, or only
     reduce cache hits, so only `yrnode check` fails."""
-    command: str = ""
-    """For a shell: the command with which the advice ends, if it is complete and safe to repeat."""
     is_summary: bool = False
     """It states that all is well, so it is left out if a program reports a problem under the same name."""
     component: str = ""

@@ -1,6 +1,7 @@
 """Check that vllm-ascend has a yuanrong backend that can start, and that the datasystem's SDK has what it uses.
 
-vLLM creates the backend only after it has loaded the weights.
+vLLM creates the backend only after it has loaded the weights. Differences that yrnode's plug-in bridges count
+only for a rank that does not load the plug-in.
 """
 
 from __future__ import annotations
@@ -24,9 +25,16 @@ ASCEND = "vllm-ascend"
 SDK = "yr.datasystem"
 PAIR = "vllm-ascend with datasystem"
 SDK_DISTRIBUTION = "openyuanrong-datasystem"
-CONSTRUCTOR = "def __init__(self, parallel_config: ParallelConfig):"
-CURED_CONSTRUCTOR = "def __init__(self, parallel_config: ParallelConfig, lazy_init: bool = False):"
-"""The argument only allows a backend to connect later, so it can be ignored."""
+BREAKER = "circuit breaker"
+PLUGIN = "yrnode_cache"
+_BRIDGED_KEYWORD = "lazy_init"
+_BRIDGED_METHODS = {
+    "batch_is_exist": "exist",
+    "mget_h2d_from_multi_buffers": "mget_h2d",
+    "mset_d2h_from_multi_buffers": "mset_d2h",
+}
+"""The methods that the plug-in adds to the client, each with the method that it needs for that."""
+ADD_PLUGIN = f"add {PLUGIN} to VLLM_PLUGINS"
 GUIDE_PATCHES = "0001-Implement-yuanrong-backend.patch and the others for this release"
 _EFFECTS = {
     "__init__": "every engine fails at its start",
@@ -64,6 +72,16 @@ def check_backend_before_start(context: PreflightContext) -> list[Finding]:
 
 
 def _check_installation(ranks: Sequence[ComponentSpec], has_npus: bool) -> list[Finding]:
+    has_plugin = PLUGIN in ranks[0].env.get("VLLM_PLUGINS", PLUGIN).split(",")
+    found = _check_packages(ranks, has_npus, has_plugin)
+    if has_plugin or any(finding.advice == ADD_PLUGIN for finding in found):
+        return found
+    groups = ", ".join(dict.fromkeys(rank.group or "" for rank in ranks))
+    message = f"the ranks of {groups} have no circuit breaker: a cache fault can stall them or cause wrong responses"
+    return [*found, Finding.warning(BREAKER, message, advice=ADD_PLUGIN)]
+
+
+def _check_packages(ranks: Sequence[ComponentSpec], has_npus: bool, has_plugin: bool) -> list[Finding]:
     python = find_python_command(ranks[0].program, ranks[0].env)
     if not python:
         return [Finding.not_applicable(ASCEND, "the Python of bin.vllm is not known")]
@@ -71,16 +89,16 @@ def _check_installation(ranks: Sequence[ComponentSpec], has_npus: bool) -> list[
     try:
         installed = InstalledBackend(**run_query(QUERY, python, ranks[0]))
         return [
-            _evaluate_ascend(installed, has_npus),
+            _evaluate_ascend(installed, has_npus, has_plugin),
             _evaluate_sdk(installed),
-            *_evaluate_pair(installed, remote_h2d),
+            *_evaluate_pair(installed, remote_h2d, has_plugin),
         ]
     except (NoResult, SyntaxError) as e:
         advice = f"run yourself: {shlex.join(python)} -c 'import {SDK}'"
         return [Finding.warning(ASCEND, f"its yuanrong backend could not be checked: {e}", "", advice).as_unchecked()]
 
 
-def _evaluate_ascend(installed: InstalledBackend, has_npus: bool) -> Finding:
+def _evaluate_ascend(installed: InstalledBackend, has_npus: bool, has_plugin: bool) -> Finding:
     version = installed.versions.get(ASCEND) or "unknown version"
     if not installed.package:
         if not has_npus:
@@ -93,15 +111,16 @@ def _evaluate_ascend(installed: InstalledBackend, has_npus: bool) -> Finding:
         )
         return Finding.blocker(ASCEND, f"{version}: no yuanrong backend", "yuanrong_backend.py in it", advice)
     rejected = backend_source.list_rejected_keywords(installed.caller_source, installed.source)
+    unbridged = [keyword for keyword in rejected if keyword != _BRIDGED_KEYWORD]
+    if has_plugin or unbridged:
+        rejected = unbridged
     if not rejected:
         return Finding.ok(ASCEND, f"{version}, with the yuanrong backend")
     error = f"{backend_source.BACKEND_CLASS}.__init__() got an unexpected keyword argument '{rejected[0]}'"
     message = f"{version}: every engine fails after it has loaded the weights: {error}"
     needed = "a yuanrong backend that takes the arguments of its caller"
-    if rejected != ["lazy_init"] or CONSTRUCTOR not in installed.source:
-        return Finding.blocker(ASCEND, message, needed, f"correct {installed.file}, or install another vllm-ascend")
-    command = shlex.join(["sed", "-i", f"s/{CONSTRUCTOR}/{CURED_CONSTRUCTOR}/", installed.file])
-    return replace(Finding.blocker(ASCEND, message, needed, f"run: {command}"), command=command)
+    advice = f"correct {installed.file}, or install another vllm-ascend" if unbridged else ADD_PLUGIN
+    return Finding.blocker(ASCEND, message, needed, advice)
 
 
 def _evaluate_sdk(installed: InstalledBackend) -> Finding:
@@ -113,8 +132,11 @@ def _evaluate_sdk(installed: InstalledBackend) -> Finding:
     return Finding.ok(SDK, installed.versions.get(SDK_DISTRIBUTION) or "unknown version", needed)
 
 
-def _evaluate_pair(installed: InstalledBackend, remote_h2d: bool) -> Iterator[Finding]:
+def _evaluate_pair(installed: InstalledBackend, remote_h2d: bool, has_plugin: bool) -> Iterator[Finding]:
     missing = backend_source.list_missing_features(installed.source, installed.client) if installed.client else []
+    bridged = {added for added, needed in _BRIDGED_METHODS.items() if needed in installed.client}
+    if has_plugin:
+        missing = [feature for feature in missing if feature.name not in bridged]
     certain = [feature for feature in missing if feature.user in _EFFECTS]
     if not certain and not (missing and remote_h2d):
         return
@@ -124,4 +146,6 @@ def _evaluate_pair(installed: InstalledBackend, remote_h2d: bool) -> Iterator[Fi
     sdk = installed.versions.get(SDK_DISTRIBUTION) or "of unknown version"
     message = f"vllm-ascend {ascend} uses {names}, which datasystem {sdk} does not have: {effect}"
     advice = "install such a datasystem for ranks and workers, or change vllm-ascend"
+    if all(feature.name in bridged for feature in certain or missing):
+        advice = ADD_PLUGIN
     yield (Finding.blocker if certain else Finding.warning)(PAIR, message, f"a datasystem with {names}", advice)
