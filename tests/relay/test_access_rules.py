@@ -10,8 +10,9 @@ from yrnode.api.config_status import build_config_status
 from yrnode.compat.migration.state_dir import BACKUP_DIR
 from yrnode.config.entry_access import inherit_guard
 from yrnode.config.fixed_keys import merge_current_keys
-from yrnode.model.cluster import NodeRegistration
+from yrnode.model.cluster import Fence, NodeRegistration
 from yrnode.model.errors import UsageError
+from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.redaction import Redactor
 from yrnode.model.revision import Revision, RolloutState
 from yrnode.model.routing import RouterStatus
@@ -24,6 +25,8 @@ from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.programs.router.preflight_entry import check_entry
 from yrnode.programs.specs import build_specs
+from yrnode.relay.access import Access
+from yrnode.relay.key_ring import KeyRing
 from yrnode.relay.messages import NO_KEY
 from yrnode.store import codec
 
@@ -75,6 +78,82 @@ def test_each_group_has_the_key_of_its_revision(router):
     assert read_keys(two) == {"blue": (["old"], ["new"]), "green": (["new"], ["new"])}
     assert read_rules(two)["has_outdated_router"] == (router == PROXY)
     assert two.state.revisions.keeps_relay(two.old, two.new)
+
+
+def interrupt(two, how, group="green", node="c"):
+    if how in ("fenced", "lost", "without a daemon"):
+        two.remove_node(node)
+    cluster = two.state.cluster
+    if how == "fenced":
+        cluster = replace(cluster, fences={**cluster.fences, node: Fence("a")})
+    elif how != "without a daemon":
+        state = GroupState.FAILED if how == "failed" else GroupState.STOPPING
+        cluster = cluster.with_record(group, replace(cluster.records[group].record, generation=2, state=state), 2)
+    if how == "stopped":
+        cluster = cluster.with_phase_report(group, node, PhaseReport(2, Phase.STOPPED))
+    two.state.cluster = cluster
+
+
+def list_valid_keys(two, ring):
+    ring.update(read_rules(two))
+    return [key for key in ("", "old", "new") if ring.find_groups([key] if key else [])]
+
+
+def list_key_notices(two):
+    notices = build_config_status(two.create_snapshot())["notices"]
+    return [(notice["kind"], notice["values"]["groups"]) for notice in notices if notice["kind"].endswith("-key")]
+
+
+@pytest.mark.parametrize(("before", "notice"), [(OLD, "old-key"), (RELAY, "no-key")])
+@pytest.mark.parametrize("how", ["fenced", "stopped", "failed", "lost", "restarting", "without a daemon"])
+def test_a_replaced_key_ends_with_the_last_rank_that_may_run(before, notice, how):
+    two = TwoRevisions(NEW, before)
+    ring = KeyRing()
+    during_rotation = list_valid_keys(two, ring)
+    assert list_key_notices(two) == [(notice, "blue, green")]
+    interrupt(two, how)
+    assert list_valid_keys(two, ring) == during_rotation
+    two.run({"blue": RolloutState(two.new)})
+    may_run = how in ("restarting", "without a daemon")
+    assert list_valid_keys(two, ring) == (during_rotation if may_run else ["new"])
+    assert ring.find_groups(["new"]) == {"blue", "green"}
+    assert list_key_notices(two) == [(notice, "green")] * may_run
+
+
+@pytest.mark.parametrize(("how", "valid"), [("fenced", ["new"]), ("lost", ["old", "new"])])
+def test_the_only_replica_keeps_the_key_of_its_next_start(how, valid):
+    two = TwoRevisions(NEW, OLD | {"router.groups": ["green"]})
+    ring = KeyRing()
+    ring.update(read_rules(two))
+    interrupt(two, how)
+    assert list_valid_keys(two, ring) == valid
+
+
+def test_a_replaced_key_stays_invalid_when_all_replicas_are_down():
+    two = TwoRevisions(NEW, OLD)
+    two.run({"blue": RolloutState(two.new)})
+    interrupt(two, "failed")
+    interrupt(two, "fenced", "blue", "b")
+    assert list_valid_keys(two, KeyRing()) == ["new"]
+
+
+def test_a_fence_does_not_remove_the_key_before_the_rollout():
+    two = TwoRevisions({"env.VLLM_API_KEY": None}, OLD)
+    interrupt(two, "fenced")
+    assert list_valid_keys(two, KeyRing()) == ["old"]
+    assert list_key_notices(two) == []
+
+
+def test_a_router_gets_only_the_key_of_the_running_replicas():
+    two = TwoRevisions(NEW, OLD)
+    ring = KeyRing()
+    interrupt(two, "fenced")
+    for revision, key in ((two.old, "old"), (two.new, "new")):
+        two.run({"blue": RolloutState(revision)})
+        ring.update(read_rules(two))
+        access = Access(ring, ("new",))
+        assert access.suits_router("m")
+        assert access.authorize([], "", "m") == [("Authorization", f"Bearer {key}")]
 
 
 def test_the_key_of_the_next_model_does_not_open_the_present_one():

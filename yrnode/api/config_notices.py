@@ -70,6 +70,8 @@ NOTICES = {
         "restart it there",
         "yrnode restart router",
     ),
+    "old-key": ("the previous API key still works until the rollout of {groups}",),
+    "no-key": ("requests without an API key still pass until the rollout of {groups}",),
     "only-exits": ("restarts.only_exits is on: only an exit or a lost machine causes a restart",),
     "lossy-etcd": (
         "etcd on {nodes} is {version}, which can lose committed data; "
@@ -117,6 +119,11 @@ def describe_lossy_etcd(versions: Mapping[str, str], apply_command: str) -> Noti
     notice = _create_notice("lossy-etcd", values, [], sorted(versions))
     notice["commands"] = [apply_command if command == _APPLY else command for command in notice["commands"]]
     return notice
+
+
+def describe_outdated_keys(keys_by_group: Mapping[str, Sequence[str]]) -> list[NoticeJson]:
+    by_kind = group_pairs(("old-key" if keys else "no-key", name) for name, keys in keys_by_group.items())
+    return [_create_notice(kind, {"groups": _name_nodes(groups)}, []) for kind, groups in by_kind.items()]
 
 
 def describe_only_exits() -> NoticeJson:

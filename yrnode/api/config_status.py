@@ -10,6 +10,7 @@ from yrnode.api.config_notices import (
     describe_only_exits,
     describe_open_entry,
     describe_open_etcd,
+    describe_outdated_keys,
     list_config_notices,
 )
 from yrnode.config.diff import format_config_change
@@ -32,6 +33,7 @@ from yrnode.policy.revisions.rollout_plan import (
     plan_rollout,
 )
 from yrnode.policy.revisions.start_request import list_unapplied_notes
+from yrnode.policy.routing.api_keys import find_outdated_keys
 from yrnode.policy.spares import automatic
 
 if TYPE_CHECKING:
@@ -72,6 +74,7 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
     config["notices"] = list_config_notices(
         config, snapshot.node_name, choose_apply_command(snapshot), earlier_routers
     )
+    config["notices"] += describe_outdated_keys(find_outdated_keys(snapshot))
     if snapshot.settings.only_exits:
         config["notices"].append(describe_only_exits())
     if snapshot.lossy_etcd_members:

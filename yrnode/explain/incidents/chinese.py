@@ -139,6 +139,8 @@ NOTICES_ZH = {
     "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
     "router-breaker": "{nodes} 上的路由仍启用熔断器，少量异常请求即可阻塞所有客户端；请在相应节点上重启路由。",
     "open-entry": "入口未设防，任何客户端都能访问路由的全部路径；请启用 router.relay 和 router.guard 并上线。",
+    "old-key": "在 {groups} 上线之前，旧的 API 密钥仍然有效。",
+    "no-key": "在 {groups} 上线之前，不带 API 密钥的请求仍可通过。",
     "only-exits": "已开启 restarts.only_exits：仅在进程退出或机器失联后自动重启，其他故障只报告。",
     "lossy-etcd": "{nodes} 上的 etcd {version} 可能丢失已提交的数据；请安装最新的 3.5，填入 bin.etcd 并上线。",
     "open-etcd": _OPEN_ETCD + "；请启用证书，或将 network.trusted 设为 true。",

@@ -9,8 +9,10 @@ from yrnode.config.served_models import collect_served_names
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import FOURTH_VERSION
+from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.cluster.versions import list_awaited_nodes
+from yrnode.policy.routing.api_keys import choose_key_sources
 from yrnode.relay.messages import NO_KEY, AccessRules, GroupKeys
 
 
@@ -24,6 +26,7 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
     if is_guarded and not own.api_keys:
         return None
     groups = {name: _describe_group(name, cluster, own, snapshot) for name in list_router_groups(cluster)}
+    groups |= {name: groups[source] for name, source in choose_key_sources(snapshot).items() if source in groups}
     sends_own_key = router.is_sample_proxy or (router.kind == "vllm-router" and bool(router.prefill))
     is_accepted = all({NO_KEY, *own.api_keys.get(name, ())[:1]} & set(groups[name]["keys"]) for name in groups)
     has_earlier_nodes = bool(list_awaited_nodes(FOURTH_VERSION, snapshot)) and not cluster.has_one_node
@@ -48,7 +51,11 @@ def _describe_group(name: str, cluster: Cluster, of_router: RenderedRevision, sn
     # The key for another model must not open the one that the group still serves.
     keeps_model = name in current.layouts and not models.isdisjoint(current.layouts[name].served_names)
     next_keys = current.api_keys.get(name, ()) if keeps_model else ()
-    if record is not None and running is not None and name in running.api_keys:
+    if next_keys and list_fenced_members(name, snapshot):
+        # A fenced node rejoins with the current revision.
+        keys = next_keys
+        generation = f"fenced {revisions.current}"
+    elif record is not None and running is not None and name in running.api_keys:
         keys = running.api_keys[name]
         generation = f"{record.generation} {revision}"
     else:

@@ -1,0 +1,58 @@
+"""Decide which groups' API keys are valid. A group that stays down must not keep a replaced key working."""
+
+from __future__ import annotations
+
+from yrnode.model.group import GroupState, Phase
+from yrnode.model.revision import get_number
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.fences import list_fenced_members
+from yrnode.policy.cluster.operator_requests import get_group_record
+
+
+def choose_key_sources(snapshot: Snapshot) -> dict[str, str]:
+    """For each replica that stays down, choose the replica whose keys count instead of its own.
+
+    That is one which runs, or else the one with the latest revision.
+    """
+    assigned = snapshot.revisions.assigned
+    sources: dict[str, str] = {}
+    for replicas in snapshot.router_layout.replica_sets:
+        down = {name for name in replicas if _stays_down(name, snapshot)}
+        running = [name for name in replicas if name not in down]
+        latest = max(running or replicas, key=lambda name: get_number(assigned.get(name, "")))
+        sources |= dict.fromkeys(down - {latest}, latest)
+    return sources
+
+
+def find_outdated_keys(snapshot: Snapshot) -> dict[str, tuple[str, ...]]:
+    """Return the keys of each group that still admits requests which the current revision rejects.
+
+    Only a node with a relay knows the keys. A group without any admits every request.
+    """
+    revisions = snapshot.revisions
+    current = revisions.rendered.get(revisions.current)
+    if current is None or not any(current.api_keys.values()):
+        return {}
+    sources = choose_key_sources(snapshot)
+    outdated = {}
+    for name in snapshot.router_layout.groups:
+        running = revisions.rendered.get(revisions.assigned.get(name, ""))
+        keys = running.api_keys.get(name) if running else None
+        next_keys = current.api_keys.get(name)
+        if keys is None or not next_keys or name in sources or list_fenced_members(name, snapshot):
+            continue
+        if not keys or not set(keys) <= set(next_keys):
+            outdated[name] = keys
+    return outdated
+
+
+def _stays_down(name: str, snapshot: Snapshot) -> bool:
+    """A group that only restarts keeps its key, and ranks may serve while their daemon is absent."""
+    if list_fenced_members(name, snapshot):
+        return True
+    record = get_group_record(name, snapshot)
+    if record is None or record.state is GroupState.RUNNING:
+        return False
+    is_stopped = any(report.phase is Phase.STOPPED for report in snapshot.cluster.phase_reports(name).values())
+    lacks_node = any(node not in snapshot.cluster.nodes for node in record.nodes)
+    return record.state is GroupState.FAILED or is_stopped or lacks_node
