@@ -2,6 +2,7 @@
 
 import json
 import re
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,9 @@ from tests.support.pages import ROOT
 from tests.support.ssh_site import VENV, SshSite
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.own_files import INSTALLATION, list_data_entries
+from yrnode.extras.deploy.record import HostRecord
+from yrnode.extras.deploy.removal.deployment import HostDeployment
+from yrnode.extras.deploy.removal.file_plan import plan_files
 
 STATE = "/var/lib/yrnode"
 VERSION = "venvs/0.3.0-0123456789ab"
@@ -46,6 +50,24 @@ def is_own(path):
 def test_which_names_are_ours(directory, own, foreign):
     assert is_own(f"{directory}/{own}")
     assert not is_own(f"{directory}/{foreign}")
+
+
+@pytest.mark.parametrize("named", ["shared", "state", "state/compiled"])
+def test_a_purge_spares_the_compile_dir_that_the_user_has_named(tmp_path, named):
+    def call_here(function, *args):
+        return function(*json.loads(json.dumps(args, default=str)))
+
+    default = tmp_path / "state/compiled/uid-0"
+    shared = tmp_path / named / "uid-0"
+    worker = tmp_path / "state/worker"
+    for directory in {default, shared, worker}:
+        directory.mkdir(parents=True)
+    earlier = TEXT + "".join(f"{name}_dir: {tmp_path / name}\n" for name in ("state", "run", "log"))
+    clusters = [parse_for_host(f"{earlier}restarts: {{compile_dir: {shared.parent}}}"), parse_for_host(earlier)]
+    host = Mock(connection=Mock(call=call_here))
+    plan = plan_files(HostDeployment("n0", host, HostRecord(), clusters, "", is_local=False), purge=True)
+    assert {path for path in plan.removed if tmp_path in path.parents} == {default, worker} - {shared}
+    assert shared in plan.kept
 
 
 def test_each_file_that_the_daemon_saves_is_known():

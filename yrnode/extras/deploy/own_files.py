@@ -22,6 +22,7 @@ _STATE_FILES = (
     *("downtimes.json", "events.seq", "good-starts.json", "start-times.json", "yrnode.lock"),
 )
 _DIGEST = "[0-9a-f]{12}"
+_COMPILED = r"uid-\d+"
 
 
 @dataclass(frozen=True)
@@ -59,10 +60,9 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
     """Logs and stored data."""
     own = get_node_directories(cluster, node)
     components = _match_components(cluster)
-    compile_dir = cluster.restarts.compile_dir
     return [
         OwnEntries(own.log_dir, rf"({components}|etcd|yrnode|datasystem-probe)\.log|datasystem-probe"),
-        OwnEntries(compile_dir or own.state_dir / "compiled", r"uid-\d+", is_own_directory=not compile_dir),
+        OwnEntries(own.state_dir / "compiled", _COMPILED, is_own_directory=True),
         OwnEntries(own.etcd_data_dir, r"member(\.aside-\d+)?|yrnode\.json"),
         OwnEntries(own.etcd_data_dir.parent, rf"{re.escape(own.etcd_data_dir.name)}\.drill-\d+"),
         OwnEntries(own.get_working_dir("etcd"), r"yrnode\.json", is_own_directory=True),
@@ -70,6 +70,12 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
         OwnEntries(own.state_dir / "groups", r".+\.json", is_own_directory=True),
         OwnEntries(own.state_dir / "revisions", r"\d+-[0-9a-f]+\.json", is_own_directory=True),
     ]
+
+
+def list_shared_entries(clusters: Iterable[Cluster]) -> list[OwnEntries]:
+    """The compiled files in a directory that the user has named. Other hosts and clusters may use them."""
+    named = (cluster.restarts.compile_dir for cluster in clusters)
+    return [OwnEntries(directory, _COMPILED) for directory in named if directory]
 
 
 def _match_components(cluster: Cluster) -> str:

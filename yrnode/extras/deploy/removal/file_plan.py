@@ -35,8 +35,7 @@ class FilePlan:
     """What is not yrnode's, but in one of its directories."""
 
 
-def plan_files(deployment: HostDeployment, *, purge: bool, has_peers: bool) -> FilePlan:
-    """`has_peers`: other nodes may go on running, with the same directory of compiled files."""
+def plan_files(deployment: HostDeployment, *, purge: bool) -> FilePlan:
     connection = deployment.host.connection
     name = deployment.name
     data = [entries for cluster in deployment.clusters for entries in own_files.list_data_entries(cluster, name)]
@@ -46,8 +45,7 @@ def plan_files(deployment: HostDeployment, *, purge: bool, has_peers: bool) -> F
     links = own_files.find_own_paths(connection, [own_files.PROGRAM_LINKS])
     spared = deployment.record.foreign | {path for path in links if not _is_own_link(deployment, path)}
     if purge:
-        shared = (cluster.restarts.compile_dir for cluster in deployment.clusters if has_peers)
-        in_use = {*shared, *_find_foreign_etcd(deployment)}
+        in_use = set(_find_foreign_etcd(deployment))
         wanted += (entries for entries in data if entries.directory not in in_use)
     else:
         # One directory may be both run_dir and state_dir.
@@ -60,6 +58,7 @@ def plan_files(deployment: HostDeployment, *, purge: bool, has_peers: bool) -> F
     # After an interruption, the revisions must still name the directories and the services.
     found.sort(key=lambda path: path.parent.name == "revisions")
     protected = _find_protected(deployment, found)
+    protected.update(own_files.find_own_paths(connection, own_files.list_shared_entries(deployment.clusters)))
     written = _find_written_files(deployment)
     restored = {path: original for path, original in written.items() if original}
     removed = [path for path in (*written, *found) if path not in restored and path not in protected]

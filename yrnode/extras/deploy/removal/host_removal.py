@@ -35,7 +35,7 @@ class HostRemoval:
         self._call = deployment.host.connection.call
         self._purge = purge
         self._peers = [name for name in deployment.clusters[0].nodes if name not in reached]
-        self._files = plan_files(deployment, purge=purge, has_peers=bool(self._peers))
+        self._files = plan_files(deployment, purge=purge)
         self.steps = list(self._list_steps())
         self.kept = list(self._list_kept())
 
@@ -115,7 +115,7 @@ class HostRemoval:
 
     def _remove_files(self) -> None:
         # The daemon has written and removed files since the plan was shown.
-        self._files = plan_files(self.deployment, purge=self._purge, has_peers=bool(self._peers))
+        self._files = plan_files(self.deployment, purge=self._purge)
         for path, original in self._files.restored.items():
             self._call(undo.restore_file, path, original)
         self._call(undo.remove_paths, *self._files.removed)
