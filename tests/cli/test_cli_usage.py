@@ -5,16 +5,19 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from tests.support.waiting import scale
 from yrnode.cli.main import COMMANDS
+from yrnode.model.errors import UsageError
 
 GOOD = """cluster: lab
 nodes: {n0: {address: 192.0.2.9}, n1: {address: 192.0.2.1}}
 groups: {serve: {ranks: {n0: 1}, model: m, port: 7000}}
 """
+ONE_NODE = GOOD.replace(", n1: {address: 192.0.2.1}", "")
 
 
 @pytest.mark.parametrize(
@@ -169,3 +172,35 @@ def test_a_pipe_is_not_accepted_as_cluster_file(run_main, tmp_path):
     code, _, err = run_main("check", "--config", tmp_path / "pipe")
     assert code == 2
     assert "no regular file" in err
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "variable", "message"),
+    [
+        (GOOD, "--node n0", "", "deploy always changes all hosts"),
+        (GOOD, "--node=", "", "deploy always changes all hosts"),
+        (GOOD, "--remove", "n1", "pass --node n1"),
+        (GOOD, "--remove --purge", "n1", "pass --node n1"),
+        (GOOD, "--remove --node n0", "n1", "would connect"),
+        (GOOD, "--remove", "", "would connect"),
+        (GOOD, "", "n1", "would connect"),
+        (ONE_NODE, "--node n0", "", "would connect"),
+        (ONE_NODE, "--node n1", "", "deploy always changes all hosts"),
+        (ONE_NODE, "--remove", "n0", "would connect"),
+    ],
+)
+def test_deploy_changes_no_host_beside_the_named_one(run_main, tmp_path, monkeypatch, text, words, variable, message):
+    file = tmp_path / "c.yaml"
+    file.write_text(text)
+    monkeypatch.setenv("YRNODE_NODE", variable)
+    for function in ("deploy.open_site", "removal.connect_all"):
+        monkeypatch.setattr(f"yrnode.cli.{function}", Mock(side_effect=UsageError("would connect")))
+    code, _, err = run_main("deploy", file, "--yes", *words.split())
+    assert code == 2
+    assert message in err
+
+
+@pytest.mark.parametrize("option", ["--node", "--config"])
+def test_a_command_warns_of_a_common_option_that_it_ignores(run_main, tmp_path, option):
+    code, _, err = run_main("files", tmp_path, option, "x")
+    assert (code, err) == (0, f"warning: yrnode files ignores {option}\n")

@@ -22,7 +22,7 @@ from yrnode.extras.deploy.lengths import report_lengths
 from yrnode.extras.deploy.plan import Plan, build_plan
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site, open_site
-from yrnode.model.errors import SeveralFailures
+from yrnode.model.errors import SeveralFailures, UsageError
 from yrnode.programs.base.preflight.finding import Finding, Severity
 
 if TYPE_CHECKING:
@@ -48,6 +48,9 @@ def run(args: argparse.Namespace) -> int:
         return run_removal(args)
     report = partial(print_progress, args)
     file = read_file_to_run(args.file or args.config)
+    if args.node is not None and list(file.cluster.nodes) != [args.node]:
+        advice = "leave it out, or try a change on one group with yrnode apply and yrnode rollout GROUP"
+        raise UsageError(f"deploy: --node needs --remove, because deploy always changes all hosts; {advice}")
     with open_site(file, read_supplies(args, file.cluster.deploy), report, needs_all=False) as site:
         findings = check_site(site, allows_differences=args.allow_differences)
         warnings = [*site.file.warnings, *(f.line for f in findings if f.severity is not Severity.BLOCKER)]

@@ -61,6 +61,8 @@ COMMANDS = {
 """Command → (module in yrnode.cli, help). The module has `add_arguments(parser)` and `run(args) -> exit code`."""
 
 COMMON_OPTIONS_TITLE = "common options"
+_IGNORED_OPTIONS = {"node": ("demo", "files", "import", "init"), "config": ("demo", "files", "import")}
+"""By common option: the commands that do not use it. They only warn, since a script may pass it to every command."""
 
 
 class CommandParser(argparse.ArgumentParser):
@@ -128,6 +130,9 @@ def _run_command(argv: list[str]) -> int:
         args = parse_arguments(create_parser(name), argv[1:])
     except SystemExit as e:  # after --help
         return int(e.code or 0)
+    for option, commands in _IGNORED_OPTIONS.items():
+        if name in commands and getattr(args, option):
+            print(f"warning: yrnode {name} ignores --{option}", file=sys.stderr)
     try:
         if file := find_remote_cluster(args):
             from yrnode.cli.forwarding import run_on_node

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -71,6 +72,11 @@ def _list_machines(file: ClusterFile, args: argparse.Namespace) -> list[StagedMa
     targets = list_ssh_targets(file.cluster)
     if args.node is not None and args.node not in targets:
         raise UsageError(f"--node {args.node!r}: {file.path} has only the nodes {shorten_names(list(targets))}")
+    # The variable may select a host, or only name the one that the operator works on.
+    own = os.environ.get("YRNODE_NODE")
+    if args.node is None and own and list(targets) != [own]:
+        advice = f"pass --node {own} to remove only that host, or unset the variable to remove all"
+        raise UsageError(f"deploy: --remove is ambiguous while YRNODE_NODE is set; {advice}")
     # Nothing is copied, so the programs and packages of the file need not exist any more.
     supplies = Supplies(Bundles(None, {}), args.python or file.cluster.deploy.python or "")
     return [StagedMachine(name, target, supplies) for name, target in targets.items() if args.node in (None, name)]
