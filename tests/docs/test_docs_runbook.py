@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.support.pages import ROOT, list_anchors
-from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, require_commit
+from tests.support.releases import FORMAT_1, VERSIONS, require_commit
 from yrnode.api.runbook_page import render_runbook
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
 from yrnode.explain.incidents.chinese import WORDS_ZH
@@ -54,7 +54,7 @@ def test_the_terminal_and_the_page_open_the_section_of_an_advice(heading):
         assert f'<h2 id="{make_anchor(text)}">' in render_runbook(language)
 
 
-@pytest.mark.parametrize("commit", [FORMAT_1, FORMAT_2, VERSION_0_2_0, VERSION_0_3_0])
+@pytest.mark.parametrize("commit", [FORMAT_1, *VERSIONS])
 def test_the_links_of_earlier_alerts_lead_to_a_section(commit):
     require_commit(commit)
     argv = ["git", "grep", "-oh", "docs/runbook.md#[a-z]*", commit, "--", "*alerts.yaml"]

@@ -85,7 +85,7 @@ def save_test_data(commit):
         path = DATA / commit / name
         path.parent.mkdir(parents=True, exist_ok=True)
         neutral = text.replace(str(node.dir), "/srv/yrnode").replace(str(node.program.parent), "/opt/yrnode/bin")
-        path.write_text(neutral)
+        path.write_text(neutral.replace(sys.prefix, "/opt/yrnode"))
 
 
 if __name__ == "__main__":

@@ -179,6 +179,23 @@ THIRD_LAYOUTS = (
     ({**PAIR, **ROUTER, **LAYERWISE, "router.kind": "layerwise-proxy"}, {}),
 )
 """The same for 0.3.0."""
+FOURTH_CHOICES = {
+    "deploy": (
+        "{image: 'serving:2', container_options: [--shm-size=64g], mounts: ['/data:rw']}",
+        "{programs: {etcd: ./etcd}, packages: ./wheels, python: /opt/python3}",
+    ),
+    "groups.p.kv_connector.extra": ("{kv_load_failure_policy: recompute}", "{kv_load_failure_policy: fail}"),
+    "groups.p.start_timeout": ("1d",),
+    "restarts.only_exits": BOOLEANS,
+    "warn_only": ("[NPUs]",),
+}
+ENTRY_CHOICES = {
+    "router.guard": BOOLEANS,
+    "router.paths": ("[/metrics]",),
+    "router.relay": ("{tls: {cert: ./c.pem, key: ./k.pem}}",),
+}
+FOURTH_LAYOUTS = ((STORE, FOURTH_CHOICES), ({**REPLICAS, **STORE, "router.kind": "relay"}, ENTRY_CHOICES))
+"""The same for 0.4.0."""
 
 
 def format_file(settings):

@@ -12,10 +12,19 @@ from pathlib import Path
 import pytest
 
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSIONS, build_release
+from tests.support.releases import (
+    FORMAT_2,
+    LAST_RELEASE,
+    VERSION_0_2_0,
+    VERSION_0_3_0,
+    VERSION_0_4_0,
+    VERSIONS,
+    build_release,
+)
 from tests.support.waiting import scale
 from tests.upgrade.file_variants import (
     BASE,
+    FOURTH_LAYOUTS,
     LAYOUTS,
     PAIR,
     ROUTER,
@@ -36,6 +45,7 @@ VARIANTS = {
     FORMAT_2: list_variants(LAYOUTS),
     VERSION_0_2_0: list_variants(SECOND_LAYOUTS) + list_combinations(40),
     VERSION_0_3_0: list_variants(THIRD_LAYOUTS),
+    VERSION_0_4_0: list_variants(FOURTH_LAYOUTS),
 }
 each_release = pytest.mark.parametrize("release", VERSIONS)
 
@@ -120,7 +130,7 @@ def test_all_files_are_still_accepted(files, release):
 
 
 def test_the_files_have_all_keys_of_the_releases(files):
-    page = get_source(VERSION_0_3_0) / "docs" / "reference" / "cluster-file.md"
+    page = get_source(LAST_RELEASE) / "docs" / "reference" / "cluster-file.md"
     keys = set(re.findall(r"^\| `(\w+)` \|", page.read_text(), re.MULTILINE))
     keys -= {"etcd", "worker", "rank", "router", "service"}
     texts = "".join(text for found in files.values() for text, _, _ in found)
@@ -150,10 +160,10 @@ def test_commands_and_environments_stay_the_same(files, release):
                 assert (ADDED_FLAG in found["argv"]) == name.startswith("rank/")
                 found = {**found, "argv": [word for word in found["argv"] if word != ADDED_FLAG]}
                 expected = apply_changes(text, name, expected, address)
-            if "--disable-retries" in command["argv"]:
+            if "--disable-retries" in command["argv"] and release == VERSION_0_3_0:
                 # Since 0.4.0, a vllm-router behind a relay has no circuit breaker.
                 expected["argv"] = [*expected["argv"], "--disable-circuit-breaker"]
-            if name.startswith("relay "):
+            if name.startswith("relay ") and release == VERSION_0_3_0:
                 # Since 0.4.0, a relay waits for the rules of its guard, and may serve TLS.
                 *words, settings = expected["argv"]
                 added = {"awaits_rules": True, "has_tls": False}

@@ -16,7 +16,7 @@ from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
 from tests.support.node import BIN
 from tests.support.rank_client import ask, url
-from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0
+from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSION_0_4_0
 from tests.support.revisions import apply_changes, apply_edit, get_target, read_command_line, run_command
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.steady_client import SteadyClient
@@ -43,6 +43,7 @@ EDITS = {
     # 750b868 reads this otherwise.
     VERSION_0_2_0: ({"groups.p.args.enable-chunked-prefill": "no"},),
     VERSION_0_3_0: ({"groups.p.args.max-num-seqs": 16},),
+    VERSION_0_4_0: ({"groups.p.args.max-num-seqs": 16},),
 }
 """They restart only `p`."""
 PROMPT_WORDS = 2000

@@ -1,4 +1,4 @@
-"""The relay and the ranks that 0.3.0 has started keep working beside a daemon of this version."""
+"""The relay and the ranks that a release has started keep working beside a daemon of this version."""
 
 import os
 import signal
@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from tests.support.relay import open_client, read_stream
-from tests.support.releases import VERSION_0_3_0
+from tests.support.releases import VERSION_0_3_0, VERSION_0_4_0
 from tests.support.routed_node import VLLM_ROUTER, two_replicas
 from tests.upgrade.upgraded_node import start_old_cluster
 from yrnode.extras.fake_vllm.completions import CRASH_MARK
@@ -19,8 +19,9 @@ pytestmark = [
 REQUEST = {"model": "demo", "prompt": "a tale", "max_tokens": 100, "ignore_eos": True}
 
 
-async def test_streams_continue_and_a_deadly_request_is_refused():
-    with start_old_cluster(two_replicas(kind="vllm-router", relay=True), release=VERSION_0_3_0) as cluster:
+@pytest.mark.parametrize("release", [VERSION_0_3_0, VERSION_0_4_0])
+async def test_streams_continue_and_a_deadly_request_is_refused(release):
+    with start_old_cluster(two_replicas(kind="vllm-router", relay=True), release=release) as cluster:
         node = cluster["n0"]
         node.wait_members(blue="in", green="in")
         node.upgrade()

@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster_file import cluster_file
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
-from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSIONS
+from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSION_0_4_0, VERSIONS
 from tests.support.revisions import apply_changes, run_command
 from tests.upgrade.upgraded_node import from_each_release, list_lost_events, start_old_cluster
 from yrnode import __version__
@@ -25,10 +25,11 @@ PAUSE_REASON = "paused-by-the-new-version"
 NEW_SETTINGS = {
     FORMAT_2: ("0.2.0", {("checks", "rank.canary", "mode"): "off"}),
     VERSION_0_2_0: ("0.3.0", {"groups.serve.kv_connector.ascend_store.client.request_timeout_ms": 9000}),
-    VERSION_0_3_0: (None, {"groups.serve.args.seed": 1}),
+    VERSION_0_3_0: ("0.4.0", {"deploy.python": "python3"}),
+    VERSION_0_4_0: (None, {"groups.serve.args.seed": 1}),
 }
-"""By a release: the version that accepts it first, and an edit that the release rejects. 0.3.0 has all settings."""
-ADDED = {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}, VERSION_0_2_0: set(), VERSION_0_3_0: set()}
+"""By a release: the version that accepts it first, and an edit that the release rejects. 0.4.0 has all settings."""
+ADDED = {release: set() for release in VERSIONS} | {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}}
 """What ranks get since each release."""
 
 
