@@ -12,6 +12,7 @@ SHIPPED = {
     "packaging/grafana": "share/grafana",
     "packaging/kubernetes": "share/kubernetes",
     "packaging/requirements/base.txt": "share/base.txt",
+    "packaging/requirements/local.txt": "share/local.txt",
     "packaging/scripts/common.sh": "share/common.sh",
 }
 """By path in the source tree, the path in the package. pyproject.toml has the same table."""

@@ -30,7 +30,8 @@ def add_host_options(
         action="append",
         default=[],
         metavar="NAME=PATH",
-        help=f"copy one of {', '.join(PROGRAMS)} from this machine: an executable, or a directory of wheels",
+        help=f"copy one of {', '.join(PROGRAMS)} from this machine: an executable, or a directory of wheels; "
+        "for dscli, a wheel of the datasystem",
     )
     add("--python", default="", metavar="PATH", help="the Python for yrnode on the hosts (default: search one)")
     add("--image", default="", help="run each node in a container of this image, which the hosts must have")

@@ -8,7 +8,9 @@ from pydantic import AfterValidator, Field
 
 from yrnode.config.fields import FilePath, Model, Seq, Text, require
 
-PROGRAMS = ("etcd", "vllm-router", "keepalived", "nft")
+DSCLI = "dscli"
+"""Its copy has the whole datasystem: also the worker, and the client for the ranks."""
+PROGRAMS = ("etcd", "vllm-router", "keepalived", "nft", DSCLI)
 IMAGE_NAME = re.compile(r"\w[\w./:@-]*", re.ASCII)
 PYTHON_PATH = re.compile(r"[\w/][\w./+-]*")
 _MOUNT = re.compile(r"/[^:]*(:/[^:]*)?(:r[ow](,\w+)*)?")
@@ -57,9 +59,10 @@ class Deploy(Model):
     unless `:rw` follows. The driver, the models and yrnode's own files need no entry."""
     programs: dict[_Program, FilePath] = Field(default={})
     """Programs to copy from the machine that deploys: for etcd, vllm-router, keepalived or nft, an executable or a
-    directory of wheels."""
+    directory of wheels. For dscli, a wheel of the datasystem or a directory with one, which workers and ranks then
+    use instead of the image's or the locked one."""
     packages: FilePath | None = None
-    """A directory with the wheels of yrnode's dependencies, on the machine that deploys. When left out, that machine
-    downloads them."""
+    """A directory with the wheels of yrnode's dependencies and of the datasystem, on the machine that deploys. When
+    left out, that machine downloads them."""
     python: _Python | None = None
     """The Python for yrnode on the hosts, or in the image. It is searched when left out."""

@@ -12,6 +12,7 @@ from yrnode.config.characters import has_look_alikes
 from yrnode.config.cluster import Cluster
 from yrnode.config.declarations import walk_keys
 from yrnode.config.decoding import clean_text
+from yrnode.config.deploy import DSCLI
 from yrnode.config.documented_rules import find_broken_rules
 from yrnode.config.fields import ValueKind
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY, has_mixed_roles
@@ -20,7 +21,7 @@ from yrnode.config.served_models import divide_by_model
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.value_kinds import list_values
 from yrnode.config.yaml import Document, format_key_path, parse_yaml, repair_spaces
-from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION, is_before
+from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION, is_before
 
 _FIRST_MAX_BYTES = 255 * 1024
 """Of a text in JSON. With the other fields of its revision, 0.1.0 reads 256 KB."""
@@ -98,10 +99,16 @@ def _list_fourth_version(cluster: Cluster, text: str) -> Iterator[str]:
         yield f"this value of {format_key_path(path)}"
 
 
+def _list_fifth_version(cluster: Cluster, _text: str) -> Iterator[str]:
+    if DSCLI in cluster.deploy.programs:
+        yield f"deploy.programs.{DSCLI}"
+
+
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {
     SECOND_VERSION: _list_second_version,
     THIRD_VERSION: _list_third_version,
     FOURTH_VERSION: _list_fourth_version,
+    FIFTH_VERSION: _list_fifth_version,
 }
 """By the version that accepts them first: the settings that no single key or value stands for."""
 

@@ -13,6 +13,7 @@ from yrnode.process.log_rotation import list_rotated_files
 from yrnode.programs import health_checks
 from yrnode.programs.base.program import Program, UnexpectedExit
 from yrnode.programs.base.spec import environment
+from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.router.client_keys import list_client_keys
@@ -32,7 +33,8 @@ def create_hosts(
     env = environment.filter_environment(caller_env, engine=True)
     engine_env = environment.source_scripts(cluster.env_from if scripts is None else scripts, env)
     nics = {name: cluster.nodes[name].nic or find_interface(cluster.nodes[name].address) for name in nodes}
-    return [Host(cluster, name, caller_env, engine_env, nic) for name, nic in nics.items()]
+    copied = find_copied_datasystem(cluster, caller_env)
+    return [Host(cluster, name, caller_env, engine_env, nic, copied_datasystem=copied) for name, nic in nics.items()]
 
 
 def build_specs(host: Host, programs: Sequence[Program] = ()) -> list[ComponentSpec]:

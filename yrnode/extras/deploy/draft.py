@@ -12,6 +12,7 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_data_parallel_size
 from yrnode.config.validation import RESERVED_NAMES
+from yrnode.extras.deploy.datasystem import stage_datasystem
 from yrnode.extras.deploy.findings import compare_inspections, merge_findings
 from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
 from yrnode.extras.deploy.machine import StagedMachine
@@ -79,7 +80,7 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
 
 
 def _choose_cache(machines: Sequence[StagedMachine], write: Callable[[str], str], notes: list[str]) -> Draft:
-    """Leave out the cache if that removes a blocker. `write` takes the reason for that, or an empty string."""
+    """Leave out the cache if that removes a blocker, or if a check advises it. `write` takes the reason, or ""."""
     with_cache = _inspect_hosts(machines, write(""))
     blockers = _merge_blockers(machines, with_cache)
     without_cache = _inspect_hosts(machines, write("a trial")) if blockers else with_cache
@@ -87,6 +88,7 @@ def _choose_cache(machines: Sequence[StagedMachine], write: Callable[[str], str]
     # A message may differ only by a reading, such as the free space of a disk.
     removed = _count_blockers(with_cache) - _count_blockers(without_cache)
     causes = [finding.message for finding in blockers if finding.name in removed and finding not in remaining]
+    causes += (f.message for f in _merge_findings(machines, with_cache) if f.advises_against_cache)
     if not causes:
         return Draft(write(""), notes, blockers)
     text = write(sanitize_text(causes[0].partition(";")[0]))
@@ -113,9 +115,8 @@ def _survey_machine(machine: StagedMachine, choices: Choices) -> Survey:
         survey_host, SurveyRequest(Path(choices.model), machine.connection.user, bool(machine.container))
     )
     # A path in the file would hide the program that the operator has named.
-    return replace(
-        survey, programs={k: p for k, p in survey.programs.items() if Path(p).name not in machine.programs}
-    )
+    named = machine.supplies.bundles.programs
+    return replace(survey, programs={k: p for k, p in survey.programs.items() if Path(p).name not in named})
 
 
 def _parse_draft(text: str) -> Cluster:
@@ -132,13 +133,15 @@ def _find_blockers(machines: Sequence[StagedMachine], text: str) -> list[Finding
 
 
 def _inspect_hosts(machines: Sequence[StagedMachine], text: str) -> dict[str, Inspection]:
-    _parse_draft(text)
+    cluster = _parse_draft(text)
     # The certificates do not exist yet.
     text = re.sub(r"(?m)^  tls: .*\n", "", text)
 
     def inspect(machine: StagedMachine) -> Inspection:
+        if cluster.datasystem.enabled:
+            stage_datasystem(machine, cluster, text)
         request = InspectionRequest(
-            text, machine.name, {}, machine.programs, bool(machine.container), is_quick=True, is_draft=True
+            text, machine.name, {}, machine.checked_programs, bool(machine.container), is_quick=True, is_draft=True
         )
         return machine.call(inspect_node, request)
 
@@ -151,6 +154,10 @@ def _count_blockers(inspections: Mapping[str, Inspection]) -> Counter[str]:
     return Counter(f.name for f in (*findings, *compare_inspections(inspections)) if f.severity is Severity.BLOCKER)
 
 
+def _merge_findings(machines: Sequence[StagedMachine], inspections: Mapping[str, Inspection]) -> list[Finding]:
+    return merge_findings((machine, inspections[machine.name].findings) for machine in machines)
+
+
 def _merge_blockers(machines: Sequence[StagedMachine], inspections: Mapping[str, Inspection]) -> list[Finding]:
-    findings = merge_findings((machine, inspections[machine.name].findings) for machine in machines)
+    findings = _merge_findings(machines, inspections)
     return [f for f in (*findings, *compare_inspections(inspections)) if f.severity is Severity.BLOCKER]

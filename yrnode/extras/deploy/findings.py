@@ -25,11 +25,11 @@ _SOURCES = {
     "and name DIR as deploy.programs.vllm-router, or with --program vllm-router=DIR",
     "bin.keepalived": "install the distribution's package keepalived on the host",
     "bin.nft": "install the distribution's package nftables on the host",
-    "bin.dscli": "pip install openyuanrong-datasystem beside vLLM, or write datasystem: false",
     "bin.vllm": "install vllm-ascend, write its path as bin.vllm, or write deploy.image",
 }
 _OF_HARDWARE = (npus.NAME, npus.LINKS, npus.ADDRESSES, ascend_versions.CANN, ascend_versions.DRIVER)
-_OF_IMAGE = (yuanrong_backend.ASCEND, yuanrong_backend.SDK, yuanrong_backend.PAIR, "transformers", "bin.dscli")
+_OF_IMAGE = (yuanrong_backend.ASCEND, "transformers")
+_OF_DATASYSTEM = (yuanrong_backend.SDK, yuanrong_backend.PAIR)
 
 
 def merge_findings(
@@ -56,16 +56,20 @@ def _is_shown(finding: Finding, is_trial: bool) -> bool:
 def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:
     message = f"{', '.join(nodes)}: {replace(finding, note='').line}"
     named = Finding(finding.name, finding.severity, message, note=finding.note)
-    return replace(named, is_unchecked=finding.is_unchecked)
+    return replace(named, is_unchecked=finding.is_unchecked, advises_against_cache=finding.advises_against_cache)
 
 
 def _advise(finding: Finding, machine: StagedMachine) -> Finding:
     subject = finding.missing_key or finding.name
     advice = finding.advice
+    if advice == yuanrong_backend.ADD_PLUGIN:
+        return finding
     if subject in _SOURCES and finding.was_searched:
         download = format_download_command("vllm-router", machine.platform)
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
-    if machine.container and subject in _OF_IMAGE and advice != yuanrong_backend.ADD_PLUGIN:
+    if subject in _OF_DATASYSTEM or (subject == "bin.dscli" and finding.was_searched):
+        advice = machine.datasystem_problem or "name a suitable wheel of the datasystem as deploy.programs.dscli"
+    if machine.container and subject in _OF_IMAGE:
         advice = f"this cannot be mounted, so it needs an image of your own: {advice}"
     return replace(finding, message=finding.message.replace(f"{machine.stage}/files", ""), advice=advice)
 

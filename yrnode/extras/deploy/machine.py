@@ -67,15 +67,26 @@ class StagedMachine:
         """By program, its directory after the installation."""
         self._staged: dict[Path, Path] = {}
         """By such a directory, where its content is until then."""
+        self._scripts: dict[Path, Bundle] = {}
+        """By such a directory, the bundle whose script names its Python on the stage until then."""
+        self.own_programs: dict[str, Path] = {}
+        """The programs of the host or the image that take the place of an earlier copy."""
+        self.datasystem_problem = ""
+        """Why the host gets no datasystem although it needs one, and what to do."""
 
     @property
     def python(self) -> Path:
-        return self._locate(YRNODE).with_name("python") if self.homes else Path(sys.executable)
+        return self._locate(YRNODE).with_name("python") if YRNODE in self.homes else Path(sys.executable)
 
     @property
     def programs(self) -> dict[str, Path]:
         """Where the copied ones are now."""
         return {name: self._locate(name) for name in self.homes if name != YRNODE}
+
+    @property
+    def checked_programs(self) -> dict[str, Path]:
+        """The programs that the checks must use, because the daemon finds them only after the installation."""
+        return self.programs | self.own_programs
 
     def _locate(self, name: str) -> Path:
         return self._staged.get(self.homes[name], self.homes[name]) / "bin" / name
@@ -85,31 +96,46 @@ class StagedMachine:
         self.container = found = find_container(self.host, self.supplies.container, files, paths or NodePaths())
         if found:
             self.shell = found.enter_temporary() if found.moves else found.enter_running()
-        self._stage_bundles(self.supplies.bundles, self.supplies.python)
+        python = self._stage_yrnode(self.supplies.python)
+        for bundle in self.supplies.bundles.build_programs(self.platform):
+            self.stage_bundle(bundle, python, self.platform)
         if found:
             self._copy_host_programs()
-        for name in (name for name in self.programs if self.homes[name] in self._staged):
-            try:
-                self.shell.run("env", self._locate(name), "--help" if name == "vllm-router" else "--version")
-            except ProgramFailed as e:
-                raise CommandFailed(f"the copy of {name} does not run on {self.platform.machine}: {e}") from None
 
     def prepare_other(self, shell: Shell) -> StagedMachine:
         """Return this machine with a yrnode for another container, whose Python may differ. They share the stage."""
         other = copy.copy(self)
         other.shell = shell
         other.homes = {}
+        other.own_programs = {}
         chosen = self.supplies.python
         python = chosen if chosen and shell.query(chosen, "--version") else ""
-        other._stage_bundles(self.supplies.bundles.without_programs, python)
+        other._stage_yrnode(python)
         return other
 
-    def _stage_bundles(self, bundles: Bundles, chosen_python: str) -> None:
+    def _stage_yrnode(self, chosen_python: str) -> str:
+        """Return the path of the Python that it uses."""
         version, machine, python = self.shell.run_setup(_DESCRIBE_PYTHON, chosen_python).splitlines()
         self.platform = Platform(version, machine)
-        for bundle in bundles.build(self.platform):
-            if directory := self._reserve(bundle.name, f"{bundle.digest} {python}"):
-                self._unpack(bundle, python, directory)
+        self.stage_bundle(self.supplies.bundles.build_yrnode(self.platform), python, self.platform)
+        return python
+
+    def stage_bundle(self, bundle: Bundle, python: str, target: Platform) -> None:
+        """Put it on the stage, unless it is installed. `target`: the platform of `python`."""
+        if directory := self._reserve(bundle.name, f"{bundle.digest} {python}"):
+            try:
+                self._unpack(bundle, python, target, directory)
+                if bundle.name != YRNODE:
+                    self._try_program(bundle.name)
+            except CommandFailed:
+                del self._staged[self.homes.pop(bundle.name)]
+                raise
+
+    def _try_program(self, name: str) -> None:
+        try:
+            self.shell.run("env", self._locate(name), "--help" if name == "vllm-router" else "--version")
+        except ProgramFailed as e:
+            raise CommandFailed(f"the copy of {name} does not run on {self.platform.machine}: {e}") from None
 
     def _reserve(self, name: str, content: str) -> Path | None:
         """Return a directory on the stage, unless this content is installed or staged."""
@@ -121,21 +147,22 @@ class StagedMachine:
         self._staged[home] = self.stage / home.name
         return self._staged[home]
 
-    def _unpack(self, bundle: Bundle, python: str, directory: Path) -> None:
-        """Without pip, whose scripts would have the path of the stage."""
+    def _unpack(self, bundle: Bundle, python: str, target: Platform, directory: Path) -> None:
+        """Without pip, which the host may lack."""
+        if bundle.entry:
+            self.shell.run(python, "-I", "-B", "-m", "venv", "--without-pip", directory)
+            packages = directory / f"lib/python{target.python}/site-packages"
+            for archive in bundle.files:
+                self.connection.call(agent.unzip, packages, data=archive)
+            self._scripts[self.homes[bundle.name]] = bundle
+        self._write_program(bundle, directory, directory)
+
+    def _write_program(self, bundle: Bundle, directory: Path, home: Path) -> None:
+        """`home`: where the directory is when the program runs."""
         program = bundle.files[0]
         if entry := bundle.entry:
-            self.shell.run(python, "-I", "-B", "-m", "venv", "--without-pip", directory)
-            for archive in bundle.files:
-                self.connection.call(
-                    agent.unzip, directory / f"lib/python{self.platform.python}/site-packages", data=archive
-                )
             code = f"import sys; from {entry.module} import {entry.attr} as main; sys.exit(main())"
-            movable = f'#!/bin/sh\nexec "$(dirname "$(readlink -f "$0")")/python" -I -c "{code}" "$@"\n'
-            # The packages recognize a daemon by the name of its script.
-            program = (
-                f"#!{self.homes[YRNODE]}/bin/python -I\n{code}\n" if bundle.name == YRNODE else movable
-            ).encode()
+            program = f"#!{home}/bin/python -I\n{code}\n".encode()
         self.connection.call(agent.write, directory / "bin" / bundle.name, 0o755, data=program)
 
     def _copy_host_programs(self) -> None:
@@ -146,6 +173,7 @@ class StagedMachine:
             is_needed = program and name not in self.homes and not self.host.list_existing(PROGRAMS_DIR / name)
             if is_needed and (directory := self._reserve(name, self.host.run("sha256sum", program))):
                 copy_with_libraries(self.host, program, directory)
+                self._try_program(name)
 
     def put(self, name: str, content: bytes, mode: int = 0o600) -> Path:
         """Write a file on the stage."""
@@ -165,10 +193,15 @@ class StagedMachine:
 
     def install(self) -> None:
         """Keep the programs on the stage. The daemon still has its earlier version."""
+        homes = self._staged.keys() & self.homes.values()
+        for home in homes & self._scripts.keys():
+            self._write_program(self._scripts[home], self._staged[home], home)
         # A power cut must not leave a directory whose files are not written yet.
         self.host.run("sync", "-f", self.stage)
-        for home in self._staged.keys() & self.homes.values():
+        for home in homes:
             script = 'mkdir -p "${2%/*}"; mv -T "$1" "$2"; ! command -v restorecon || restorecon -R "$2" || :'
             self.host.run_setup(script, self._staged.pop(home), home)
         for name, program in self.programs.items():
             self.connection.call(agent.link, PROGRAMS_DIR / name, program)
+        for name in self.own_programs:
+            self.host.run("rm", "-f", PROGRAMS_DIR / name)

@@ -17,6 +17,7 @@ from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALL_DIR, INS
 from yrnode.extras.deploy.bundles import YRNODE
 from yrnode.extras.deploy.container import Container, NodePaths
 from yrnode.extras.deploy.container_state import CURRENT, Move, list_return_moves
+from yrnode.extras.deploy.datasystem import stage_datasystem
 from yrnode.extras.deploy.files import PUBLIC, File, list_named_files
 from yrnode.extras.deploy.host_command import build_host_command
 from yrnode.extras.deploy.machine import StagedMachine
@@ -69,6 +70,7 @@ class DeployedNode:
         self.present_files: set[Path] = set()
         self.status: StatusJson | None = None
         """The last one that was read."""
+        self._cluster = cluster
         self._call = machine.connection.call
         self._own = get_node_directories(cluster, self.name)
         written = (self._own.state_dir, self._own.log_dir, cluster.etcd.data_dir, cluster.restarts.compile_dir)
@@ -96,11 +98,13 @@ class DeployedNode:
         """Only for a node that has one."""
         return cast("Container", self.machine.container)
 
-    def prepare(self) -> None:
+    def prepare(self, text: str) -> None:
+        """`text`: of the cluster file."""
         machine = self.machine
         machine.prepare(
             self._mounts, NodePaths(self._directories, self._models, [p for p in self._mounts if p in self.new_files])
         )
+        stage_datasystem(machine, self._cluster, text)
         self.has_systemd = not machine.container and bool(machine.host.list_existing("/run/systemd/system"))
         if machine.container:
             self._prepare_container()
@@ -136,14 +140,16 @@ class DeployedNode:
         machine = self.machine
         staged = {path: machine.put(f"files{path}", new.content, new.mode) for path, new in self.new_files.items()}
         is_in_image = bool(machine.container)
-        return InspectionRequest(text, self.name, staged, machine.programs, is_in_image, is_quick, is_trial=is_trial)
+        return InspectionRequest(
+            text, self.name, staged, machine.checked_programs, is_in_image, is_quick, is_trial=is_trial
+        )
 
     def inspect(self, text: str, *, is_quick: bool, is_trial: bool) -> None:
         request = self.prepare_inspection(text, is_quick=is_quick, is_trial=is_trial)
         machine = self.successor or self.machine
         if machine.container and machine.container.moves:
             is_beside = bool(self.container.found.active or self.container.found.replaced)
-            request = replace(request, programs=machine.programs, is_beside_daemon=is_beside)
+            request = replace(request, programs=machine.checked_programs, is_beside_daemon=is_beside)
         self.inspection = machine.call(inspect_node, request)
         if machine is not self.machine:
             daemon = self.machine.call(read_daemon_command, self._own.state_dir)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
+from yrnode.config.deploy import DSCLI
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.extras.deploy.container_notes import describe_container_change, list_container_warnings
@@ -21,6 +22,7 @@ from yrnode.model.errors import CommandFailed
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.model.versions import FIRST_VERSION, is_before
 from yrnode.node.operator.apply import reject_fixed_changes
+from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 from yrnode.programs.health_checks import list_check_versions
 
 if TYPE_CHECKING:
@@ -133,7 +135,9 @@ def _find_problems(
 def _list_steps(node: DeployedNode, version: str) -> Iterator[str]:
     machine = node.successor or node.machine
     if programs := machine.list_new_programs():
-        yield f"copy {', '.join(programs)}"
+        yield f"copy {', '.join('the datasystem' if name == DSCLI else name for name in programs)}"
+    if DSCLI in machine.own_programs:
+        yield f"use the datasystem of {machine.own_programs[DSCLI]} instead of the copy"
     if node.new_files:
         yield f"write {', '.join(path.name for path in node.new_files)}"
     if node.needs_upgrade:
@@ -162,3 +166,6 @@ def _list_warnings(site: Site, versions: dict[str, str]) -> Iterator[str]:
 def _warn_of_running_node(node: DeployedNode) -> Iterator[str]:
     for path in sorted(node.present_files & node.new_files.keys() - {CLUSTER_FILE}):
         yield f"{path} is in use, and is replaced by a file that differs"
+    has_worker = node.status and WORKER_COMPONENT in node.status["components"]
+    if has_worker and not node.successor and DSCLI in node.machine.list_new_programs():
+        yield "its worker and ranks keep their datasystem for now; to switch all at once, stop and start all nodes"

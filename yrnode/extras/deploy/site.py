@@ -116,7 +116,7 @@ def open_site(
             raise HostsFailed(problems.items())
         _choose_files(site)
         report(f"checking {shorten_names([node.name for node in site.nodes])}")
-        site.run_or_leave_out(DeployedNode.prepare)
+        site.run_or_leave_out(lambda node: node.prepare(file.text))
         yield site
 
 

@@ -21,6 +21,7 @@ from yrnode.model.errors import CommandFailed
 
 PYTHONS = ("3.10", "3.11", "3.12", "3.13")
 # Wheels for glibc up to 2.28, which run on openEuler 22.03 (2.34) and Ubuntu 22.04 (2.35).
+_COMMON_GLIBC = 28
 _GLIBC = ("manylinux_2_17", "manylinux2014", "manylinux_2_12", "manylinux_2_5", "manylinux1", "manylinux_2_28")
 
 
@@ -41,17 +42,19 @@ class Pin:
 
 @dataclass(frozen=True)
 class Platform:
-    """Such as Python "3.11" on "aarch64"."""
+    """Such as Python "3.11" on "aarch64". `glibc`: the highest minor version that a wheel may need."""
 
     python: str
     machine: str
+    glibc: int = _COMMON_GLIBC
 
     def __str__(self) -> str:
         return f"Python {self.python} on {self.machine}"
 
     @property
     def systems(self) -> list[str]:
-        return [f"{glibc}_{self.machine}" for glibc in _GLIBC]
+        later = (f"manylinux_2_{minor}" for minor in range(_COMMON_GLIBC + 1, self.glibc + 1))
+        return [f"{glibc}_{self.machine}" for glibc in (*_GLIBC, *later)]
 
     def matches(self, marker: Marker | str | None) -> bool:
         values = {

@@ -23,6 +23,7 @@ from yrnode.model.revision import Revision, find_reading, name_revision
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_version
 from yrnode.programs.base.spec import environment
+from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.registry import PROGRAMS
@@ -123,7 +124,9 @@ class Renderer:
     def create_host(self, loaded: LoadedRevision, current: Cluster) -> Host:
         cluster = merge_current_keys(loaded.cluster, current)
         own = cluster.nodes[self.node]
-        return Host(cluster, self.node, self.caller_env, loaded.engine_env, own.nic or find_interface(own.address))
+        nic = own.nic or find_interface(own.address)
+        copied = find_copied_datasystem(cluster, self.caller_env)
+        return Host(cluster, self.node, self.caller_env, loaded.engine_env, nic, copied_datasystem=copied)
 
     def render_revision(
         self, loaded: LoadedRevision, current: LoadedRevision, others: Iterable[LoadedRevision] = ()

@@ -45,6 +45,8 @@ def build_spec(host: Host) -> ComponentSpec:
     cluster = host.cluster
     settings = host.cluster.datasystem
     argv = environment.find_program(cluster.bin.dscli, host.caller_env)
+    if host.copied_datasystem:
+        argv = (str(host.copied_datasystem.dscli), *argv[1:])
     directory = host.get_working_dir(WORKER_COMPONENT)
     address = get_worker_address(cluster, host.node)
     liveness_file = directory / "liveness"

@@ -9,12 +9,14 @@ from pydantic import TypeAdapter
 from pydantic_core import to_json
 
 from yrnode.extras.deploy.on_host.context_lengths import read_context_lengths
+from yrnode.extras.deploy.on_host.datasystem import find_datasystems
 from yrnode.extras.deploy.on_host.inspection import inspect_node, read_daemon_command
 from yrnode.extras.deploy.on_host.survey import survey_host
 from yrnode.extras.deploy.on_host.trial import collect_node, verify_node
 from yrnode.model.errors import UsageError
 
 FUNCTIONS: dict[str, Callable[[Any], object]] = {
+    "find_datasystems": find_datasystems,
     "inspect_node": inspect_node,
     "read_context_lengths": read_context_lengths,
     "read_daemon_command": read_daemon_command,

@@ -15,6 +15,7 @@ import select
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 import sys
 import time
@@ -118,7 +119,11 @@ def _remove_file(path: str) -> None:
 
 def unzip(directory: str, data: bytes) -> None:
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
-        archive.extractall(directory)
+        for member in archive.infolist():
+            path = archive.extract(member, directory)
+            # The datasystem's wheel gives rights only to the owner, but ranks may run as other users.
+            if member.external_attr >> 16 & stat.S_IXUSR:
+                os.chmod(path, 0o755)  # noqa: S103  a program
 
 
 def run(argv: list[str], timeout_s: float, is_followed: bool) -> tuple[int, str, str]:

@@ -19,7 +19,7 @@ from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR, find_file
 from yrnode.extras.deploy.on_host.agent import find_daemon
-from yrnode.extras.deploy.on_host.environment import read_environment
+from yrnode.extras.deploy.on_host.environment import find_daemon_process, read_environment
 from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import UsageError
 from yrnode.node.revisions.files import RevisionFiles
@@ -101,13 +101,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     reject_other_host(cluster, node)
     state_dir = get_node_directories(cluster, node).state_dir
     is_unmounted = request.is_in_image and not (cluster.restarts.compile_dir or state_dir).exists()
-    try:
-        pid = find_daemon(str(state_dir / LOCK_FILE))
-        daemon = psutil.Process(pid) if pid else None
-    except (OSError, psutil.Error) as e:
-        if not (request.is_draft or request.is_beside_daemon):
-            raise UsageError(str(e)) from None
-        daemon = None
+    daemon = find_daemon_process(state_dir, may_be_hidden=request.is_draft or request.is_beside_daemon)
     env = read_environment(daemon, request.is_in_image)
     os.environ.clear()
     os.environ.update(env)

@@ -48,6 +48,8 @@ class Finding:
     """The component that cannot start, if the others may run without it."""
     may_fail_start: bool = False
     """It does not keep yrnode from trying a start, but may explain why one has failed."""
+    advises_against_cache: bool = False
+    """Although it is only a warning, `yrnode init` leaves the external cache out."""
     is_expiring: bool = False
     """Something ends soon, or has ended, by the calendar."""
     note: str = ""

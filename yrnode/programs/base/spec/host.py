@@ -9,6 +9,7 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import NodeDirectories, get_node_directories
 from yrnode.process.launch import InstanceOwner
+from yrnode.programs.base.spec.copied_datasystem import CopiedDatasystem
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,7 @@ class Host:
     """The node's network interface. None if the cluster file does not name it and no interface has the address."""
     left_out: tuple[str, ...] = ()
     """The versions of yrnode whose changes to the command of a rank are left out."""
+    copied_datasystem: CopiedDatasystem | None = None
 
     @property
     def address(self) -> str:

@@ -70,11 +70,12 @@ def list_checks(stage: Stage) -> Checks:
                 "NPU links": npus.check_npu_links,
             }
         case Stage.QUERY:
-            from yrnode.programs.vllm.preflight import python_packages, yuanrong_backend
+            from yrnode.programs.vllm.preflight import device_plugin, python_packages, yuanrong_backend
 
             return {
                 "packages": python_packages.check_python_packages,
                 yuanrong_backend.ASCEND: yuanrong_backend.check_yuanrong_backend,
+                device_plugin.NAME: device_plugin.check_device_plugin,
             }
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ast
+import ctypes
 import importlib.metadata
 import importlib.util
 import inspect
+import os
 import re
 import sys
 from typing import Any
@@ -58,6 +60,22 @@ def describe_backend() -> dict[str, Any]:
         "sdk_error": sdk_error,
         "client": {} if sdk_error else describe_client(),
     }
+
+
+def load_sdk_library(name: str) -> str | None:
+    """Return the loader's error, which is empty after a success. Return None if the SDK cannot be imported."""
+    # The library finds the wheel's other libraries only because the import has loaded them.
+    if run_imports(ast.parse("import yr.datasystem").body):
+        return None
+    package = find_package("yr.datasystem")
+    library = next(package.rglob(name), None) if package else None
+    if library is None:
+        return "this build of the datasystem lacks it"
+    try:
+        ctypes.CDLL(str(library), os.RTLD_NOW)
+    except OSError as e:
+        return str(e).removeprefix(f"{library}: ")
+    return ""
 
 
 def get_package_version(name: str) -> str | None:

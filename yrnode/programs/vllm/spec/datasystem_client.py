@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,15 @@ def build_client_variables(host: Host, server: Server, rank: str) -> dict[str, s
         "DATASYSTEM_CLIENT_LOG_DIR": str(directory / "datasystem-logs"),
         **({REMOTE_H2D: "1"} if follows_workers and host.cluster.datasystem.remote_h2d else {}),
     }
+
+
+def add_copied_client(host: Host, env: dict[str, str]) -> dict[str, str]:
+    """Let a rank import the client of its worker's datasystem, if `yrnode deploy` has copied that."""
+    if host.copied_datasystem is None:
+        return env
+    # The copy comes first, because a client of another version may not work with the worker.
+    paths = (str(host.copied_datasystem.packages), env.get("PYTHONPATH"))
+    return {**env, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
 def build_client_files(host: Host, server: Server, rank: str, env: Mapping[str, str]) -> dict[Path, str]:

@@ -203,7 +203,7 @@ def build_environment(host: Host, server: Server, name: str, program: tuple[str,
     env = proxy_variables.bypass_proxies(host.cluster, env)
     env = {name: value for name, value in env.items() if name not in group.unset}
     reject_service_link(host, server.group, env)
-    return env
+    return datasystem_client.add_copied_client(host, env)
 
 
 def _list_required_ports(host: Host, server: Server, group: Group, args: Mapping[str, Any]) -> Iterator[RequiredPort]:

@@ -1,0 +1,125 @@
+"""Which datasystem a host gets, and how its components find the copy."""
+
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.programs.preflight.contexts import CLUSTER, create_context, write_files
+from yrnode.config.newer_settings import find_newer_settings
+from yrnode.extras.deploy.bundles import Bundles
+from yrnode.extras.deploy.datasystem import stage_datasystem
+from yrnode.extras.deploy.on_host.datasystem import FoundDatasystems, RankPython
+from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.extras.deploy.wheels import Platform
+from yrnode.model.check_params import WorkerParams
+from yrnode.model.errors import CommandFailed
+from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION
+
+FILE = """
+cluster: c
+nodes: {a: {address: 10.0.0.1}}
+datasystem: {shared_memory: 1GB}
+groups: {g: {ranks: {a: 1}, model: /m}}
+"""
+PYTHON = RankPython("/opt/python", "3.12", 35, has_sdk=False)
+ARM = Platform("3.12", "aarch64", 35)
+NOTHING = FoundDatasystems(None, PYTHON)
+OWN = FoundDatasystems(Path("/opt/dscli"), replace(PYTHON, has_sdk=True))
+WHEEL = "openyuanrong_datasystem-{}-cp312-cp312-manylinux_2_34_{}.whl"
+
+
+@pytest.mark.parametrize(
+    ("found", "situation", "outcome"),
+    [
+        (NOTHING, "", "staged"),
+        (NOTHING, "no cache", ""),
+        (NOTHING, "path", ""),
+        (OWN, "", ""),
+        (OWN, "given", "staged"),
+        (replace(OWN, own_dscli=None), "", "problem"),
+        (replace(NOTHING, python=None), "", "problem"),
+        (NOTHING, "usable copy", ""),
+        (NOTHING, "usable copy, given", "staged"),
+        (NOTHING, "usable copy, new image", ""),
+        (NOTHING, "copy, new image", "staged"),
+        (NOTHING, "copy, new image, no cache", "staged"),
+        (OWN, "usable copy", ""),
+        (OWN, "usable copy, new image", "dropped"),
+    ],
+)
+def test_the_choice(found, situation, outcome):
+    staged = []
+    bundles = SimpleNamespace(programs=["dscli"] if "given" in situation else [], build_datasystem=str)
+    machine = SimpleNamespace(
+        name="a",
+        supplies=SimpleNamespace(bundles=bundles),
+        host=SimpleNamespace(list_existing=lambda _: "copy" in situation),
+        container=SimpleNamespace(changes_image="new image" in situation, found=SimpleNamespace(latest=True)),
+        platform=Platform("3.10", "aarch64"),
+        call=lambda *_: replace(found, has_usable_copy="usable" in situation),
+        stage_bundle=lambda _, *python: staged.append(python),
+        own_programs={},
+        datasystem_problem="",
+    )
+    text = FILE.replace("{shared_memory: 1GB}", "false") if "no cache" in situation else FILE
+    text += "bin: {dscli: /opt/dscli}" if "path" in situation else ""
+    stage_datasystem(machine, parse_for_host(text), text)
+    assert staged == ([(PYTHON.path, ARM)] if outcome == "staged" else [])
+    assert bool(machine.own_programs) == (outcome == "dropped")
+    assert bool(machine.datasystem_problem) == (outcome == "problem")
+
+
+def write_wheel(directory, version, machine="aarch64"):
+    content = directory / f"{version}-{machine}"
+    files = {"METADATA": "Requires-Dist: numpy", "entry_points.txt": "[console_scripts]\ndscli = cli:main"}
+    write_files(content / f"openyuanrong_datasystem-{version}.dist-info", files)
+    return Path(shutil.make_archive(content, "zip", content)).rename(directory / WHEEL.format(version, machine))
+
+
+@pytest.mark.parametrize(
+    ("platform", "words"),
+    [
+        (ARM, "lacks the locked wheel .* pip download .* --python-version 3.12 .*_aarch64"),
+        (replace(ARM, python="3.13"), "has no wheel for Python 3.13"),
+        (replace(ARM, glibc=31), "glibc 2.31 may be too old"),
+    ],
+)
+def test_a_wheel_with_another_hash_is_not_the_locked_one(tmp_path, platform, words):
+    write_wheel(tmp_path, "0.8.1")
+    with pytest.raises(CommandFailed, match=words):
+        Bundles(tmp_path, {}).build_datasystem(platform)
+
+
+def test_a_given_wheel_must_fit_the_ranks(tmp_path):
+    older, newer = (write_wheel(tmp_path, version) for version in ("0.9.2", "0.10.0"))
+    foreign = write_wheel(tmp_path, "0.11.0", "x86_64")
+    for given, wheel in ((older, older), (tmp_path, newer)):
+        assert Bundles(None, {"dscli": given}).build_datasystem(ARM).files == (wheel.read_bytes(),)
+    for given in (foreign, Path(sys.executable)):
+        with pytest.raises(CommandFailed, match=r"needs a wheel .* Python 3\.12 on aarch64"):
+            Bundles(None, {"dscli": given}).build_datasystem(ARM)
+
+
+def test_a_given_wheel_waits_for_the_last_upgrade():
+    text = FILE + "deploy: {programs: {dscli: /wheels}}"
+    newer = find_newer_settings(parse_for_host(text), text, FOURTH_VERSION, {})
+    assert newer == {"deploy.programs.dscli": FIFTH_VERSION}
+
+
+def test_components_do_not_depend_on_the_link_to_the_copy(tmp_path):
+    home = tmp_path / "dscli-0123456789ab"
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", home], check=True)
+    write_files(home, {"bin/dscli": f"#!{home}/bin/python -I\n"})
+    (tmp_path / "dscli").symlink_to(home / "bin/dscli")
+    text = CLUSTER.replace("bin: {", f"bin: {{dscli: {tmp_path}/dscli, ") + "env: {PYTHONPATH: /own}\n"
+    context = create_context(tmp_path, text)
+    (worker,) = context.select_specs("worker")
+    assert worker.argv[0] == f"{home}/bin/dscli"
+    assert worker.get_params("kv", WorkerParams)["python"] == f"{home}/bin/python"
+    paths = context.select_specs("rank")[0].env["PYTHONPATH"].split(":")
+    assert paths[:2] == [str(next(home.glob("lib/*/site-packages"))), "/own"]
