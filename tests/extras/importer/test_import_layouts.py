@@ -294,3 +294,37 @@ def test_the_host_of_ssh_is_not_the_node_of_the_script(convert: Import) -> None:
 def test_a_folder_with_the_scripts_of_several_nodes_is_no_node(convert: Import) -> None:
     file = convert({f"{A}/run_{host}.sh": f"export HCCL_IF_IP={host}\nvllm serve /m" for host in (A, B)})
     assert file["nodes"] == {"n0": {"address": A}, "n1": {"address": B}}
+
+
+COORDINATOR = f"--coordinator_address {A}:31511"
+WORKER = f"--worker_address {A}:31501 --shared_memory_size_mb 4096"
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        *(
+            f"{coordinator}\ndscli start -C 0-3 -w {WORKER} {COORDINATOR}"
+            for coordinator in (
+                "",
+                f"dscli start -c {COORDINATOR}",
+                f"numactl -N 0 /opt/dscli start -t 60 --coordinator_args {COORDINATOR} --log_dir /logs",
+                "dscli start -C c.json",
+                "dscli start --coordinator_config_path=c.json",
+                "dscli start -f ./coordinator_config.json",
+                f"nohup datasystem_coordinator {COORDINATOR} &",
+            )
+        ),
+        f"dscli start -C 0-3 --worker_args {WORKER} --coordinator-address=$COORDINATOR",
+        f"dscli start --physcpubind 0-3 -a {WORKER} {COORDINATOR} --coordinator_raft_data_dir ./raft",
+        f"dscli start --physcpubind 0-3 --coordinator_worker_args {WORKER} {COORDINATOR} "
+        "--watch_event_dispatch_thread 2",
+    ],
+)
+def test_etcd_replaces_the_coordinator(convert: Import, capsys: pytest.CaptureFixture[str], lines: str) -> None:
+    script = f"{A}/start.sh"
+    found = convert({script: f"{lines}\nvllm serve /m"})
+    assert found == convert({f"{A}/plain.sh": f"dscli start -C 0-3 -w {WORKER}\nvllm serve /m"})
+    assert found["datasystem"]["shared_memory"] == "4096MB"
+    main(["import", script])
+    assert "yrnode's etcd replaces the datasystem's coordinator" in capsys.readouterr().err

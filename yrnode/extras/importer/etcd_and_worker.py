@@ -9,10 +9,11 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from typing import Any
 
 from yrnode.extras.importer.flags import HostPort, ParsedFlags, format_flag, parse_host_port
-from yrnode.extras.importer.model import partial_values
+from yrnode.extras.importer.model import coordinator, partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.extras.importer.model.started_process import StartedProcess
 
@@ -121,7 +122,7 @@ def parse_worker_command(process: StartedProcess, notes: ImportNotes) -> WorkerC
     start = words.index("start")
     launcher_options = words[start + 1 :]
     worker_flags: Sequence[str] = ()
-    for option in ("-w", "--worker_args"):
+    for option in coordinator.WORKER_OPTIONS:
         if option in launcher_options:
             at = launcher_options.index(option)
             worker_flags = launcher_options[at + 1 :]
@@ -143,6 +144,8 @@ def parse_worker_command(process: StartedProcess, notes: ImportNotes) -> WorkerC
         text = value if isinstance(value, str) else "true"
         if name in _WORKER_DIRECTORIES:
             notes.dropped.add(source, format_flag(name, value), _OWN_DIRECTORY)
+        elif any(fnmatchcase(f"--{name}", pattern) for pattern in coordinator.FLAGS):
+            notes.dropped.add(source, format_flag(name, value), coordinator.REPLACED)
         elif not partial_values.is_known(text):
             reason = "left out, because its value is not known; add it to datasystem.args"
             notes.unresolved.add(source, format_flag(name, value), reason)

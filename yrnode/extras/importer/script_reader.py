@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from yrnode.extras.importer import etcd_and_worker, proxy, services, vllm
+from yrnode.extras.importer.model import coordinator
 from yrnode.extras.importer.model.import_notes import ImportNotes
 from yrnode.extras.importer.model.partial_values import is_known
 from yrnode.extras.importer.model.started_process import StartedProcess
@@ -44,6 +45,8 @@ def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) 
             contents.servers.append(vllm.parse_serve_command(process, notes))
         elif etcd_and_worker.is_etcd_command(process.argv):
             contents.etcds.append(etcd_and_worker.parse_etcd_command(process, notes))
+        elif coordinator.is_coordinator_command(process.argv):
+            notes.dropped.add(process.source, process.text, coordinator.REPLACED)
         elif etcd_and_worker.is_worker_command(process.argv):
             contents.workers.append(etcd_and_worker.parse_worker_command(process, notes))
         elif proxy.is_proxy(process.argv):

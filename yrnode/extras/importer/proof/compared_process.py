@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from yrnode.extras.importer.model import coordinator
 from yrnode.extras.importer.model.partial_values import OWN_ADDRESS
 from yrnode.extras.importer.model.started_process import StartedProcess, is_address, is_python
 from yrnode.extras.importer.proof.command_line import Settings, read_command_line, split_flags
@@ -30,7 +31,8 @@ _ADDRESS_SETTINGS = (
 )
 _IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w.])")
 _WORKER_OPTIONS = {
-    **{"--timeout": "-t", "--datasystem_home_dir": "-d", "--worker_args": "-w", "-l": "--localalloc"},
+    **{"--timeout": "-t", "--datasystem_home_dir": "-d", "-l": "--localalloc"},
+    **dict.fromkeys(coordinator.WORKER_OPTIONS, "-w"),
     **{"-N": "--cpunodebind", "-C": "--physcpubind", "-i": "--interleave", "-p": "--preferred", "-m": "--membind"},
 }
 
@@ -72,7 +74,7 @@ def describe_process(started: StartedProcess, config: Sequence[str] | None = Non
         kind, flags = VLLM, read_vllm_settings(started, config or ())
     elif name == "etcd" and words != ["--version"]:
         kind, flags = ETCD, read_command_line(words, lambda flag: f"--{flag.lstrip('-')}")
-    elif name == "dscli" and words[:1] == ["start"]:
+    elif name == "dscli" and words[:1] == ["start"] and not coordinator.is_coordinator_command(started.argv):
         kind, flags = WORKER, _read_worker_flags(words[1:], started.wrappers)
     elif name == "vllm-router":
         kind, flags = COMMAND, _read_vllm_router_flags(words)

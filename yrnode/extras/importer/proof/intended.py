@@ -13,6 +13,7 @@ from functools import cached_property
 from pathlib import Path
 
 from yrnode.config.npu_copy import REMOTE_H2D
+from yrnode.extras.importer.model import coordinator
 from yrnode.extras.importer.model.partial_values import UNKNOWN_END, UNKNOWN_START, is_known
 from yrnode.extras.importer.model.started_process import is_python
 from yrnode.extras.importer.proof.compared_process import (
@@ -347,6 +348,7 @@ INTENDED = (
     IntendedDifference(
         (ETCD, WORKER), ("--initial-cluster", "--etcd_address"), _keeps_members, "all members of etcd"
     ),
+    IntendedDifference((WORKER,), coordinator.FLAGS, _is_changed, coordinator.REPLACED),
     IntendedDifference(
         (WORKER,),
         (
