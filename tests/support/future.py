@@ -13,6 +13,8 @@ _TABLES = {
         "phases",
         "groups",
         "weights_changed_at",
+        "rollback_weights_changed_at",
+        "hash_seeds",
         "versions",
         "fingerprints",
         "idle_tiers",

@@ -16,8 +16,10 @@ from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
+from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, load_cluster, parse_leniently, read_file_to_run, read_text
+from yrnode.config.local_node import identify_node
 from yrnode.config.paths import find_file
 from yrnode.config.running_cluster import combine_revisions
 from yrnode.config.yaml import parse_yaml
@@ -34,6 +36,7 @@ from yrnode.programs.specs import build_specs, create_host
 
 _TIMEOUT_S = 5.0
 """For `state_dir`, in commands that also work without it."""
+_SEEDS_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -133,6 +136,22 @@ def list_configured_secrets(location: DaemonLocation) -> list[str]:
 
 def read_file_as_applied(args: argparse.Namespace) -> ClusterFile:
     """Read the cluster file as this node has applied its text, or would apply it. Raises UsageError."""
+    found = _read_with_applied_reading(args)
+    with contextlib.suppress(OSError, UsageError):
+        return threads.call_with_timeout(lambda: _add_current_seeds(found, args.node), _SEEDS_TIMEOUT_S) or found
+    return found
+
+
+def _add_current_seeds(found: ClusterFile, node: str | None) -> ClusterFile:
+    """Add the hash seeds if the text is that of the current revision. `apply` chooses those of any other text."""
+    files = RevisionFiles(get_node_directories(found.cluster, identify_node(found.cluster, node)).state_dir)
+    current = files.load_text(files.load_state().current)
+    if current is None or current.text != found.text:
+        return found
+    return replace(found, cluster=assign_hash_seeds(found.cluster, current.hash_seeds))
+
+
+def _read_with_applied_reading(args: argparse.Namespace) -> ClusterFile:
     found = read_file_to_run(args.config)
     if found.reading == FIRST_VERSION:
         return found

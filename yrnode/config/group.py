@@ -150,6 +150,17 @@ class Group(Model):
     its first one."""
 
     _overrides_config_file: bool = False
+    _hash_seed: int = 0
+
+    @property
+    def hash_seed(self) -> int:
+        """The default `PYTHONHASHSEED` of its ranks. The revision stores it beside the text."""
+        return self._hash_seed
+
+    def with_hash_seed(self, seed: int) -> "Group":
+        group = self.model_copy()
+        group._hash_seed = seed
+        return group
 
     @property
     def overrides_config_file(self) -> bool:

@@ -27,7 +27,8 @@ REDUCIBLE = {
     "config file of vLLM": "the file of `--config` does not exist",
     "NPUs": "both `npu-smi` and `/dev` show fewer devices than the node needs",
     "devices of a rank": "a rank's flags need other NPUs than the file gives it",
-    "hash seed": "ranks that share cached blocks differ in `PYTHONHASHSEED`; for a store in `args`, it only warns",
+    "hash seed": "ranks that share cached blocks differ in `PYTHONHASHSEED`; for a store in `args`, it only warns. "
+    "Or `bin.vllm` overrides a seed that yrnode has chosen",
     "vLLM for GROUP": "the installed vLLM rejects the group's flags, configuration or connectors",
     "vllm-ascend": "the installed source has no yuanrong backend, or one that rejects its caller's arguments",
     "yr.datasystem": "the ranks' Python fails to import the SDK",

@@ -7,6 +7,10 @@ from dataclasses import dataclass
 from yrnode.model.formats import Extensible
 from yrnode.model.limits import Count, Name, WallTime
 
+HASH_SEED_VARIABLE = "PYTHONHASHSEED"
+MAX_HASH_SEED = 2**32 - 1
+"""Python does not start with a larger one."""
+
 
 @dataclass(frozen=True)
 class BlockKind(Extensible):
@@ -20,6 +24,12 @@ class BlockKind(Extensible):
     """The last generation of the cache that may have them. 0 if they are in another store, such as Mooncake's."""
     since: WallTime = 0.0
     """No block is from weights that were read before this time."""
+    hash_seed: Name = "0"
+    """The seed of the hashes in their keys. Empty if yrnode has not chosen it, so it may be any seed."""
 
     def may_share_keys(self, other: BlockKind) -> bool:
-        return self.name == other.name or not self.name or not other.name
+        return _may_be_equal(self.name, other.name) and _may_be_equal(self.hash_seed, other.hash_seed)
+
+
+def _may_be_equal(one: str, other: str) -> bool:
+    return one == other or not one or not other

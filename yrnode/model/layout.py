@@ -36,6 +36,11 @@ def is_group_member(component: str) -> bool:
     return component.count("/") == 2
 
 
+def hash_block_format(block_format: BlockFormat) -> str:
+    settings = json.dumps({name: sorted(values) for name, values in block_format.items()}, sort_keys=True)
+    return hashlib.sha256(settings.encode()).hexdigest()[:16]
+
+
 @dataclass(frozen=True)
 class GroupLayout:
     """Where a group runs: its nodes in rank order, a digest of its ranks' configuration, the groups that restart with
@@ -66,11 +71,12 @@ class GroupLayout:
     """Of its ranks."""
     transfer_format: BlockFormat = field(default_factory=dict)
     """Only with peers: the settings that determine the blocks that it exchanges with them."""
+    hash_seed: str = "0"
+    """The seed of its block hashes. Empty if the cluster file replaces the one that yrnode has chosen."""
 
     @cached_property
     def block_kind(self) -> BlockKind:
-        settings = json.dumps({name: sorted(values) for name, values in self.block_format.items()}, sort_keys=True)
-        return BlockKind(self.key_name, hashlib.sha256(settings.encode()).hexdigest()[:16])
+        return BlockKind(self.key_name, hash_block_format(self.block_format), hash_seed=self.hash_seed)
 
     @cached_property
     def node_set(self) -> frozenset[str]:

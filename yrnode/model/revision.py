@@ -6,6 +6,7 @@ People read a revision's number, and code compares its ID: after etcd has lost d
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -18,7 +19,7 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
 from yrnode.model.versions import FIRST_VERSION, READINGS, SECOND_VERSION
 
-_ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
+_ID = re.compile(r"([1-9][0-9]{0,8})-(?:[0-9a-f]{8}-)?[0-9a-f]{8}")
 
 
 @dataclass(frozen=True)
@@ -26,7 +27,8 @@ class Revision(Extensible):
     """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`.
     `version`: of the yrnode that has applied it. `replacements`: how many replacements of nodes the text includes.
     `reading`: the first version that reads the text as it was read when it was applied (`config/readings.py`).
-    `guards_entry`: the default of `router.guard`. The next revision inherits it, so an open entry stays open."""
+    `guards_entry`: the default of `router.guard`. The next revision inherits it, so an open entry stays open.
+    `hash_seeds`: by group, the `PYTHONHASHSEED` that `apply` has chosen, unless it is 0."""
 
     number: Count
     text: str
@@ -37,11 +39,16 @@ class Revision(Extensible):
     replacements: Count = 0
     reading: Name = FIRST_VERSION
     guards_entry: bool = False
+    hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
 
     @property
     def id(self) -> str:
-        """Example: `7-3fa9c1d2`. It covers the reading, so all nodes render the same commands for it."""
-        return f"{self.number}-{hash_text(self.text, self.reading)}"
+        """Example: `7-3fa9c1d2`. It covers the reading and the seeds, so all nodes render the same commands for it.
+
+        Seeds add a part in the middle, so the end still identifies the text.
+        """
+        seeds = f"{hash_text(json.dumps(sorted(self.hash_seeds.items())))}-" if self.hash_seeds else ""
+        return f"{self.number}-{seeds}{hash_text(self.text, self.reading)}"
 
 
 def hash_text(text: str, reading: str = FIRST_VERSION) -> str:
@@ -59,7 +66,7 @@ def list_hashes(text: str) -> tuple[str, ...]:
 def find_reading(text: str, revisions: Iterable[str]) -> str | None:
     """Return the reading of the newest of these revisions that has the text."""
     readings = dict(zip(list_hashes(text), READINGS, strict=True))
-    found = (readings.get(revision.partition("-")[2]) for revision in sorted(revisions, key=get_number, reverse=True))
+    found = (readings.get(each.rpartition("-")[2]) for each in sorted(revisions, key=get_number, reverse=True))
     return next(filter(None, found), None)
 
 
@@ -83,6 +90,8 @@ class CurrentRevision(Extensible):
     mod_revision: int = 0
     guards_entry: bool = False
     """A copy for the nodes that take the revision's text from their own file."""
+    hash_seeds: Mapping[Name, Count] = field(default_factory=dict, hash=False)
+    """A copy for the same nodes."""
 
 
 class Effect(Enum):
@@ -205,7 +214,8 @@ class RevisionReport:
 
     `current`: empty while it knows only its own file. `has_unapplied_file`: that file equals no revision. `start_s`:
     how long a start typically takes, for the groups whose first node it is. `replacements`: how many it follows.
-    `image`, `image_id`: of its container, if known.
+    `image`, `image_id`: of its container, if known. `rollback_weights_changed_at`: for the groups whose first node
+    it is and whose rollback would return to other blocks, when a file of that model was last changed.
     """
 
     current: Name = ""
@@ -216,6 +226,7 @@ class RevisionReport:
     replacements: Count = 0
     image: Text = ""
     image_id: Text = ""
+    rollback_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         truncate_fields(self, "image", "image_id")

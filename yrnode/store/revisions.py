@@ -54,6 +54,7 @@ class RevisionStore:
             revision.applied_by,
             revision.applied_at,
             guards_entry=revision.guards_entry,
+            hash_seeds=revision.hash_seeds,
             unknown_fields=unknown,
         )
         operations = [Put(key, codec.encode(current))]

@@ -130,11 +130,18 @@ def change_harmless_flag(c: ChangingCluster) -> None:
 
 
 def change_weights(c: ChangingCluster) -> None:
-    pids = c.pids()
+    workers = c.pids("worker")
     c.change({"groups.serve.args.revision": "v2"})
+    assert "hash seed of serve" in c.apply("--rollout")
+    assert c.pids("worker") == workers
+    assert count_cached_tokens(c) == 0
+
+    pids = c.pids()
+    c.change({"groups.serve.args.revision": "v3", "groups.serve.env.PYTHONHASHSEED": 0})
     output = c.apply("--rollout")
-    assert "the change of revision empties the cache" in output
-    assert "also cache, because the cached blocks are not valid after serve changes revision" in output
+    settings = "PYTHONHASHSEED, revision"
+    assert f"the change of {settings} empties the cache" in output
+    assert f"also cache, because the cached blocks are not valid after serve changes {settings}" in output
     assert [name for name, pid in c.pids().items() if pids[name] == pid] == ["n0 etcd"]
     assert count_cached_tokens(c) == 0
 

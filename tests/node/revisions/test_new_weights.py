@@ -18,6 +18,7 @@ from yrnode.model.errors import RequestRejected
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.revision import CurrentRevision, RevisionCheck, RolloutRequest, RolloutState, get_number
 from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION, ClusterVersion
+from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import follow_revisions
@@ -48,7 +49,10 @@ class History(TwoRevisions):
         self.state.cluster_version = ClusterVersion(version)
 
     def apply(self, edits: Edits, weights_changed_at: float = 0.0) -> None:
-        self._revisions.append(new := load(len(self._revisions) + 1, self._always, edits))
+        loaded = {each.revision.id: each for each in self._revisions}
+        new = load(get_number(self.new) + 1, self._always, edits)
+        new = add_hash_seeds(new, loaded, self.create_snapshot())
+        self._revisions.append(new)
         self.new = new.revision.id
         rendered = {each.revision.id: RENDERER.render_revision(each, new) for each in self._revisions}
         check = RevisionCheck(self.new, weights_changed_at=dict.fromkeys(("blue", "green"), weights_changed_at))

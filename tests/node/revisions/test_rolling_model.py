@@ -58,8 +58,8 @@ def check_new_model_and_back(nodes: BlueGreen, old: str, new: str) -> None:
 
     change_file(node, in_both_groups({"model": old.replace("/v1/", "/v2/")}))
     preview = run_command(node, "apply", "--dry-run")
-    assert "empties the cache" in preview
-    assert "to avoid the outage, first run yrnode restart cache" in preview
+    assert "hash seed of blue" in preview
+    assert "empties the cache" not in preview
 
     node.config.write_text(first_file)
     output = run_command(node, "apply", "--rollout", timeout=360)
@@ -72,13 +72,13 @@ def check_new_model_and_back(nodes: BlueGreen, old: str, new: str) -> None:
 
 def check_overwritten_model(nodes: BlueGreen, new: str) -> None:
     node, workers = nodes["n0"], nodes.pids("worker")
-    next(Path(new).glob("*.safetensors")).touch()
     apply_changes(node, in_both_groups({"model": new}))
-    assert "to avoid the outage, first run yrnode restart cache" in run_command(node, "rollout", "--dry-run")
-    run_command(node, "restart", "cache")
-    nodes.wait("new workers", lambda: nodes.pids("worker").items().isdisjoint(workers.items()))
-    nodes.wait_ready()
-    assert "OUTAGE" not in run_command(node, "rollout", "--dry-run")
+    next(Path(new).glob("*.safetensors")).touch()
+    nodes.wait("the changed file", lambda: "run yrnode apply again" in run_command(node, "rollout", "--dry-run"))
+    assert "OUTAGE" not in run_command(node, "apply", "--rollout", timeout=360)
+    assert not is_prompt_cached(nodes.list_backends()["rank/blue/0"])
+    assert nodes.pids("worker") == workers
+    assert "no change" in run_command(node, "apply")
 
 
 def test_a_new_model_and_back_loses_no_request_and_no_block() -> None:

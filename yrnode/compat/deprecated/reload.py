@@ -15,6 +15,7 @@ from typing_extensions import TypedDict
 from yrnode.compat.deprecated.reload_command import format_comparison
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes
+from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.load import read_cluster_file
 from yrnode.model.errors import UsageError
 from yrnode.node import background
@@ -84,7 +85,7 @@ def _compare_file(library: RevisionLibrary) -> ReloadJson:
     revision = old.revision
     if library.has_edited_scripts(cluster):
         revision = replace(revision, scripts_changed_in=revision.number + 1)
-    new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
+    new = LoadedRevision(revision, renderer.keep_state_dir(assign_hash_seeds(cluster, revision.hash_seeds)))
     # Both with the new fixed and live keys, whose changes no rollout carries out.
     before = render_layouts(old, new)
     after = render_layouts(new, new)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from array import array
 from collections import Counter, OrderedDict
 from collections.abc import Sequence
 
 
 def hash_blocks(tokens: list[int], size: int) -> list[str]:
-    """Return a hash for each full block and all tokens before it. It is the same in every process."""
-    parent = b""
+    """Return a hash for each full block and all tokens before it. As in vLLM, it depends on the hash seed."""
+    seed = os.environ.get("PYTHONHASHSEED", "0")
+    parent = b"" if seed == "0" else seed.encode()
     hashes = []
     for start in range(0, len(tokens) - size + 1, size):
         parent = hashlib.sha256(parent + array("q", tokens[start : start + size]).tobytes()).digest()

@@ -112,8 +112,9 @@ class EtcdRecovery:
         text = set_etcd_node(current.text, next((old for old, new in successors.items() if new == node), node))
         applied_by = f"{requester.user} on {node}, with {COMMAND}"
         number = current.number + policy.REVISION_STEP
-        origin = applied_by, time.time(), current.scripts_changed_in, __version__
-        return Revision(number, text, *origin, current.replacements, current.reading, current.guards_entry)
+        return replace(
+            current, number=number, text=text, applied_by=applied_by, applied_at=time.time(), version=__version__
+        )
 
     def _find_host_problem(self, revision: Revision) -> str:
         """Blocks."""

@@ -32,6 +32,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import WARNING_MARK
 from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
+from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.revisions.history import find_revision, list_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
@@ -96,10 +97,12 @@ async def apply_revision(
         renderer = sync.library.renderer
         revision = await asyncio.to_thread(renderer.mark_reading, revision, sources, request.file, latest)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
+        new = await asyncio.to_thread(add_hash_seeds, new, sync.library.loaded, snapshot)
         is_changed = (
             new.revision.text != current.revision.text
             or new.revision.reading != current.revision.reading
             or new.revision.scripts_changed_in != current.revision.scripts_changed_in
+            or new.revision.hash_seeds != current.revision.hash_seeds
             or snapshot.cluster.current_id != current.revision.id
         )
         exposed = await _check_storage(sync, new, request.file) if is_changed else []

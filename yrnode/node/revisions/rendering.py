@@ -12,6 +12,7 @@ from yrnode.config.etcd_access import needs_warning
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.first_defaults import fill_first_defaults
 from yrnode.config.fixed_keys import merge_current_keys
+from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.local_node import find_interface
 from yrnode.config.replacements import apply_replacements, build_spare_settings, count_included, list_effective
@@ -81,8 +82,9 @@ class Renderer:
         return cluster
 
     def parse_placed(self, revision: Revision, name: str) -> Cluster:
-        """Return its values after the replacements of nodes. `name`: for messages. Raises UsageError."""
-        return apply_replacements(self.parse_text(revision, name), revision, self.replacements)
+        """Return its values with the replacements of nodes and the seeds. `name`: for messages. Raises UsageError."""
+        placed = apply_replacements(self.parse_text(revision, name), revision, self.replacements)
+        return assign_hash_seeds(placed, revision.hash_seeds)
 
     def parse_revision(self, revision: Revision) -> Cluster:
         """Raises UsageError."""

@@ -178,7 +178,9 @@ class RevisionSync:
         if revision is None:
             text = await self.validator.read_own_file()
             reading = find_reading(text, [revision_id]) or FIRST_VERSION
-            revision = self._copy_guard(Revision(get_number(revision_id), text, reading=reading))
+            stored = self.node_state.cluster.current_revision
+            seeds = stored.hash_seeds if stored and stored.id == revision_id else {}
+            revision = self._copy_guard(Revision(get_number(revision_id), text, reading=reading, hash_seeds=seeds))
         if revision.id != revision_id:
             if is_trusted:
                 raise RequestRejected("its text is neither in etcd nor in this node's file; run yrnode apply")

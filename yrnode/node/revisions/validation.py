@@ -27,6 +27,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
+from yrnode.policy.components.cached_blocks import list_block_rollbacks
 from yrnode.policy.revisions.current import choose_current
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
@@ -69,9 +70,13 @@ class RevisionValidator:
         self._ids_lane = Lane()
         self._flags_lane = Lane()
         self._weights_lane = Lane()
+        self._rollback_lane = Lane()
         self.file_hashes: tuple[str, ...] = ("",)
         self._tasks = {"file": background.start_periodic_task("cluster file", self.compare_own_file, FILE_PERIOD_S)}
         self._tasks["weights"] = background.start_periodic_task("weights", self._read_weights_times, FILE_PERIOD_S)
+        self._tasks["rollback"] = background.start_periodic_task(
+            "weights of rollbacks", self._read_rollback_times, FILE_PERIOD_S
+        )
 
     def follow_cluster(self, snapshot: Snapshot) -> None:
         """Begin to check a new revision, and end the checks of the previous one."""
@@ -150,13 +155,17 @@ class RevisionValidator:
             self._record_check(replace(self._state.revisions.check, flags=flags))
 
     def _list_new_models(self, revision: str, groups: Iterable[str]) -> dict[str, str]:
-        """By group: the model that it has in the revision, if it runs another one."""
+        """By group: the model that it has in the revision, if it runs another model or seed."""
         loaded = self._library.loaded
         if revision not in loaded:
             return {}
         running = self._library.get_running_cluster().groups
-        models = {name: loaded[revision].cluster.groups[name].model for name in groups}
-        return {name: model for name, model in models.items() if name in running and running[name].model != model}
+        planned = {name: loaded[revision].cluster.groups[name] for name in groups if name in running}
+        return {
+            name: group.model
+            for name, group in planned.items()
+            if group.model != running[name].model or group.hash_seed != running[name].hash_seed
+        }
 
     async def _read_weights_times(self) -> None:
         """Weights may be copied between `apply` and the rollout."""
@@ -166,6 +175,16 @@ class RevisionValidator:
             check = self._state.revisions.check
             if check.revision == checked.revision and not times.items() <= check.weights_changed_at.items():
                 self._record_check(replace(check, weights_changed_at={**check.weights_changed_at, **times}))
+
+    async def _read_rollback_times(self) -> None:
+        """The previous weights may be overwritten while their blocks are still cached."""
+        loaded = self._library.loaded
+        rollbacks = list_block_rollbacks(self._state.create_snapshot(0.0))
+        models = {name: loaded[good].cluster.groups[name].model for name, good in rollbacks.items() if good in loaded}
+        times = await self._rollback_lane.run(read_change_times, models) if models else {}
+        if times != self._state.revisions.rollback_weights_changed_at:
+            self._state.revisions = replace(self._state.revisions, rollback_weights_changed_at=times)
+            self._state.wake.set()
 
     def _record_check(self, check: RevisionCheck) -> None:
         previous = self._state.revisions.check

@@ -1,11 +1,12 @@
 """Decide whether a group could find blocks in the external cache that are wrong for it.
 
-A key begins with the last part of the model's path, so models with different last parts share the cache safely.
+A key depends on the last part of the model's path and on the hash seed, so a difference in either keeps blocks apart.
 Blocks outlive their ranks. Therefore each group record lists the kinds that its earlier generations have left.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
@@ -19,7 +20,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
 
 MAX_KINDS = 16
-"""In one record. The oldest ones are merged into a kind that collides with every other."""
+"""The limit for one record."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,8 @@ class Collision:
 
 def find_collision(name: str, revision: str, snapshot: Snapshot) -> Collision | None:
     """Return blocks that the group could take for its own if it began to run the revision."""
-    changed_at = _collect_weights_times(snapshot, revision).get(name, 0.0)
+    changed_at = collect_weights_times(snapshot, revision).get(name, 0.0)
+    changed_at = max(changed_at, _get_rollback_change_time(name, revision, snapshot))
     found = (*_list_running_kinds(snapshot), *_list_requested_kinds(name, snapshot), *_list_left_kinds(snapshot))
     return next((c for c in found if collides(name, revision, c.kind, snapshot, changed_at)), None)
 
@@ -71,6 +73,38 @@ def describe_start_blocker(name: str, revision: str, snapshot: Snapshot) -> str:
     return "an empty cache, which has other blocks with the same keys (run: yrnode restart cache)"
 
 
+def list_block_rollbacks(snapshot: Snapshot) -> dict[str, str]:
+    """Return by group the revision of a rollback to other blocks, if this node has its rank 0 there.
+
+    A pending rollout counts too, so that the weights have been examined before it can fail.
+    """
+    revisions = snapshot.revisions
+    rollbacks = {}
+    for name, stored in snapshot.cluster.records.items():
+        state = stored.record.rollout
+        for back, forward in ((state.last_served, revisions.current), (state.good, state.revision)):
+            old = revisions.get_layout(back, name)
+            new = revisions.get_layout(forward, name)
+            is_examined_here = old and old.block_format and old.nodes[0] == snapshot.node_name
+            if old and new and is_examined_here and old.block_format != new.block_format:
+                rollbacks[name] = back
+    return rollbacks
+
+
+def _get_rollback_change_time(name: str, revision: str, snapshot: Snapshot) -> float:
+    """Return when the weights were changed, if the revision is that of a rollback and the group has read others."""
+    record = get_group_record(name, snapshot)
+    layout = snapshot.revisions.get_layout(revision, name)
+    if record is None or layout is None or not record.rollout.may_return or revision != record.rollout.good:
+        return 0.0
+    node = snapshot.cluster.nodes.get(layout.nodes[0])
+    reported = node.health.revisions.rollback_weights_changed_at if node else {}
+    changed_at = max(reported.get(name, 0.0), snapshot.revisions.rollback_weights_changed_at.get(name, 0.0))
+    # The copy of a replica that was added later is newer than the blocks of the others.
+    read_at = next((kind.since for kind in record.left_blocks if kind.digest == layout.block_kind.digest), 0.0)
+    return changed_at if read_at < changed_at else 0.0
+
+
 def record_left_blocks(update: WriteRecords, snapshot: Snapshot) -> WriteRecords:
     """Add to the records that begin a generation which blocks the previous one has left."""
     ended = {
@@ -86,18 +120,31 @@ def record_left_blocks(update: WriteRecords, snapshot: Snapshot) -> WriteRecords
         has_run = old.state is GroupState.RUNNING or not (old.left_blocks or old.rollout.follows_current)
         kinds = [kind for kind in old.left_blocks if _is_cached(kind, snapshot)]
         if has_run and (last := _get_running_kind(name, old, snapshot)):
-            kinds = _add_kind(kinds, last)
+            kinds = _limit_kinds(_add_kind(kinds, last), snapshot)
         kept = tuple(kind for kind in kinds if kind.cache_generation or not empties_other_store)
         records[name] = replace(records[name], left_blocks=kept)
     return replace(update, record=records.pop(update.name), coupled_records=records)
 
 
 def _add_kind(kinds: list[BlockKind], last: BlockKind) -> list[BlockKind]:
-    since = min(kind.since for kind in (*kinds, last) if kind.digest == last.digest)
-    kinds = [*(kind for kind in kinds if kind.digest != last.digest), replace(last, since=since)]
+    same = [kind for kind in kinds if (kind.digest, kind.hash_seed) == (last.digest, last.hash_seed)]
+    since = min(kind.since for kind in (*same, last))
+    return [*(kind for kind in kinds if kind not in same), replace(last, since=since)]
+
+
+def _limit_kinds(kinds: list[BlockKind], snapshot: Snapshot) -> list[BlockKind]:
+    """Make room for one kind: drop the oldest one whose seed cannot return, or merge two into one with any name."""
     if len(kinds) <= MAX_KINDS:
         return kinds
-    return [BlockKind(cache_generation=max(kind.cache_generation for kind in kinds[:2])), *kinds[2:]]
+    layouts = (layout for rendered in snapshot.revisions.rendered.values() for layout in rendered.layouts.values())
+    possible_seeds = {"", "0", *(layout.hash_seed for layout in layouts)}
+    if retired := next((kind for kind in kinds if kind.hash_seed not in possible_seeds), None):
+        return [kind for kind in kinds if kind is not retired]
+    pairs = ((one, other) for one, other in itertools.combinations(kinds, 2) if one.hash_seed == other.hash_seed)
+    one, other = next(pairs, kinds[:2])
+    seed = one.hash_seed if one.hash_seed == other.hash_seed else ""
+    merged = BlockKind(cache_generation=max(one.cache_generation, other.cache_generation), hash_seed=seed)
+    return [merged, *(kind for kind in kinds if kind not in (one, other))]
 
 
 def _list_writers(snapshot: Snapshot) -> dict[str, GroupRecord]:
@@ -141,7 +188,7 @@ def _get_running_kind(name: str, record: GroupRecord, snapshot: Snapshot) -> Blo
 
 def _get_kind(name: str, revision: str, since: float, snapshot: Snapshot) -> BlockKind | None:
     if revision and revision not in snapshot.revisions.rendered:
-        return BlockKind(cache_generation=_get_cache_generation(snapshot))
+        return BlockKind(cache_generation=_get_cache_generation(snapshot), hash_seed="")
     layout = snapshot.revisions.get_layout(revision, name)
     if layout is None or not layout.block_format:
         return None
@@ -160,7 +207,7 @@ def _get_cache_generation(snapshot: Snapshot) -> int:
 
 
 @derive_once
-def _collect_weights_times(snapshot: Snapshot, revision: str) -> dict[str, float]:
+def collect_weights_times(snapshot: Snapshot, revision: str) -> dict[str, float]:
     """By group: when a file of its model was last changed, as the node of rank 0 reports it."""
     checks = (snapshot.revisions.check, *(node.health.revisions.check for node in snapshot.cluster.nodes.values()))
     times = (time for check in checks if check.revision == revision for time in check.weights_changed_at.items())

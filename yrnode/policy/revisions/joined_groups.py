@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from yrnode.model.blocks import BlockKind
 from yrnode.model.derived import derive_once
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import GroupLayout
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import SECOND_VERSION, is_before
+from yrnode.model.versions import FIFTH_VERSION, SECOND_VERSION, is_before
 from yrnode.policy.cluster.operator_requests import get_group_record, is_stopped
-from yrnode.policy.components.cached_blocks import find_collision
+from yrnode.policy.components.cached_blocks import MAX_KINDS, find_collision
 
 
 def get_group_rollout(name: str, snapshot: Snapshot) -> RolloutState:
@@ -121,7 +122,8 @@ def describe_block_change(name: str, old: GroupLayout | None, revision: str, sna
     if not old.block_format:
         # yrnode 0.1.0 has not recorded what the last group has left in the cache.
         is_first_user = not any(layout.block_format for layout in list_active_groups(snapshot).values())
-        return "its use of the cache" if is_first_user or find_collision(name, revision, snapshot) else ""
+        may_find_unlisted = is_first_user and new.block_kind.may_share_keys(BlockKind())
+        return "its use of the cache" if may_find_unlisted or find_collision(name, revision, snapshot) else ""
     has_own_keys = lists_left_blocks(snapshot) and not may_share_keys(old, new)
     if has_own_keys and not find_collision(name, revision, snapshot):
         return ""
@@ -131,6 +133,23 @@ def describe_block_change(name: str, old: GroupLayout | None, revision: str, sna
 def lists_left_blocks(snapshot: Snapshot) -> bool:
     """Whether the group records do so. A node with yrnode 0.1.0 drops their lists."""
     return not is_before(snapshot.cluster_version.version, SECOND_VERSION)
+
+
+def allows_hash_seeds(snapshot: Snapshot) -> bool:
+    """Whether a revision may have them. A node with an earlier yrnode could not read it."""
+    return not is_before(snapshot.cluster_version.version, FIFTH_VERSION)
+
+
+def needs_new_seed(name: str, revision: str, snapshot: Snapshot) -> bool:
+    """Whether the group could find wrong blocks in the revision, and another hash seed would prevent that."""
+    if collision := find_collision(name, revision, snapshot):
+        return bool(collision.kind.hash_seed)
+    record = get_group_record(name, snapshot)
+    layout = snapshot.revisions.get_layout(revision, name)
+    if record is None or layout is None:
+        return False
+    # A full record merges kinds into one that collides with all of their seed, perhaps in the middle of a rollout.
+    return sum(kind.hash_seed == layout.hash_seed for kind in record.left_blocks) >= MAX_KINDS // 2
 
 
 def may_share_keys(one: GroupLayout, other: GroupLayout) -> bool:
@@ -151,6 +170,7 @@ def find_shared_keys(name: str, snapshot: Snapshot) -> dict[str, list[str]]:
         for other, theirs in layouts.items()
         if other not in own.peers
         and theirs.key_name == own.key_name
+        and may_share_keys(own, theirs)
         and theirs.block_kind.digest != own.block_kind.digest
         and (settings := list_block_changes(own, theirs))
     }

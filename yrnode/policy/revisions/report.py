@@ -51,6 +51,7 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
         revisions.replacements.count,
         revisions.own_image,
         revisions.own_image_id,
+        revisions.rollback_weights_changed_at,
     )
 
 

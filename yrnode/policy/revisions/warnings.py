@@ -12,10 +12,12 @@ from yrnode.model.versions import SECOND_VERSION
 from yrnode.policy.components.cached_blocks import find_collision
 from yrnode.policy.revisions.group_revision import list_gone_nodes
 from yrnode.policy.revisions.joined_groups import (
+    allows_hash_seeds,
     describe_block_change,
     find_shared_keys,
     lists_left_blocks,
     may_share_keys,
+    needs_new_seed,
 )
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_order import find_failed_twin
@@ -51,6 +53,8 @@ def _list_model_warnings(plan: RolloutPlan, snapshot: Snapshot) -> Iterator[str]
         return
     if plan.has_outage and name in snapshot.router_layout.replicas and (remedy := _describe_remedy(name, snapshot)):
         yield f"to avoid the outage, {remedy}"
+        if allows_hash_seeds(snapshot) and new.hash_seed and needs_new_seed(name, current, snapshot):
+            yield "or run yrnode apply again, which chooses a new PYTHONHASHSEED unless the file or a script names it"
     for other, settings in find_shared_keys(name, snapshot).items():
         yield f"{name} and {other} would share cached blocks although they differ in {', '.join(settings)}"
     if lost := sorted(old.served_names - new.served_names):

@@ -19,6 +19,7 @@ from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
 from yrnode.programs.vllm.spec.block_format import (
     compute_block_format,
     compute_transfer_format,
+    get_hash_seed,
     get_key_name,
     stores_in_workers,
 )
@@ -58,6 +59,8 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         settings[f"services.{key}"] = dump_for_digest(service) | {"needed_by": [], "part_of": name}
     if layout.resumes_streams(cluster, name):
         settings["router.relay"] = True
+    if group.hash_seed:
+        settings[f"hash seed of {name}"] = group.hash_seed
     if group.has_config_file and not group.overrides_config_file:
         settings[f"default flags of {name}"] = "left to its config file"
     if group.kv_connector.ascend_store is not None:
@@ -106,6 +109,7 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
         transfer_format=compute_transfer_format(cluster, group) if peers else {},
         tolerant_ranks=_list_tolerant_ranks(name, group),
         key_name=get_key_name(group, blocks),
+        hash_seed=get_hash_seed(group, blocks),
         stores_in_workers=stores_in_workers(cluster, blocks),
         served_names=frozenset(map(str, served if isinstance(served, tuple) else (served,))),
         start_timeout_s=compute_group_timeout(cluster, name),

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_node_groups
+from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.base.preflight.query import NoResult
 from yrnode.programs.vllm.preflight import ascend_versions, model_files, python_packages
-from yrnode.programs.vllm.preflight.kv_settings import HASH_SEED_VARIABLE
 
 MODEL_FACT = "model "
 """The beginning of the names of the models' digests. Nodes of other versions publish the same names."""
@@ -20,9 +20,12 @@ def collect_facts(context: PreflightContext) -> dict[str, str]:
     """This runs the ranks' Python."""
     host = context.host
     ranks = context.select_specs("rank")
+    # A seed that `apply` has chosen is the same on all nodes, and a node that has only the file does not know it.
+    seeded = {name for name, group in host.cluster.groups.items() if group.hash_seed}
+    unseeded = [rank for rank in ranks if rank.group not in seeded]
     facts = {
         **ascend_versions.read_ascend_versions(context.root, host.engine_env),
-        **{f"{HASH_SEED_VARIABLE} of {rank.group}": rank.env.get(HASH_SEED_VARIABLE, "unset") for rank in ranks},
+        **{f"{HASH_SEED_VARIABLE} of {rank.group}": rank.env.get(HASH_SEED_VARIABLE, "unset") for rank in unseeded},
         **_compute_model_digests(host.cluster, host.node),
     }
     with contextlib.suppress(NoResult):

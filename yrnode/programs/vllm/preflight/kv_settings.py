@@ -11,16 +11,16 @@ from yrnode.config import npu_copy
 from yrnode.config.arguments import merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_distinct_servers
+from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.coupling import resolve_coupled_groups
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
-from yrnode.programs.vllm.spec import rank_spec
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.datasystem_client import ADDRESS_VARIABLE, FILE_VARIABLE
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
+from yrnode.programs.vllm.spec.hash_seeds import overrides_hash_seed
 
 SEED = "hash seed"
-HASH_SEED_VARIABLE = "PYTHONHASHSEED"
 CONNECTORS = "connectors"
 CLIENT = "client of the store"
 COPYING = "copying"
@@ -53,6 +53,12 @@ def _check_cache_client(rank: ComponentSpec) -> Iterator[Finding]:
 def check_hash_seed(context: PreflightContext) -> list[Finding]:
     """Ranks with different seeds do not find each other's blocks in the external cache."""
     cluster = context.host.cluster
+    seeded = {name for name, group in cluster.groups.items() if group.hash_seed}
+    programs = {spec.argv[: spec.program_length] for spec in context.select_specs("rank") if spec.group in seeded}
+    if any(map(overrides_hash_seed, programs)):
+        problem = f"bin.vllm names {HASH_SEED_VARIABLE}, so the ranks may find the cached blocks of other weights"
+        advice = "remove it from that script, or also set it in env"
+        return [Finding.blocker(SEED, problem, "the seed that yrnode has chosen", advice)]
     sets = list_sharing_groups(cluster)
     found = evaluate_hash_seeds(list_hash_seeds(cluster, groups) for groups in sets)
     with_key = ([name for name in groups if cluster.groups[name].kv_connector.ascend_store] for groups in sets)
@@ -75,9 +81,11 @@ def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
         if (peer := cluster.groups[name].peer) in models:
             peer_models[model].append(models[peer])
     joined = resolve_coupled_groups(peer_models)
-    sets: dict[str, list[str]] = {}
+    sets: dict[tuple[str, int], list[str]] = {}
     for name, model in models.items():
-        sets.setdefault(min((model, *joined[model])), []).append(name)
+        # `apply` gives groups of one model different seeds if their blocks differ.
+        key = min((model, *joined[model])), cluster.groups[name].hash_seed
+        sets.setdefault(key, []).append(name)
     return list(sets.values())
 
 
@@ -88,7 +96,7 @@ def list_hash_seeds(cluster: Cluster, groups: Iterable[str]) -> dict[str, str]:
         group = cluster.groups[name]
         for server in list_distinct_servers(group):
             rank = server.first_rank
-            env = {HASH_SEED_VARIABLE: rank_spec.HASH_SEED, **merge_rank_env(cluster, group, server.node, rank)}
+            env = {HASH_SEED_VARIABLE: str(group.hash_seed), **merge_rank_env(cluster, group, server.node, rank)}
             place = f"rank {rank} of {name}" if str(rank) in group.per_rank else f"{name} on {server.node}"
             seeds[place] = "" if HASH_SEED_VARIABLE in group.unset else env[HASH_SEED_VARIABLE]
     # Other variables are only known on their host.
@@ -108,7 +116,7 @@ def evaluate_hash_seeds(sets: Iterable[Mapping[str, str]]) -> list[Finding]:
             values = ", ".join(f"{seed} for {place}" for place, seed in seeds.items())
             problems.append(f"{HASH_SEED_VARIABLE} is {values}")
     needed = "one number for all ranks that share blocks"
-    advice = f"remove {HASH_SEED_VARIABLE} from env and unset: yrnode sets {rank_spec.HASH_SEED}"
+    advice = f"remove {HASH_SEED_VARIABLE} from env and unset: yrnode sets it"
     values = " and ".join(dict.fromkeys(seed for seeds in sets for seed in seeds.values()))
     return [Finding.blocker(SEED, problem, needed, advice) for problem in problems] or [
         Finding.ok(SEED, f"{HASH_SEED_VARIABLE} is {values} for all ranks that share blocks")

@@ -13,13 +13,13 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_flags
+from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.layout import BlockFormat
 from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.programs.base.spec.environment import expand_variables
 from yrnode.programs.vllm.spec import block_settings
 from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, list_connectors
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
-from yrnode.programs.vllm.spec.rank_spec import HASH_SEED
 
 _STORE = "ascend_store"
 _CONSUMER_WRITES = ("consumer_is_to_put", "save_decode_cache")
@@ -59,6 +59,12 @@ def get_key_name(group: Group, block_format: BlockFormat) -> str:
     if not block_format or "VLLM_MODEL_REDIRECT_PATH" in block_format:
         return ""
     return group.model.rpartition("/")[2].partition("@")[0][:MAX_NAME_LENGTH]
+
+
+def get_hash_seed(group: Group, block_format: BlockFormat) -> str:
+    """Return the seed that yrnode has chosen for the group, or an empty string if a rank gets another one."""
+    seed = str(group.hash_seed)
+    return seed if block_format.get(HASH_SEED_VARIABLE) == frozenset({seed}) else ""
 
 
 def stores_in_workers(cluster: Cluster, block_format: BlockFormat) -> bool:
@@ -114,7 +120,7 @@ def _list_harmful_values(flag: str, value: Any) -> Iterator[tuple[str, str]]:
 
 def _select_variables(cluster: Cluster, group: Group, server: layout.Server) -> dict[str, str]:
     env = merge_rank_env(cluster, group, server.node, server.first_rank)
-    env = expand_variables(env, {"PYTHONHASHSEED": HASH_SEED})
+    env = expand_variables(env, {HASH_SEED_VARIABLE: str(group.hash_seed)})
     return {name: value for name, value in env.items() if _is_harmful_variable(name) and name not in group.unset}
 
 

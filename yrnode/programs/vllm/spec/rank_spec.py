@@ -60,8 +60,6 @@ from yrnode.programs.vllm.spec.resumption import add_resumption
 SHUTDOWN_TIMEOUT_S = 10
 DEFAULT_MEMORY_SHARE = 0.9
 """The lowest of vLLM's defaults for `gpu-memory-utilization`. It is needed before a rank runs."""
-HASH_SEED = "0"
-"""The same for all ranks, so that they compute the same keys for cached blocks."""
 METRICS_DIR_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 """Where several API servers of a rank share their metrics."""
 STALL_TIMEOUT_S = 180.0
@@ -191,7 +189,7 @@ def build_environment(host: Host, server: Server, name: str, program: tuple[str,
         **build_network_variables(host, server.group),
         **host.engine_env,
         **build_login_variables(find_account(group.user), host.get_working_dir(name)),
-        "PYTHONHASHSEED": HASH_SEED,
+        "PYTHONHASHSEED": str(group.hash_seed),
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, server.devices)),
         "VLLM_RPC_BASE_PATH": str(host.get_run_dir(name)),
         # Otherwise vLLM's process titles overwrite the environment, which contains yrnode's mark.

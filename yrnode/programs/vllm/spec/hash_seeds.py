@@ -1,0 +1,122 @@
+"""Choose the `PYTHONHASHSEED` of each group for a new revision.
+
+vLLM chains all block hashes from that seed, so ranks with a new one find none of the old blocks. These rules only
+avoid outages: `policy/components/cached_blocks.py` still decides whether the result needs an empty cache.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from yrnode.config.arguments import list_env_tables
+from yrnode.config.cluster import Cluster
+from yrnode.config.hash_seeds import assign_hash_seeds
+from yrnode.config.peers import list_peers
+from yrnode.config.programs import read_wrapper
+from yrnode.model.blocks import HASH_SEED_VARIABLE, MAX_HASH_SEED, BlockKind
+from yrnode.model.derived import derive_once
+from yrnode.model.grouping import group_pairs
+from yrnode.model.layout import hash_block_format
+from yrnode.policy.group.coupling import resolve_coupled_groups
+from yrnode.programs.base.spec.environment import find_program, read_script
+from yrnode.programs.vllm.spec.block_format import compute_block_format, get_key_name
+from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
+
+
+@dataclass(frozen=True)
+class SeedSource:
+    """A revision, and those of its groups whose seeds the new revision may inherit."""
+
+    cluster: Cluster
+    groups: Collection[str]
+
+
+def sets_hash_seed(cluster: Cluster, env: Mapping[str, str]) -> bool:
+    """Whether the file or one of its scripts names the variable. `env`: for the search of `bin.vllm`. Blocks."""
+    tables = [table for _, table in list_env_tables(cluster)]
+    unset = [group.unset for group in cluster.groups.values()]
+    scripts = [read_script(script) for script in cluster.env_from]
+    is_named = any(HASH_SEED_VARIABLE in place for place in (*tables, *unset, *scripts))
+    return is_named or overrides_hash_seed(find_program(cluster.bin.vllm, env))
+
+
+def overrides_hash_seed(program: Sequence[str]) -> bool:
+    """Whether the words of `bin.vllm`, or a script among them, name the variable. Blocks."""
+    return any(HASH_SEED_VARIABLE in text for word in program for text in (word, read_wrapper(word)))
+
+
+def choose_hash_seeds(
+    new: Cluster, revision: str, current: Cluster, running: Sequence[SeedSource] = (), renewed: Collection[str] = ()
+) -> dict[str, int]:
+    """Return the seeds other than 0, by group. The groups of `renewed` get a new one in any case.
+
+    A new seed follows from the ID `revision`, so a preview and each node's `apply --local` get the same one.
+    """
+    sources = [SeedSource(current, current.groups), *running]
+    seeds: dict[str, int] = {}
+    for names in _list_sharing_sets(new):
+        inherited = (_find_seed_of_same_blocks(new, names, source) for source in sources)
+        seed = next((seed for seed in inherited if seed is not None), None)
+        if seed is None and _has_new_key_names(new, names, current):
+            seed = next((current.groups[name].hash_seed for name in names if name in current.groups), 0)
+        if seed is None or any(name in renewed for name in names):
+            seed = _create_seed(revision, names[0])
+        seeds |= dict.fromkeys(names, seed)
+    return {name: seed for name, seed in seeds.items() if seed}
+
+
+def _create_seed(revision: str, group: str) -> int:
+    digest = hashlib.sha256(f"{revision} {group}".encode()).hexdigest()
+    return int(digest, 16) % MAX_HASH_SEED + 1
+
+
+@derive_once
+def _collect_kinds(cluster: Cluster) -> dict[str, BlockKind]:
+    """Return for each group that uses the external cache the kind of its blocks, as if its seed were 0."""
+    unseeded = assign_hash_seeds(cluster, {})
+    return {
+        name: BlockKind(get_key_name(group, blocks), hash_block_format(blocks))
+        for name, group in unseeded.groups.items()
+        if (blocks := compute_block_format(unseeded, group))
+    }
+
+
+def _list_sharing_sets(cluster: Cluster) -> list[tuple[str, ...]]:
+    """Return the sets of groups that need one seed: those with equal blocks, and their prefill and decode peers."""
+    kinds = _collect_kinds(cluster)
+    by_kind = group_pairs((kind, name) for name, kind in kinds.items())
+    by_model = group_pairs((group.model, name) for name, group in cluster.groups.items())
+    links = {}
+    for name, group in cluster.groups.items():
+        links[name] = list(list_peers(cluster, name))
+        # Behind a router of the user's own, only the role shows that a group has peers.
+        if not links[name] and any(connector.role == "kv_consumer" for connector in list_group_connectors(group)):
+            links[name] += by_model[group.model]
+        if name in kinds:
+            links[name].append(by_kind[kinds[name]][0])
+    linked = resolve_coupled_groups(links)
+    return list(dict.fromkeys(tuple(sorted((name, *linked[name]))) for name in kinds))
+
+
+def _find_seed_of_same_blocks(new: Cluster, names: Sequence[str], source: SeedSource) -> int | None:
+    """Return the seed with which the source writes the blocks of these groups. An added peer may have others."""
+    kinds = _collect_kinds(new)
+    known = _collect_kinds(source.cluster)
+    users = [name for name in names if name in kinds]
+    if not {kinds[name] for name in users if name in known} <= set(known.values()):
+        return None
+    wanted = {kinds[name] for name in users}
+    writers = (name for name in (*users, *source.groups) if name in source.groups and known.get(name) in wanted)
+    return next((source.cluster.groups[name].hash_seed for name in writers), None)
+
+
+def _has_new_key_names(new: Cluster, names: Sequence[str], current: Cluster) -> bool:
+    """Whether the model's name keeps their blocks apart. With the same seed, a rollback finds the old ones."""
+    kinds = _collect_kinds(new)
+    known = _collect_kinds(current)
+    users = [name for name in names if name in kinds]
+    begins_to_use_cache = any(name in current.groups and name not in known for name in users)
+    shares_keys = any(kinds[name].may_share_keys(other) for name in users for other in known.values())
+    return not begins_to_use_cache and not shares_keys
