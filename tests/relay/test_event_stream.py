@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.marked_streams import FORMS, answer_request
-from tests.support.streams import CHAT, MESSAGES, RESPONSES, number_random_values
+from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT, number_random_values
 from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.event_stream import EventStreamReader
-from yrnode.relay.rank import marks, switch
+from yrnode.relay.rank import journal, marks, switch
 
 BODY = {"model": "tiny", "stream": True, "stream_options": {"include_usage": True}}
 REQUESTS = {path: make_mocked_request("POST", path) for path in FORMS}
@@ -92,10 +92,12 @@ async def test_a_cut_at_each_byte_changes_nothing(path):
 @pytest.mark.parametrize("path", FORMS)
 async def test_a_stream_without_marks_is_complete_only_with_its_last_event(path):
     stream = answer_request(path, dict(BODY), "ab")
+    opening_events = {MESSAGES: 1, RESPONSES: 2}.get(path, 0)
     for length in range(len(stream) + 1):
         client = RecordingClient(path, sends_tickets=False)
         assert await client.read(stream[:length]) == (length == len(stream))
-        assert client.received == b"".join(stream[:length].rpartition(b"\n\n")[:2])
+        events = b"".join(stream[:length].rpartition(b"\n\n")[:2])
+        assert client.received == (events if events.count(b"\n\n") > opening_events else b"")
 
 
 @pytest.mark.parametrize("path", FORMS)
@@ -140,3 +142,54 @@ async def test_only_the_requests_own_error_is_passed_on(path, event, status):
         assert (is_complete, client.received) == (True, event + b"\n\n")
     else:
         assert (is_complete, client.received, client.reader.error.status) == (False, b"", status)
+
+
+ROLE = b'data: {"choices":[{"index":0,"delta":{"role":"assistant","content":""},"finish_reason":null}]}'
+USAGE = b'data: {"choices":[],"usage":{"completion_tokens":0}}'
+MESSAGE_START = b"event: message_start\ndata: {}"
+MESSAGE_DELTA = b'event: message_delta\ndata: {"delta":{"stop_reason":"end_turn"},"usage":{"output_tokens":%d}}'
+MESSAGE_STOP = b"event: message_stop\ndata: {}"
+# The events before the engine's first output, and after it.
+FAILED_LOADS = {
+    "text on 0.23": (TEXT, [], [marks.DONE]),
+    "chat on 0.23": (CHAT, [], [ROLE, USAGE, marks.DONE]),
+    "chat on 0.35": (CHAT, [], [ROLE, b'data: {"error": {"code": 500}}', marks.DONE]),
+    "messages on 0.23": (MESSAGES, [], [MESSAGE_START, MESSAGE_DELTA % 0, MESSAGE_STOP]),
+    "messages on 0.35": (MESSAGES, [], [MESSAGE_START, b'event: error\ndata: {"error":{"type":"api_error"}}']),
+    "responses": (RESPONSES, [b"event: response.created\ndata: {}", b"event: response.in_progress\ndata: {}"], [b""]),
+}
+
+
+@pytest.mark.parametrize("rank", ["marked", "plain", "without the middleware"])
+@pytest.mark.parametrize("name", FAILED_LOADS)
+async def test_the_client_gets_nothing_of_a_stream_whose_load_has_failed(name, rank):
+    path, before, after = FAILED_LOADS[name]
+    own = journal.StreamJournal([], is_marked=rank == "marked")
+    stream = own.begin() + b"".join(own.mark(event + b"\n\n") for event in before)
+    own.add_step([], "error")
+    stream += b"".join(own.mark(event + b"\n\n") for event in after)
+    if rank == "without the middleware":
+        stream = b"\n\n".join([*before, *after, b""])
+    client = RecordingClient(path)
+    assert not await client.read(stream, range(len(stream)))
+    assert not client.received
+
+
+async def test_a_stream_is_incomplete_if_one_of_its_choices_has_failed():
+    own = journal.StreamJournal([], is_marked=False)
+    stream = own.begin() + own.mark(b'data: {"choices":[{"text":"a","finish_reason":"stop"}]}\n\n')
+    own.add_step([], "error")
+    assert not await RecordingClient(TEXT).read(stream + own.mark(marks.DONE + b"\n\n"))
+
+
+@pytest.mark.parametrize(
+    ("path", "events"),
+    [
+        (CHAT, [ROLE.replace(b"null", b'"stop"'), marks.DONE]),
+        (CHAT, [b"data: [1]", marks.DONE]),
+        (MESSAGES, [MESSAGE_START, MESSAGE_DELTA % 1, MESSAGE_STOP]),
+        (RESPONSES, [b"event: response.completed\ndata: {}", marks.DONE]),
+    ],
+)
+async def test_a_model_may_stop_at_its_first_token(path, events):
+    assert await RecordingClient(path, sends_tickets=False).read(b"\n\n".join([*events, b""]))

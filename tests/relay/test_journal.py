@@ -100,9 +100,9 @@ def test_a_replay_that_differs_is_refused(words, prompt, reason):
     assert (events, found[0].startswith(marks.REFUSE), reason in found[0]) == ([], True, True)
 
 
-@pytest.mark.parametrize("finish", ["abort", "error"])
-def test_a_failed_answer_has_no_end(finish):
-    assert answer("wxyz", finish=finish)[1] == answer("wxyz")[1][:-1]
+@pytest.mark.parametrize(("finish", "added"), [("abort", []), ("error", [marks.FAIL, marks.FAIL])])
+def test_a_failed_answer_has_no_end(finish, added):
+    assert answer("wxyz", finish=finish)[1] == answer("wxyz")[1][:-1] + added
 
 
 @pytest.mark.parametrize("ticket", ["[2]", "[1,5]", "[1,[0,[3]]]", "{", 7])

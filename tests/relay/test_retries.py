@@ -300,3 +300,25 @@ async def test_a_stream_waits_for_the_replica_that_has_its_weights(incident, kee
         assert answer.parts == WHOLE
     else:
         assert answer.error["message"] == "the stream cannot continue: other weights"
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+async def test_a_request_survives_a_failed_load_on_every_rank(is_stream):
+    """The first failure opens the circuit breaker of a rank, which then computes the prompt."""
+    seen = []
+
+    async def rank(request):
+        seen.append(get_group(request))
+        if seen.count(seen[-1]) > 1:
+            return await count_up(request) if is_stream else web.json_response({})
+        if is_stream:
+            return web.Response(body=marks.DONE + b"\n\n", content_type="text/event-stream")
+        return create_error(message="Internal server error")
+
+    async with relay_before_ranks(rank, groups=tuple("abcdefgh")) as relay:
+        if is_stream:
+            assert (await relay.stream()).parts == WHOLE
+        else:
+            assert (await post(relay, "a")).status == 200
+    first, second, third = seen
+    assert first != second == third

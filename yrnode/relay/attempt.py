@@ -19,7 +19,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.event_stream import EventStreamReader
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.messages import RemovedBackend
-from yrnode.relay.outcome import ERRORS, AttemptOutcome, classify_error, is_retriable
+from yrnode.relay.outcome import ERRORS, AttemptOutcome, classify_error, is_generation_error, is_retriable
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.stages import require_carried_path
@@ -66,6 +66,12 @@ class RelayAttempt:
         if self.target is None:
             return []
         return list_possible_ranks(self.target, self.stream.group, self.state, self._client.demand.model)
+
+    @property
+    def has_generation_error(self) -> bool:
+        """Whether a working engine has ended the request with an error."""
+        body = None if self.error is None else self.error.body
+        return self.stream.has_generation_error or (isinstance(body, bytes) and is_generation_error(body))
 
     @property
     def retry_after_s(self) -> float:
@@ -135,7 +141,7 @@ class RelayAttempt:
             return AttemptOutcome.REPLAY_REJECTED
         if self.stream.error is not None:
             return self._record_error(self.stream.error)
-        return AttemptOutcome.RESET
+        return AttemptOutcome.RANK_ERROR if self.stream.has_generation_error else AttemptOutcome.RESET
 
     async def _read_answer(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | AttemptOutcome:
         client = self._client

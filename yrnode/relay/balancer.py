@@ -39,10 +39,12 @@ class Balancer:
             has_custom_router=state.get("has_custom_router", self.table.has_custom_router),
         )
 
-    def choose(self, demand: Demand, access: Access, failed: Sequence[Target] = ()) -> Target | None:
+    def choose(
+        self, demand: Demand, access: Access, failed: Sequence[Target] = (), kept: Target | None = None
+    ) -> Target | None:
         """Return a rank, the router, or None if no rank can take the request now. RelayError if waiting is futile.
 
-        `failed`: the targets of the request's earlier attempts, oldest first.
+        `failed`: the targets of the request's earlier attempts, oldest first. `kept`: is chosen while it serves.
         """
         table = self.table
         groups = select_groups(table, demand, access.may_use)
@@ -55,6 +57,8 @@ class Balancer:
         if self.router and can_router_deliver(table, demand, groups) and access.suits_router(demand.model):
             return self.router
         ranks = [rank for rank in table.ranks if rank.group in groups]
+        if kept in ranks:
+            return kept
         return choose_rank(demand.conversation or os.urandom(8), ranks, self._loads, failed) if ranks else None
 
     @contextmanager

@@ -28,7 +28,7 @@ from yrnode.relay.outcome import TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry
+from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry, should_keep_rank
 from yrnode.relay.routes import select_groups
 from yrnode.relay.waiting import RequestWait
 
@@ -51,6 +51,7 @@ class RelayDelivery:
         """A rank has failed while it had the request, so further attempts need a permit."""
         self._dying_group = ""
         """See `AttemptDiagnosis`."""
+        self._kept_target: Target | None = None
         self._last_failure = ""
         """Its description for the log."""
         self._counted_as = {"answered"}
@@ -87,7 +88,9 @@ class RelayDelivery:
                 return await self._client.end_with(error)
 
     def _choose_target(self) -> Target | None:
-        return self._context.balancer.choose(self._client.demand, self._client.access, self._backoff.failed_targets)
+        return self._context.balancer.choose(
+            self._client.demand, self._client.access, self._backoff.failed_targets, self._kept_target
+        )
 
     async def _send(self, attempt: RelayAttempt) -> web.StreamResponse | AttemptOutcome:
         if not self._permit.is_held:
@@ -136,7 +139,14 @@ class RelayDelivery:
 
     async def _diagnose(self, attempt: RelayAttempt, outcome: AttemptOutcome) -> AttemptDiagnosis:
         """The diagnosis takes over the permit. It goes on without the client, which may send a deadly body again."""
-        diagnosis = AttemptDiagnosis(self._context, self._client, attempt, outcome, self._dying_group)
+        diagnosis = AttemptDiagnosis(
+            self._context,
+            self._client,
+            attempt,
+            outcome,
+            self._dying_group,
+            allows_failed_load=self._history.allows_failed_load,
+        )
         permit, self._permit = self._permit, Permit()
         work = diagnosis.run(permit, is_retry=self._history.retries > 0, was_interrupted=self._was_interrupted)
         task = self._context.run_in_background(work)
@@ -202,6 +212,7 @@ class RelayDelivery:
 
     def _record_failure(self, cause: FailureCause, attempt: RelayAttempt, survived_s: float) -> None:
         self._history.failures[cause] += 1
+        self._kept_target = attempt.target if should_keep_rank(cause, self._history) else None
         if cause is FailureCause.OVERLOAD:
             self._wait.record_busy_rank(attempt.retry_after_s)
         if cause is FailureCause.CRASH and not self._client.is_stream:

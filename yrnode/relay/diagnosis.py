@@ -47,12 +47,16 @@ class AttemptDiagnosis:
         attempt: RelayAttempt,
         outcome: AttemptOutcome,
         dying_group: str,
+        *,
+        allows_failed_load: bool,
     ) -> None:
         self._context = context
         self._client = client
         self._attempt = attempt
         self._outcome = outcome
         self._dying_group = dying_group
+        is_rank_error = outcome is AttemptOutcome.RANK_ERROR
+        self._may_be_failed_load = allows_failed_load and is_rank_error and attempt.has_generation_error
         self._failed_at = time.monotonic()
 
     async def run(self, permit: Permit, *, is_retry: bool, was_interrupted: bool) -> None:
@@ -79,6 +83,7 @@ class AttemptDiagnosis:
             has_progressed=self._attempt.stream.events > 0,
             rank_answers=self._rank_answers(),
             lacks_replica=self._context.updates.lacks_replica(self._client.demand.model),
+            may_be_failed_load=self._may_be_failed_load,
         )
 
     def find_dying_group(self) -> str:
@@ -113,7 +118,7 @@ class AttemptDiagnosis:
 
     @property
     def _expects_sign(self) -> bool:
-        if self._outcome in _NOT_TAKEN or self._outcome is AttemptOutcome.IDLE_TIMEOUT:
+        if self._outcome in _NOT_TAKEN or self._outcome is AttemptOutcome.IDLE_TIMEOUT or self._may_be_failed_load:
             return False
         if self._health is ClusterHealth.UNKNOWN:
             return self._outcome is AttemptOutcome.RANK_ERROR

@@ -8,6 +8,7 @@ import aiohttp
 from aiohttp import web
 
 from yrnode.relay.client import EVENT_STREAM, RelayClient
+from yrnode.relay.empty_events import is_empty_event
 from yrnode.relay.errors import parse_error_event
 from yrnode.relay.fast_path import FastPath
 from yrnode.relay.rank import marks
@@ -31,11 +32,15 @@ class EventStreamReader:
         """The rank has begun a new answer instead of continuing the old one."""
         self.refusal = ""
         """Why the rank cannot continue the stream, such as other weights."""
+        self.has_generation_error = False
+        """The engine has ended the request with an error. An error event may follow, but need not."""
         self._client = client
         self._earlier_events = client.events
         self._on_proof = on_proof
         self._is_resumed = client.writes > 0
         self._is_marked = False
+        self._has_output = not client.api
+        """Until then a stream without marks is held, so that its request can still be sent again."""
         self._has_end_mark = False
         self._is_complete = False
         self._held: list[bytes] = []
@@ -59,7 +64,7 @@ class EventStreamReader:
         if not client.response.prepared:
             client.response.content_type = EVENT_STREAM
         await self._copy_events(upstream)
-        if self._has_failed:
+        if self._has_failed or self.has_generation_error:
             return False
         if self._is_complete:
             await client.write(self._release(len(self._held)))
@@ -109,9 +114,10 @@ class EventStreamReader:
                 self._read_closing_event(block)
             elif block.startswith(b":") and self._client.api:
                 self._read_comment(block)
-            elif block:
+            elif block and not self.has_generation_error:
                 self._held.append(block)
-                if not self._is_marked:
+                if not self._is_marked and (self._has_output or not is_empty_event(block)):
+                    self._has_output = True
                     safe = len(self._held)
         if self._is_resumed and self._held and not self._is_marked:
             self.is_replay_ignored = True
@@ -125,6 +131,9 @@ class EventStreamReader:
             if marks.is_server_error(event) or error.status == _BUSY:
                 self.error = error
                 return
+        is_empty = not (self._is_marked or self._has_output or self._is_complete)
+        if is_empty and event.startswith((marks.DONE, marks.MESSAGE_STOP)):
+            self.has_generation_error = True
         self._held.append(event)
         self._is_complete = is_trusted
 
@@ -135,6 +144,8 @@ class EventStreamReader:
         text = argument.decode(errors="replace")
         if word == marks.REFUSE:
             self.refusal = text
+        elif word == marks.FAIL:
+            self.has_generation_error = True
         elif word == marks.END:
             self._has_end_mark = True
         elif word in (marks.BEGIN, marks.PLAIN):

@@ -27,6 +27,7 @@ class FailureCause(Enum):
     HANG = auto()  # the group has ceased to deliver, perhaps because of this request
     INTERRUPTION = auto()  # the rank or the router has ended for another reason
     TIMEOUT = auto()  # the answer takes longer than it may
+    FAILED_LOAD = auto()  # the engine works, but probably could not load the KV blocks of this request
     BAD_REQUEST = auto()  # the rank works, but not for this request
     INCOMPATIBLE_RANK = auto()  # the rank cannot continue this stream, but another one may
     POSSIBLE_FAULT = auto()  # the cluster is not known to serve, which may explain the failure
@@ -49,6 +50,8 @@ class AttemptFailure:
     """Since the failure, the rank has answered another request or a test."""
     lacks_replica: bool = False
     """A group of the request's model does not serve."""
+    may_be_failed_load: bool = False
+    """The engine has ended only this request, and too few attempts have ended so to suspect another cause."""
 
 
 def find_failure_cause(failure: AttemptFailure) -> FailureCause:
@@ -57,6 +60,8 @@ def find_failure_cause(failure: AttemptFailure) -> FailureCause:
         return FailureCause.OUTAGE
     if outcome is AttemptOutcome.BUSY:
         return FailureCause.OVERLOAD
+    if failure.may_be_failed_load:
+        return FailureCause.FAILED_LOAD
     if failure.removal is not None:
         return _classify_removal(failure.removal)
     if outcome is AttemptOutcome.IDLE_TIMEOUT and failure.has_progressed:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import Enum
 from http import HTTPStatus
 
@@ -12,6 +13,7 @@ _ENGINE_DEAD_MESSAGES = (
     b"The server had an error while processing your request.",  # since vLLM 0.35
 )
 _ENGINE_RECOVERS_MESSAGE = b"The engine has faulted"
+_GENERATION_ERROR = re.compile(rb'"message": ?"Internal server error"')
 
 
 class AttemptOutcome(Enum):
@@ -36,6 +38,11 @@ TIMEOUTS = frozenset({AttemptOutcome.ROUTER_TIMEOUT, AttemptOutcome.GATEWAY_TIME
 def is_retriable(status: int) -> bool:
     """Return whether another attempt may get a better answer than one with this status."""
     return status == HTTPStatus.TOO_MANY_REQUESTS or (status >= 500 and status != HTTPStatus.NOT_IMPLEMENTED)
+
+
+def is_generation_error(body: bytes) -> bool:
+    """Return whether this is vLLM's error for a request that a working engine has ended, as after a failed load."""
+    return _GENERATION_ERROR.search(body) is not None
 
 
 def classify_error(status: int, body: bytes, *, is_direct: bool) -> AttemptOutcome:

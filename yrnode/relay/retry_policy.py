@@ -18,6 +18,9 @@ from enum import Enum, auto
 
 from yrnode.relay.failure_cause import FailureCause
 
+MAX_FAILED_LOADS = 4
+"""vLLM gives the same error for a grammar that fails. So a further one is diagnosed like any error of a rank."""
+
 
 class RetryDecision(Enum):
     WAIT = auto()  # no rank has worked on the request: send it again after a backoff
@@ -41,6 +44,7 @@ _RULES = {
     FailureCause.HANG: _Rule(RetryDecision.REPLAY, max_failures=3),
     FailureCause.INTERRUPTION: _Rule(RetryDecision.REPLAY, max_failures=10),
     FailureCause.TIMEOUT: _Rule(RetryDecision.REFUSE),
+    FailureCause.FAILED_LOAD: _Rule(RetryDecision.RETRY),
     FailureCause.BAD_REQUEST: _Rule(RetryDecision.RETRY, max_failures=2),
     FailureCause.INCOMPATIBLE_RANK: _Rule(RetryDecision.RETRY, max_failures=10),
     FailureCause.POSSIBLE_FAULT: _Rule(RetryDecision.RETRY),
@@ -57,6 +61,10 @@ class RetryHistory:
     """It was sent together with other suspects."""
     refusing_groups: set[str] = field(default_factory=set)
     """These have refused to continue its stream."""
+
+    @property
+    def allows_failed_load(self) -> bool:
+        return self.failures[FailureCause.FAILED_LOAD] < MAX_FAILED_LOADS
 
     @property
     def retries(self) -> int:
@@ -76,6 +84,15 @@ def decide_retry(cause: FailureCause, history: RetryHistory, *, can_continue: bo
     if _count_earlier_failures(cause, history) + 1 < rule.max_failures:
         return rule.decision
     return RetryDecision.PASS_ON if has_error else RetryDecision.REFUSE
+
+
+def should_keep_rank(cause: FailureCause, history: RetryHistory) -> bool:
+    """Return whether the same rank gets the next attempt, after a failure that is in the history.
+
+    A fault of the cache fails one load on every rank, whose circuit breaker then opens. Another rank is still tried
+    first, because one without a breaker may reuse the blocks that did not arrive.
+    """
+    return cause is FailureCause.FAILED_LOAD and history.failures[cause] % 2 == 0
 
 
 def _count_earlier_failures(cause: FailureCause, history: RetryHistory) -> int:

@@ -79,6 +79,7 @@ class StreamJournal:
         self.earlier_tokens = [token for step in self.earlier_steps for token in step]
         self.refusal = ""
         self.is_aborted = False
+        self.has_generation_error = False
         self.is_finished = False
         """The engine gives no further step. The remaining events get the mark of the end together."""
         self._origin: list[int] = earlier[0][2] if earlier else []
@@ -106,7 +107,7 @@ class StreamJournal:
         self._steps.append(b"[%d]" % tokens[0] if len(tokens) == 1 else b"%a" % list(tokens))
         if finish_reason is not None:
             self.is_finished = True
-            self._has_failed |= finish_reason == "error"
+            self.has_generation_error |= finish_reason == "error"
             self.is_aborted |= finish_reason == "abort"
 
     def begin(self) -> bytes:
@@ -119,6 +120,8 @@ class StreamJournal:
             return marks.format_mark(marks.REFUSE, self.refusal.encode())
         if self.is_aborted:
             return b""
+        if self.has_generation_error:
+            return marks.format_mark(marks.FAIL) + event
         if not self.is_marked:
             # A stream of /v1/responses begins before its grammar is known.
             return self.begin() + event if self._has_announced_marks else event

@@ -7,6 +7,7 @@ A request has a ticket in `vllm_xargs`: a JSON list of VERSION and the step mark
     : yr1 [...]           a step mark: the events before it can be replayed. Only ranks read its content
     : yr1 end             the answer is complete. It precedes the last event, after which a proxy may stop
     : yr1 refuse REASON   the stream cannot continue
+    : yr1 fail            the engine has ended this request with an error, whatever the following events say
 
 A rank rejects the tickets of another VERSION, so marks are only extended in ways that earlier releases ignore.
 """
@@ -23,12 +24,14 @@ BEGIN = b"begin"
 PLAIN = b"plain"
 END = b"end"
 REFUSE = b"refuse"
+FAIL = b"fail"
 DONE = b"data: [DONE]"
+MESSAGE_STOP = b"event: message_stop\n"
 EVENTS = (b"data:", b"event:")
 ERROR_EVENTS = (b'data: {"error"', b'data:{"error"', b"event: error\n")
 CLOSING_EVENTS = (
     DONE,
-    b"event: message_stop\n",
+    MESSAGE_STOP,
     b"event: response.completed\n",
     b"event: response.incomplete\n",
     b"event: response.failed\n",

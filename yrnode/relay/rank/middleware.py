@@ -39,9 +39,9 @@ class Resumption:
         try:
             await self._app(scope, receive_again, answer.send)
         except Exception:
-            if not (answer.is_stream and replay.journal.refusal):
+            if not (answer.is_stream and (replay.journal.refusal or replay.journal.has_generation_error)):
                 raise
-            # Without an output of the engine, /v1/responses raises an exception and sends no event for the refusal.
+            # In both cases /v1/responses raises an exception, and sends no event that could carry the mark.
             await answer.send({"type": "http.response.body"})
 
     def _create_replay(self, scope: Message, message: Message) -> Replay | None:
