@@ -54,3 +54,4 @@ groups:
     unset: [GOOGLE_LOGTOSTDERR, GOOGLE_ALSOLOGTOSTDERR]
     kv_connector:
       ascend_store: {backend: yuanrong}
+      extra: {kv_load_failure_policy: fail}

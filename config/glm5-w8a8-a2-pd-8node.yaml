@@ -54,7 +54,7 @@ groups:
         fuse_qknorm_rope: false, layer_sharding: [q_b_proj]}}
     env: {VLLM_ASCEND_ENABLE_FLASHCOMM1: 1}
     unset: &unset [GOOGLE_LOGTOSTDERR, GOOGLE_ALSOLOGTOSTDERR]
-    kv_connector: {mooncake: {kv_port: 30000}, ascend_store: {backend: yuanrong}}
+    kv_connector: {mooncake: {kv_port: 30000}, ascend_store: {backend: yuanrong}, extra: {kv_load_failure_policy: fail}}
   decode:
     ranks: {d0: 2, d1: 2, d2: 2, d3: 2}
     tensor_parallel: 4
@@ -67,7 +67,7 @@ groups:
       compilation-config: {cudagraph_mode: FULL_DECODE_ONLY, cudagraph_capture_sizes: [4, 8, 12, 16, 20, 24, 28, 32]},
       additional-config: {<<: *additional, fuse_qknorm_rope: true}}
     unset: *unset
-    kv_connector: {mooncake: {kv_port: 30100}, ascend_store: {backend: yuanrong}}
+    kv_connector: {mooncake: {kv_port: 30100}, ascend_store: {backend: yuanrong}, extra: {kv_load_failure_policy: fail}}
 
 # change: script is the path of vllm-ascend's sample proxy. A relative path begins at the directory of this file.
 router: {node: p0, port: 8000, script: load_balance_proxy_server_example.py, prefill: prefill, decode: decode}

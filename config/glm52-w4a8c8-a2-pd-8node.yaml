@@ -53,7 +53,7 @@ groups:
     kv_connector:
       mooncake: {kv_port: 30000, use_ascend_direct: false}
       ascend_store: {client: &client {remote_h2d_transport_backend: P2P_TRANSFER}}   # read only with the guide's patch
-      extra: {kv_load_failure_policy: recompute}   # by default, a request fails if a block cannot be loaded
+      extra: {kv_load_failure_policy: fail}   # the guide has recompute, which can give wrong responses
   decode:
     <<: *prefill                      # the same model, tensor_parallel and rpc_port
     ranks: {d0: 1, d1: 1, d2: 1, d3: 1}
@@ -67,7 +67,7 @@ groups:
     kv_connector:
       mooncake: {kv_port: 30100, use_ascend_direct: false}
       ascend_store: {client: *client, extra: {load_async: true}}
-      extra: {kv_load_failure_policy: recompute}
+      extra: {kv_load_failure_policy: fail}
 
 # change: script is the path of vllm-ascend's sample proxy. A relative path begins at the directory of this file.
 router: {node: p0, port: 8000, script: load_balance_proxy_server_example.py, prefill: prefill, decode: decode}

@@ -31,6 +31,7 @@ groups:
     args: {served-model-name: demo}
     kv_connector:
       ascend_store: {backend: yuanrong}
+      extra: {kv_load_failure_policy: fail}
 
 api: {listen: "127.0.0.1:24870"}
 

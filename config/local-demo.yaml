@@ -33,6 +33,7 @@ groups:
     args: {served-model-name: demo} # flags of `vllm serve`, without the dashes
     kv_connector:
       ascend_store: {backend: yuanrong}
+      extra: {kv_load_failure_policy: fail}
 
 api: {listen: "127.0.0.1:24870"}    # status, metrics and web page; default: 127.0.0.1:8470
 

@@ -33,6 +33,7 @@ groups:
     args: {served-model-name: example}
     kv_connector:
       ascend_store: {backend: yuanrong}
+      extra: {kv_load_failure_policy: fail}
     start_timeout: 30m                # increase it if loading the weights takes longer
 
 router:

@@ -23,15 +23,15 @@ groups:                               # change: model, the directory of the weig
   red:
     ranks: {n0: 1}
     model: /models/example
-    kv_connector: {ascend_store: {backend: yuanrong}}
+    kv_connector: {ascend_store: {backend: yuanrong}, extra: {kv_load_failure_policy: fail}}
   green:
     ranks: {n1: 1}
     model: /models/example
-    kv_connector: {ascend_store: {backend: yuanrong}}
+    kv_connector: {ascend_store: {backend: yuanrong}, extra: {kv_load_failure_policy: fail}}
   blue:
     ranks: {n2: 1}
     model: /models/example
-    kv_connector: {ascend_store: {backend: yuanrong}}
+    kv_connector: {ascend_store: {backend: yuanrong}, extra: {kv_load_failure_policy: fail}}
 
 router:
   nodes: [n0, n1, n2]                 # each needs keepalived and nft

@@ -130,6 +130,10 @@ def test_where_the_length_is_not_auto(has_auto, words, length):
     assert cluster.groups["replica1"].args.get("max-model-len") == length
 
 
+def test_a_request_fails_with_its_load_from_the_cache():
+    assert recommend(2).groups["replica2"].kv_connector.extra == {"kv_load_failure_policy": "fail"}
+
+
 def test_a_pasted_connector_replaces_the_store():
     connector = {"kv_connector": "UCMConnector", "kv_role": "kv_both"}
     group = recommend(1, words=f"--kv-transfer-config '{json.dumps(connector)}'").groups["replica1"]

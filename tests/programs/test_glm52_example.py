@@ -53,7 +53,8 @@ def build_transfer_config(is_prefill, rank):
     store = {"backend": "yuanrong", "lookup_rpc_port": str(rank)} | ({} if is_prefill else {"load_async": True})
     port = "30000" if is_prefill else "30100"
     parts = [build("MooncakeConnectorV1", mooncake, kv_port=port), build("AscendStoreConnector", store)]
-    return build("MultiConnector", {"connectors": parts}, kv_load_failure_policy="recompute")
+    # The guide has recompute, which can give wrong responses.
+    return build("MultiConnector", {"connectors": parts}, kv_load_failure_policy="fail")
 
 
 def build_flags(group, rank):

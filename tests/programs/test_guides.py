@@ -135,6 +135,7 @@ DIFFERENCES = [
     Difference(
         EIGHT, "p[123]:rank/*", LOOKUP, "0", "{rank}", "one rule, a rank's own number, as for the decode ranks"
     ),
+    Difference(ALL, RANKS, "--kv-transfer-config/kv_load_failure_policy", None, "fail", "the default, written out"),
     Difference(EIGHT, "p*:rank/*", "--kv-transfer-config/engine_id", "0", None, "each start gets a new one anyway"),
     Difference(
         EIGHT,
@@ -310,7 +311,7 @@ def test_the_configuration_of_the_connectors_equals_the_guide() -> None:
         mine = json.loads(argv[argv.index("--kv-transfer-config") + 1])
         expected = json.loads(typed.flags["kv-transfer-config"])
         del expected["kv_connector_extra_config"]["connectors"][0]["kv_connector_module_path"]
-        assert mine == expected, process
+        assert mine == expected | {"kv_load_failure_policy": "fail"}, process
 
 
 def test_the_client_file_enables_remote_h2d() -> None:

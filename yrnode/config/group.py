@@ -70,7 +70,7 @@ class KvConnector(Model):
     ascend_store: AscendStore | None = None
     """The external KV cache."""
     extra: Annotated[dict[str, Any], AddedIn(FOURTH_VERSION)] = Field(default={})
-    """More keys at the top of vLLM's `--kv-transfer-config`, such as `kv_load_failure_policy: recompute`."""
+    """More keys at the top of vLLM's `--kv-transfer-config`, such as `kv_load_failure_policy: fail`."""
 
 
 class GroupNode(Model):

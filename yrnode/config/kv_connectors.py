@@ -20,7 +20,7 @@ _DERIVED_KEYS = {
     "kv_connector_module_path": "kv_connector.mooncake.module_path",
 }
 """Keys of vLLM's connectors, and the key of the group that they follow from."""
-_FAILURE_POLICY = "kv_load_failure_policy"
+FAILURE_POLICY = "kv_load_failure_policy"
 
 
 def find_connector_problems(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProblem]:
@@ -65,8 +65,8 @@ def find_misplaced_policies(cluster: Cluster) -> Iterator[KeyProblem]:
     for name, group in cluster.groups.items():
         parts = {"mooncake": group.kv_connector.mooncake, "ascend_store": group.kv_connector.ascend_store}
         for connector, part in parts.items():
-            if part and _FAILURE_POLICY in part.extra:
-                path = ("groups", name, "kv_connector", connector, "extra", _FAILURE_POLICY)
+            if part and FAILURE_POLICY in part.extra:
+                path = ("groups", name, "kv_connector", connector, "extra", FAILURE_POLICY)
                 yield path, f"vLLM does not read it there; move it to groups.{name}.kv_connector.extra"
 
 

@@ -37,13 +37,13 @@ class YuanrongBackend:
 """
 
 
-def install_ascend(directory, backend=BACKEND, caller=CALLER, datasystem="", **env):
+def install_ascend(directory, backend=BACKEND, caller=CALLER, datasystem="", version="1.2", **env):
     """A node whose ranks find this vllm-ascend, in a directory with a name that needs quotes."""
     site = directory / "it's a $site"
     # An import would take long and need an NPU.
     files = {"vllm_ascend/__init__.py": "raise SystemExit(3)", f"{STORE}/pool_worker.py": caller}
     write_files(site, files | ({f"{STORE}/backend/yuanrong_backend.py": backend} if backend else {}))
-    install_distribution(site, "vllm-ascend", "1.2")
+    install_distribution(site, "vllm-ascend", version)
     text = CLUSTER.replace("[python,", f"[{sys.executable},").replace("64MB", f"64MB{datasystem}")
     return create_context(directory, f"{text}env: {json.dumps({'PYTHONPATH': str(site), **env})}\n")
 
@@ -89,6 +89,7 @@ def test_a_rank_that_does_not_load_the_plugin(tmp_path, backend, caller, plugins
     [
         ({"backend": ""}, "vllm-ascend", "blocker", "1.2: no yuanrong backend"),
         ({"caller": CALLER.replace("lazy_init", "other")}, "vllm-ascend", "blocker", "argument 'other'"),
+        ({"version": "0.22.1rc1"}, "failed cache loads", "warning", "in release 0.22.1rc1"),
         ({"caller": "def ("}, "vllm-ascend", "warning", "could not be checked"),
     ],
 )

@@ -11,7 +11,7 @@ from typing import Any
 
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.group import CONFIG_FLAG, Group
-from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
 from yrnode.config.yaml import KeyPath
 from yrnode.extras.deploy.on_host.survey import Survey
 from yrnode.extras.deploy.serve_line import ServeLine
@@ -149,6 +149,7 @@ def _build_group(
     default_port = Group.model_fields["port"].default
     is_port_taken = default_port <= line.port < default_port + shape.ranks
     needs_store = has_cache and not describe_own_connector(line)
+    store = {"ascend_store": {"backend": "yuanrong"}, "extra": {FAILURE_POLICY: "fail"}}
     group = {
         "ranks": dict.fromkeys(hosts, shape.ranks),
         "tensor_parallel": shape.tensor_parallel,
@@ -161,7 +162,7 @@ def _build_group(
         "rpc_port": line.rpc_port,
         "args": {**_drop_empty({k: v for k, v in args.items() if f"no-{k}" not in line.args}), **line.args},
         "env": line.env,
-        "kv_connector": {"ascend_store": {"backend": "yuanrong"}} if needs_store else None,
+        "kv_connector": store if needs_store else None,
     }
     return _drop_empty(group)
 

@@ -10,6 +10,7 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.preflight import (
     ascend_versions,
     config_files,
+    failed_loads,
     fast_recovery,
     kv_settings,
     model_files,
@@ -45,6 +46,7 @@ def list_checks(stage: Stage) -> Checks:
                 kv_settings.CONNECTORS: kv_settings.check_connectors,
                 kv_settings.CLIENT: kv_settings.check_cache_clients,
                 "hash seed": kv_settings.check_hash_seed,
+                failed_loads.NAME: failed_loads.check_load_settings,
                 "copying": kv_settings.check_npu_copy,
                 "models": model_files.check_model_files,
                 "CANN and driver": ascend_versions.check_ascend_versions,

@@ -31,6 +31,15 @@ _DIGEST_LENGTH = 12
 _DIGEST_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".json", ".model", ".jinja", ".py", ".tiktoken")
 _MAX_NAMED_FILES = 3
 _EXPERT_KEYS = ("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
+_LAYER_LISTS = ("layer_types", "layers_block_type", "attn_type_list", "hybrid_layer_pattern", "compress_ratios")
+"""Each has the kind of attention of every layer."""
+_HYBRID_KEYS = (
+    *("linear_attn_config", "linear_conv_kernel_dim", "mamba_d_state", "hybrid_override_pattern"),
+    *("full_attention_interval", "full_attn_idxs", "layer_group_size", "sliding_window_pattern"),
+)
+_HYBRID_TYPES = ("gemma2", "gemma3_text")
+"""Their config.json may leave the sliding window layers to the defaults."""
+_TEXT_PARTS = ("text_config", "llm_config", "language_config", "thinker_config")
 _LENGTH = re.compile(r"^(\d+(?:\.\d+)?)([kKmMgG]?)$")
 _LENGTH_UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
@@ -109,6 +118,15 @@ def has_experts(config: Mapping[str, Any]) -> bool:
     if any(config.get(key) not in (None, 0, 1) for key in _EXPERT_KEYS):
         return True
     return any(has_experts(part) for part in config.values() if isinstance(part, Mapping))
+
+
+def is_hybrid(config: Mapping[str, Any]) -> bool:
+    """Whether the layers need several kinds of KV cache, such as full attention and Mamba or a sliding window."""
+    if any(is_hybrid(part) for part in map(config.get, _TEXT_PARTS) if isinstance(part, Mapping)):
+        return True
+    if lists := [kinds for kinds in map(config.get, _LAYER_LISTS) if isinstance(kinds, list)]:
+        return any(kind != kinds[0] for kinds in lists for kind in kinds)
+    return config.get("model_type") in _HYBRID_TYPES or any(config.get(key) for key in _HYBRID_KEYS)
 
 
 def is_glm5(config: Mapping[str, Any]) -> bool:

@@ -16,7 +16,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
-from yrnode.programs.vllm.preflight import backend_source, npus
+from yrnode.programs.vllm.preflight import backend_source, failed_loads, npus
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
@@ -61,7 +61,7 @@ class InstalledBackend:
 
 def check_yuanrong_backend(context: PreflightContext) -> list[Finding]:
     ranks = [spec for spec in context.select_specs("rank") if uses_datasystem(spec.argv)]
-    found = (f for batch in group_by_installation(ranks) for f in _check_installation(batch, npus.has_npus(context)))
+    found = (f for batch in group_by_installation(ranks) for f in _check_installation(context, batch))
     return list(dict.fromkeys(found))
 
 
@@ -71,9 +71,9 @@ def check_backend_before_start(context: PreflightContext) -> list[Finding]:
     return check_yuanrong_backend(replace(context, specs=ranks))
 
 
-def _check_installation(ranks: Sequence[ComponentSpec], has_npus: bool) -> list[Finding]:
+def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:
     has_plugin = PLUGIN in ranks[0].env.get("VLLM_PLUGINS", PLUGIN).split(",")
-    found = _check_packages(ranks, has_npus, has_plugin)
+    found = _check_packages(context, ranks, has_plugin)
     if has_plugin or any(finding.advice == ADD_PLUGIN for finding in found):
         return found
     groups = ", ".join(dict.fromkeys(rank.group or "" for rank in ranks))
@@ -81,17 +81,19 @@ def _check_installation(ranks: Sequence[ComponentSpec], has_npus: bool) -> list[
     return [*found, Finding.warning(BREAKER, message, advice=ADD_PLUGIN)]
 
 
-def _check_packages(ranks: Sequence[ComponentSpec], has_npus: bool, has_plugin: bool) -> list[Finding]:
+def _check_packages(context: PreflightContext, ranks: Sequence[ComponentSpec], has_plugin: bool) -> list[Finding]:
     python = find_python_command(ranks[0].program, ranks[0].env)
     if not python:
         return [Finding.not_applicable(ASCEND, "the Python of bin.vllm is not known")]
     remote_h2d = any(rank.env.get(REMOTE_H2D) == "1" for rank in ranks)
     try:
         installed = InstalledBackend(**run_query(QUERY, python, ranks[0]))
+        version = installed.versions.get(ASCEND) if installed.file else None
         return [
-            _evaluate_ascend(installed, has_npus, has_plugin),
+            _evaluate_ascend(installed, npus.has_npus(context), has_plugin),
             _evaluate_sdk(installed),
             *_evaluate_pair(installed, remote_h2d, has_plugin),
+            *failed_loads.check_release(context, ranks, version),
         ]
     except (NoResult, SyntaxError) as e:
         advice = f"run yourself: {shlex.join(python)} -c 'import {SDK}'"
