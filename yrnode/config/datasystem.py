@@ -4,9 +4,11 @@ from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field
 
+from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Devices, Duration, Flags, Model, Port, Size, Text, require
 from yrnode.model.revision import Effect
 from yrnode.model.units import MB
+from yrnode.model.versions import FIFTH_VERSION
 
 ETCD_TABLES = (
     *("cluster/", "ring/", "master_address", "health_check", "metadata/", "replica_group", "slot_recovery"),
@@ -23,6 +25,7 @@ WholeSeconds = Annotated[
 WholeMegabytes = Annotated[
     Size, require(lambda size: size and not size % MB, "the worker takes whole MB; write one such as 512MB")
 ]
+CallTimeout = Annotated[Duration, require(lambda s: 0.1 <= s <= 3600, "must be between 100ms and 1h")]
 
 
 class Numa(Model):
@@ -40,6 +43,21 @@ class Numa(Model):
     """Use only memory of these NUMA nodes."""
     localalloc: bool = False
     """Use memory of the NUMA node of the CPU."""
+
+
+class CircuitBreaker(Model):
+    """The circuit breaker in each rank that uses the datasystem. A change needs a rollout of these groups."""
+
+    enabled: bool = True
+    """Without it, a sick worker stalls every replica, and a failed load can cause wrong responses."""
+    lookup_timeout: CallTimeout = Field(default="1s", validate_default=True)
+    """How long a lookup of up to 2000 blocks may take."""
+    copy_timeout: CallTimeout = Field(default="5s", validate_default=True)
+    """How long the workers may take for one batch of a load or a save. The copy to or from the NPU has no limit."""
+    batch_size: Annotated[Size, require(lambda size: size >= MB, "must be at least 1MB")] = Field(
+        default="64MB", validate_default=True
+    )
+    """Loads and saves are split into batches of this size."""
 
 
 class Datasystem(Model):
@@ -70,6 +88,8 @@ class Datasystem(Model):
     """Prefix of the datasystem's keys, if several datasystems share one etcd."""
     on_worker_restart: Literal["keep", "group"] = "keep"
     """What happens to the groups of a node when its worker restarts. keep: they keep running. group: they restart."""
+    breaker: Annotated[CircuitBreaker, AddedIn(FIFTH_VERSION), Effect.CUSTOM] = CircuitBreaker()
+    """The circuit breaker with which ranks keep serving while the cache fails."""
     args: Flags = Field(default={})
     """More flags of the worker. Those that yrnode must control are refused."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from yrnode.model.check_result import CheckName
 from yrnode.model.layout import ROUTER
@@ -180,6 +180,8 @@ class ComponentSpec:
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
     resumption: Mapping[str, str] = field(default_factory=dict)
     """For a rank behind a relay: the settings of the part that runs inside vLLM."""
+    cache_plugin: Mapping[str, Any] = field(default_factory=dict)
+    """For a rank that uses the datasystem: the settings of the plug-in with the circuit breaker."""
     is_relay: bool = False
     """It runs the relay: in front of the router, or as the router itself."""
     earlier_commands: tuple[EarlierCommand, ...] = ()

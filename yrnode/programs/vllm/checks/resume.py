@@ -19,7 +19,8 @@ from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client import completion, handshake
-from yrnode.programs.vllm.spec.resumption import PROVING_FILE, read_off_reason, write_marker
+from yrnode.programs.vllm.spec.rank_packages import write_rank_file
+from yrnode.programs.vllm.spec.resumption import PROVING_FILE, read_off_reason
 from yrnode.relay.rank import marks, switch
 from yrnode.timing import run_with_timeout
 
@@ -46,7 +47,7 @@ class ResumeCheck(PromptCheck):
         if self.params["is_prefill"] or self.params["is_encoder"]:
             return not_tested("it gives no streams")
         if self._attempts < ATTEMPTS and self._may_send(subject):
-            await self.lane.run(write_marker, directory / PROVING_FILE)
+            await self.lane.run(write_rank_file, directory / PROVING_FILE)
             self._result = await self._attempt_proof(subject, directory)
         return self._result
 
@@ -72,7 +73,7 @@ class ResumeCheck(PromptCheck):
             await asyncio.sleep(self.spec.period_s)
             if self._attempts < ATTEMPTS or not await self._is_alive():
                 return replace(result, passes_gate=self._attempts == ATTEMPTS)
-            await self.lane.run(write_marker, directory / switch.OFF_FILE, result.detail)
+            await self.lane.run(write_rank_file, directory / switch.OFF_FILE, result.detail)
         await self.lane.run((directory / PROVING_FILE).unlink, True)
         return result
 
@@ -92,7 +93,7 @@ class ResumeCheck(PromptCheck):
             for test in tests.values():
                 test.cancel()
         for api in failed:
-            await self.lane.run(write_marker, directory / switch.name_off_file(api))
+            await self.lane.run(write_rank_file, directory / switch.name_off_file(api))
             result = replace(result, detail=f"{result.detail}; streams of /v1{api} do not continue")
         return result
 

@@ -20,6 +20,7 @@ from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.vllm.lifecycle.devices import DeviceHooks
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
 from yrnode.programs.vllm.logs.error_records import STARTED_MARK
+from yrnode.programs.vllm.spec.cache_breaker import prepare_cache_plugin
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 from yrnode.programs.vllm.spec.resumption import prepare_resumption
 from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
@@ -45,7 +46,8 @@ class RankHooks(DeviceHooks):
         fault = self._view.last_fault
         self._extra_arguments += prepare_resumption(self._view.spec, fault.cause if fault else None)
         group = self._context.node_state.groups.get(self._view.restart_unit)
-        self._extra_env = prepare_compile_dir(self._view.spec, group is not None and must_recompile(group.record))
+        compile_env = prepare_compile_dir(self._view.spec, group is not None and must_recompile(group.record))
+        self._extra_env = {**compile_env, **prepare_cache_plugin(self._view.spec)}
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
         return replace(spec, argv=(*spec.argv, *self._extra_arguments), env={**spec.env, **self._extra_env})

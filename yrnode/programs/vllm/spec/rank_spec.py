@@ -50,7 +50,8 @@ from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
 from yrnode.programs.vllm.spec.api_key import move_api_key
-from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_external_cache
+from yrnode.programs.vllm.spec.cache_breaker import add_cache_plugin
+from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_datasystem, uses_external_cache
 from yrnode.programs.vllm.spec.connector_kinds import describe_unknown
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
@@ -136,6 +137,8 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     )
     if layout.resumes_streams(cluster, server.group):
         spec = add_resumption(spec, group.model, args)
+    if uses_datasystem(format_arguments(args)):
+        spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir)
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
 
 

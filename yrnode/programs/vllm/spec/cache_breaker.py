@@ -1,0 +1,80 @@
+"""Put `cache_plugin/` into a rank that uses the datasystem, and read the report of its circuit breaker."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, fields, replace
+from pathlib import Path
+from typing import Any
+
+from yrnode.config.datasystem import CircuitBreaker
+from yrnode.model.cache_breaker import OPERATIONS, BreakerReport, CallCounts
+from yrnode.model.spec import ComponentSpec
+from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.vllm import cache_plugin
+from yrnode.programs.vllm.cache_plugin.settings import SETTINGS_FILE, Settings
+from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, Counts, parse_slots
+from yrnode.programs.vllm.spec.rank_packages import build_package_files, read_rank_file, write_package_files
+from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
+
+PLUGIN = "yrnode_cache"
+_FOLDER = "cache-plugin"
+_MAX_STATE_BYTES = 1 << 20
+
+
+def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path) -> ComponentSpec:
+    if FAKE_MODULE in spec.program:
+        return spec
+    settings = Settings(
+        enabled=breaker.enabled,
+        lookup_timeout_s=breaker.lookup_timeout,
+        copy_timeout_s=breaker.copy_timeout,
+        batch_bytes=breaker.batch_size,
+        directory=str(run_dir),
+    )
+    return replace(spec, cache_plugin=asdict(settings))
+
+
+def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:
+    """Write the files for the start of a rank or its standby, and return its further variables."""
+    if not spec.cache_plugin:
+        return {}
+    directory = spec.working_dir / _FOLDER
+    files = build_plugin_files(spec.cache_plugin)
+    with use_rights_of(spec.account):
+        write_package_files(directory, files)
+    return {"PYTHONPATH": os.pathsep.join(filter(None, (str(directory), spec.env.get("PYTHONPATH"))))}
+
+
+def build_plugin_files(settings: Mapping[str, Any]) -> dict[str, str]:
+    return build_package_files(cache_plugin, PLUGIN, "plugin") | {f"{PLUGIN}/{SETTINGS_FILE}": json.dumps(settings)}
+
+
+def expects_breaker(spec: ComponentSpec) -> bool:
+    return bool(spec.cache_plugin.get("enabled"))
+
+
+def read_breaker_report(spec: ComponentSpec) -> BreakerReport | None:
+    """Return None if no process of the rank has installed the breaker."""
+    return read_state_files(Path(spec.cache_plugin["directory"])) if spec.cache_plugin else None
+
+
+def read_state_files(directory: Path) -> BreakerReport | None:
+    contents = (read_rank_file(path, _MAX_STATE_BYTES) for path in directory.glob(f"{FILE_PREFIX}*"))
+    slots = [slot for content in contents for slot in parse_slots(content or b"")]
+    if not slots:
+        return None
+    return BreakerReport(
+        calls={operation: _sum_counts([getattr(slot, operation) for slot in slots]) for operation in OPERATIONS},
+        is_open=any(slot.is_open for slot in slots),
+        openings=sum(slot.openings for slot in slots),
+        last_error=max(slots, key=lambda slot: slot.error_at_ns).error.decode(errors="replace"),
+        defect=next((slot.defect.decode(errors="replace") for slot in slots if slot.defect), ""),
+    )
+
+
+def _sum_counts(counts: Sequence[Counts]) -> CallCounts:
+    results = (field.name for field in fields(CallCounts))
+    return CallCounts(**{result: sum(getattr(each, result) for each in counts) for result in results})
