@@ -67,8 +67,6 @@ def main() -> None:
     print(f"vllm-ascend {release}, steps of {full_cache.STEP_S:g} s")
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
         lab = ascend.create_lab(release, Path(directory))
-        if objections := lab.cure():
-            raise SystemExit(objections[0])
         compare_rounds(full_cache.build_file(lab))
 
 

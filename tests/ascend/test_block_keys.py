@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.ascend_releases import WITH_STORE
 from yrnode.extras.fake_vllm.external_cache import build_key
 
 pytestmark = [pytest.mark.ascend, pytest.mark.foreign]
@@ -31,7 +30,7 @@ def test_the_name_in_every_key_is_the_last_part_of_the_path(lab):
     assert set(re.findall(r'model_name\}(?:"\s+f"|\{pp_tag\})?(.)', source)) == {"@"}
 
 
-@pytest.mark.releases(*WITH_STORE)
+@pytest.mark.releases("0.23.0.post1", "0.26.0rc1")
 def test_different_names_stay_different_in_the_datasystem(lab):
     """Later releases pass their keys unchanged."""
     backend = lab.site_packages / STORE / "backend/yuanrong_backend.py"

@@ -42,15 +42,17 @@ def test_the_configuration_of_every_rank_is_accepted(lab, tmp_path):
     probe_examples(lab, tmp_path, level=1)
 
 
-def test_the_connectors_of_every_rank_start_after_the_cure(cured_lab, tmp_path):
-    for result in probe_examples(cured_lab, tmp_path, level=2):
+@pytest.mark.releases("0.23.0.post1", "0.26.0rc1")
+def test_the_connectors_of_every_rank_start(lab, tmp_path):
+    for result in probe_examples(lab, tmp_path, level=2):
         assert "YuanrongBackend finds a stored key" in result["notes"]
         if "-pd-" in result["render"]:
             assert any(note.startswith("Mooncake announces 10.0.0.") for note in result["notes"])
 
 
-def test_the_store_of_a_guide_finds_a_key_in_a_real_worker(cured_lab, tmp_path):
-    (result,) = probe_examples(cured_lab, tmp_path, level=2, ranks=["rank/prefill/0"], examples=[GUIDE])
+@pytest.mark.releases("0.23.0.post1", "0.26.0rc1")
+def test_the_store_of_a_guide_finds_a_key_in_a_real_worker(lab, tmp_path):
+    (result,) = probe_examples(lab, tmp_path, level=2, ranks=["rank/prefill/0"], examples=[GUIDE])
     assert "YuanrongBackend finds a stored key" in result["notes"]
 
 

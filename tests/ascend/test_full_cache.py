@@ -21,8 +21,9 @@ def count_long_prompts(base):
     return sum_values(lines, steps, b'le="+Inf"') - sum_values(lines, steps, b'le="256.0"')
 
 
-def test_no_long_prompt_reaches_a_nearly_full_engine(cured_lab):
-    with yrnode(full_cache.build_file(cured_lab).changed({"checks": {"rank.cache": {"period": "1s"}}})) as node:
+@pytest.mark.releases("0.23.0.post1", "0.26.0rc1")
+def test_no_long_prompt_reaches_a_nearly_full_engine(lab):
+    with yrnode(full_cache.build_file(lab).changed({"checks": {"rank.cache": {"period": "1s"}}})) as node:
         node.wait_ready(READY_S)
         base = vllm.url(node, RANK)
 

@@ -21,7 +21,12 @@ from tests.support.ascend_cluster import running
 from tests.support.etcd import ETCD
 from tests.support.false_alarms import assert_no_problem
 
-pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(2400)]
+pytestmark = [
+    pytest.mark.ascend,
+    pytest.mark.one_release,
+    pytest.mark.releases("0.23.0.post1", "0.26.0rc1"),
+    pytest.mark.timeout(2400),
+]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
 NO_DEVICE = "Failed to put"
 """Without an NPU, the store can copy no block, and yrnode rightly reports that."""
@@ -67,13 +72,13 @@ def import_guide(lab, paths, replacements, directory, rank_env):
 
 
 @pytest.fixture
-def programs(cured_lab, tmp_path, monkeypatch):
+def programs(lab, tmp_path, monkeypatch):
     """Put etcd and the lab, which has vllm and dscli, into PATH."""
     install_checkout()
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "etcd").symlink_to(ETCD)
-    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{cured_lab.dir}/bin:/usr/sbin:/usr/bin:/sbin:/bin")
-    return cured_lab
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{lab.dir}/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+    return lab
 
 
 def test_prefill_and_decode_serve_through_the_sample_proxy(programs, tmp_path):

@@ -8,17 +8,19 @@ import re
 import shutil
 import subprocess
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from tests.support.cluster_file import node_file
-from tests.support.node import BIN, yrnode
+from tests.support.node import BIN
 from tests.support.waiting import scale
+from yrnode.programs.vllm.cache_plugin.settings import Settings
+from yrnode.programs.vllm.spec.cache_breaker import build_plugin_files
+from yrnode.programs.vllm.spec.rank_packages import write_package_files
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE = ROOT / "tests" / "tools" / "ascend_lab" / "ascend_lab"
 WITHOUT_BACKEND = "0.18.0"
-"""This release has no yuanrong backend, so no cure helps."""
+"""This release has no yuanrong backend."""
 RANK_ENV = {"VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
 """Keeps a rank from trying to reach the internet."""
 STANDBY_ENV = {
@@ -29,6 +31,7 @@ STANDBY_ENV = {
 """Otherwise vLLM sets them after its imports, and its processes cannot be copies of a standby."""
 EXAMPLES = sorted((ROOT / "config").glob("*.yaml"))
 PROXY = "load_balance_proxy_server_example.py"
+PROBE_SETTINGS = Settings(enabled=True, lookup_timeout_s=30, copy_timeout_s=60, batch_bytes=1 << 26, directory=".")
 
 
 @dataclass(frozen=True)
@@ -57,22 +60,22 @@ class AscendLab:
         return {"VLLM_WORKER_MULTIPROC_METHOD": "fork", "VLLM_CACHE_ROOT": str(self.dir / "cache")}
 
     @property
+    def device_env(self):
+        """Lets the datasystem's client copy blocks, which then have a content that the worker checks."""
+        return {
+            "LD_PRELOAD": str(self.dir / "device/libascendcl.so"),
+            "LD_LIBRARY_PATH": str(self.dir / "device"),
+            "DS_H2D_MEMCPY_POLICY": "direct",
+            "DS_D2H_MEMCPY_POLICY": "direct",
+        }
+
+    @property
     def site_packages(self):
         return next(self.dir.glob("lib/*/site-packages"))
 
     def get_model(self, kind="glm5"):
         """`kind`: glm5, mla, moe or dense."""
         return self.dir / "models" / kind
-
-    def cure(self):
-        """Run the command that `yrnode check` prints for the yuanrong backend. Return its other objections."""
-        with yrnode(node_file(1, cache=True, bin={"vllm": self.vllm}), start=False) as node:
-            findings = json.loads(node.cli("check", "--quick", "-o", "json", timeout=300).stdout)["checks"]
-        blockers = [f for f in findings if f["name"].startswith("vllm-ascend") and f["severity"] == "blocker"]
-        for command in filter(None, (finding.get("command") for finding in blockers)):
-            assert str(self.dir) in command, "it would change the shared installation"
-            subprocess.run(["sh", "-c", command], check=True, timeout=scale(60))
-        return [finding["message"] for finding in blockers if not finding.get("command")]
 
     def probe(self, renders: Sequence[Path], *, level=1, model="glm5", ranks: Sequence[str] = ()):
         """Give ranks to the real programs. `renders`: files with the output of `yrnode render --all -o json`.
@@ -81,9 +84,11 @@ class AscendLab:
         """
         words = [self.dir / "bin" / "ascend-probe", *renders, "--level", str(level), "--model", model]
         words += [f"--rank={pattern}" for pattern in ranks]
-        done = subprocess.run(
-            words, capture_output=True, text=True, env=build_env(), timeout=scale(1800), check=False
-        )
+        # A start would add the plug-in, without which the store of some releases cannot be created.
+        plugin = self.dir / "cache-plugin"
+        write_package_files(plugin, build_plugin_files(asdict(PROBE_SETTINGS)))
+        env = build_env() | {"PYTHONPATH": str(plugin)}
+        done = subprocess.run(words, capture_output=True, text=True, env=env, timeout=scale(1800), check=False)
         results = [json.loads(line) for line in done.stdout.splitlines() if line.startswith('{"render"')]
         assert results, done.stderr[-3000:]
         assert done.returncode == any(result["error"] for result in results), done.stderr[-3000:]
@@ -137,6 +142,8 @@ def create_lab(release, directory: Path) -> AscendLab:
     (directory / "cache").symlink_to(installation / "cache")
     lab = AscendLab(release, directory)
     subprocess.run([lab.python, "-m", "ascend_lab.models"], check=True, timeout=scale(120))
+    build = [SOURCE.parent / "device/build.sh", own_packages, directory / "device"]
+    subprocess.run(build, check=True, timeout=scale(120))
     return lab
 
 

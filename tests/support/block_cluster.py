@@ -1,0 +1,168 @@
+"""Two replicas of a lab that share real KV blocks. A wrong block makes the answer "X" instead of "a"."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import http.client
+import json
+import os
+import random
+import re
+import string
+import tempfile
+import threading
+import time
+import urllib.request
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support import netns
+from tests.support.ascend_cluster import MODEL, RANK_PORT, build_cluster_file, build_group, running
+from tests.support.cluster_file import STORE
+from tests.support.node import open_url
+from tests.support.waiting import scale
+from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX
+from yrnode.programs.vllm.spec.cache_breaker import read_state_files
+
+A, B = (f"http://{netns.address(i)}:{RANK_PORT}" for i in range(2))
+RELAY = f"http://{netns.address(1)}:8000"
+BLOCK_TOKENS = 128
+RIGHT, WRONG, FAILED = "right", "wrong", "failed"
+
+
+def create_text(blocks, source=random):
+    """A new prompt. The lab has one token for each letter."""
+    return "".join(source.choices(string.ascii_lowercase, k=int(BLOCK_TOKENS * blocks)))
+
+
+@dataclass(frozen=True)
+class Response:
+    result: str
+    pause_s: float
+    """The longest wait for a token, including the first."""
+    detail: str = ""
+
+
+class BlockCluster:
+    """n0 has etcd and the replica a. n1 has the replica b, the relay and the clients."""
+
+    def __init__(self, nodes, file, faults: Path):
+        self.nodes = nodes
+        self.file = file
+        self.faults = faults
+
+    def complete(self, base, prompt, tokens=4, seconds=None):
+        """Stream a completion. The client cancels it after `seconds` without data."""
+        body = {"model": MODEL, "prompt": prompt, "max_tokens": tokens, "stream": True, "temperature": 0}
+        headers = {"Content-Type": "application/json"}
+        request = urllib.request.Request(f"{base}/v1/completions", json.dumps(body).encode(), headers)
+        text, detail, pause_s, last = "", "", 0.0, time.monotonic()
+        try:
+            with self.nodes["n1"].namespace.entered(), open_url(request, timeout=seconds or scale(150)) as stream:
+                for event in (json.loads(line[6:]) for line in stream if line.startswith(b"data: {")):
+                    pause_s, last = max(pause_s, time.monotonic() - last), time.monotonic()
+                    text += "".join(choice["text"] for choice in event.get("choices", ()))
+                    detail += str(event.get("error", ""))
+        except (OSError, http.client.HTTPException) as error:
+            detail = repr(error)
+        pause_s = max(pause_s, time.monotonic() - last)
+        if text.strip("a"):
+            return Response(WRONG, pause_s, text)
+        return Response(RIGHT if len(text) == tokens and not detail else FAILED, pause_s, detail)
+
+    def store(self, base, blocks=8):
+        """Return a new document, whose blocks this replica has computed and saved."""
+        document = create_text(blocks)
+        assert self.complete(base, document + "x").result == RIGHT
+        return document
+
+    def read_counter(self, base, name="external_prefix_cache_hits"):
+        _, page = self.nodes["n1"].request(f"{base}/metrics")
+        return float(re.search(rf"(?m)^vllm:{name}_total\{{.*\}} (\S+)", page)[1])
+
+    def count_hits(self, base, prompt):
+        """Return the tokens that the external cache has supplied for a right response."""
+        before = self.read_counter(base)
+        assert self.complete(base, prompt).result == RIGHT
+        return self.read_counter(base) - before
+
+    def read_report(self, node):
+        """Return the report of the breaker in this node's rank."""
+        (path,) = (self.nodes.dir / node / "run").rglob(f"{FILE_PREFIX}*")
+        return read_state_files(path.parent)
+
+    def wait_until_shared(self):
+        def is_shared():
+            return all(self.count_hits(reader, self.store(writer) + "y") for writer, reader in ((A, B), (B, A)))
+
+        self.nodes.wait("shared blocks", is_shared, 120)
+
+    @contextlib.contextmanager
+    def fault(self, name, content=""):
+        """A fault of the lab, in both replicas."""
+        # An empty file is a fault of its own.
+        (self.faults / "next").write_text(content)
+        (self.faults / "next").rename(self.faults / name)
+        try:
+            yield
+        finally:
+            (self.faults / name).unlink()
+
+    def signal_worker(self, node, number):
+        """Return its pid."""
+        pid = self.nodes[node].component("worker")["pid"]
+        os.kill(pid, number)
+        return pid
+
+    def wait_for_new_worker(self, node, old_pid):
+        def is_replaced():
+            worker = self.nodes[node].component("worker")
+            return worker.get("pid") != old_pid and worker.get("state") == "ready"
+
+        self.nodes.wait("new worker", is_replaced, 180)
+
+    @contextlib.contextmanager
+    def under_load(self, documents, *, base=RELAY, clients=4, tokens=12, seconds=None, seed=0):
+        """Clients send new questions about the documents. Yields the growing list of their responses."""
+        responses = []
+        stopping = threading.Event()
+
+        def send_requests(source):
+            while not stopping.wait(0.1):
+                prompt = source.choice(documents) + create_text(1.2)
+                responses.append(self.complete(base, prompt, tokens, seconds))
+
+        sources = [random.Random(f"{seed}.{client}") for client in range(clients)]
+        threads = [threading.Thread(target=send_requests, args=(source,), daemon=True) for source in sources]
+        for thread in threads:
+            thread.start()
+        try:
+            yield responses
+        finally:
+            stopping.set()
+            for thread in threads:
+                thread.join(scale(160))
+        assert not any(thread.is_alive() for thread in threads), "a request has not ended"
+
+
+def count_results(responses):
+    return dict(collections.Counter(response.result for response in responses))
+
+
+@contextlib.contextmanager
+def block_cluster(lab, changes=None):
+    """Start the cluster, with these changes of its file."""
+    groups = {name: build_group(lab, {node: 1}, kv_connector=STORE) for name, node in (("a", "n0"), ("b", "n1"))}
+    router = {"nodes": ["n1"], "port": 8000, "kind": "relay", "groups": list(groups)}
+    with tempfile.TemporaryDirectory() as faults:
+        env = lab.device_env | {
+            "ASCEND_LAB_FAULTS": faults,
+            "ASCEND_LAB_STEP_SECONDS": "0.05",
+            "OMP_NUM_THREADS": "1",
+        }
+        file = build_cluster_file(lab, groups, env=env, cache=True, router=router)
+        file = file.changed({"datasystem.shared_memory": "512MB", **(changes or {})})
+        with running(file, 2) as nodes:
+            nodes.wait("relay", lambda: nodes["n1"].chat(RELAY))
+            yield BlockCluster(nodes, file, Path(faults))

@@ -1,0 +1,79 @@
+"""Gives KV blocks a content, so that a wrong block leads to a wrong answer.
+
+As in a real model, the entry of a token depends on the weights, on all earlier tokens, and on the entries that each
+worker really holds for them. So whatever is computed from a wrong block is wrong too, in all workers.
+"""
+
+import os
+import zlib
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from vllm.distributed import get_tp_group
+
+HEAD_SIZE = 640
+"""A block then has 640 KiB. The datasystem uses shared memory only above 500 KiB, as for every real block."""
+MEMORY_BYTES = 96 << 20
+
+
+def has_content(config: Any) -> bool:
+    """Blocks move only with the stand-in for the device, and only through the store."""
+    transfer = config.kv_transfer_config
+    has_device = "libascendcl" in os.environ.get("LD_PRELOAD", "")
+    return has_device and transfer is not None and transfer.kv_connector == "AscendStoreConnector"
+
+
+class BlockContent:
+    def __init__(self, config: Any, caches: dict[str, Any], answer_token: int, *, can_rewind: bool) -> None:
+        """`can_rewind`: vLLM's second model runner cannot move a running request backwards."""
+        self._weights = zlib.crc32(Path(config.model_config.model, "model.safetensors").read_bytes())
+        self._block_size = config.cache_config.block_size
+        self._layers = [tensor.view(torch.int64).flatten(0, 2).numpy() for pair in caches.values() for tensor in pair]
+        self._answer_token = answer_token
+        self._can_rewind = can_rewind
+        self._block_ids: dict[str, list[int]] = {}
+        self._positions: dict[str, int] = {}
+
+    def run_step(self, step: Any, prompts: dict[str, list[int]], computed: dict[str, int]) -> list[bool]:
+        """Write the entries of the new tokens. Return for each request whether its earlier ones were right."""
+        self._follow_requests(step)
+        scheduled = step.num_scheduled_tokens.items()
+        return [self._compute(request, prompts[request], computed[request], count) for request, count in scheduled]
+
+    def _follow_requests(self, step: Any) -> None:
+        for request in step.finished_req_ids:
+            self._block_ids.pop(request, None)
+            self._positions.pop(request, None)
+        cached = step.scheduled_cached_reqs
+        for request, more in zip(cached.req_ids, cached.new_block_ids, strict=True):
+            if request in getattr(cached, "resumed_req_ids", ()):
+                self._block_ids[request], self._positions[request] = [], 0
+            self._block_ids[request] += more[0] if more else []
+        for new in step.scheduled_new_reqs:
+            self._block_ids[new.req_id], self._positions[new.req_id] = list(new.block_ids[0]), 0
+
+    def _compute(self, request: str, prompt: list[int], start: int, count: int) -> bool:
+        size = self._block_size
+        places = np.arange(start + count)
+        tokens = np.array((prompt + [self._answer_token] * len(places))[: len(places)])
+        values = np.cumsum((tokens + 1) * (places + 7) ** 5) + self._weights
+        slots = np.array(self._block_ids[request])[places // size] * size + places % size
+        # Reading both ends of an entry is enough to find a short or shifted copy.
+        is_intact = all(
+            (entries[slots[:start], end] == values[:start] + layer).all()
+            for layer, entries in enumerate(self._layers)
+            for end in (0, -1)
+        )
+        is_right = _holds_in_all_workers(is_intact and (self._can_rewind or start >= self._positions[request]))
+        self._positions[request] = start + count
+        for layer, entries in enumerate(self._layers):
+            entries[slots[start:]] = (values[start:, None] + layer) if is_right else -1
+        return is_right
+
+
+def _holds_in_all_workers(condition: bool) -> bool:
+    violations = torch.tensor([int(not condition)])
+    torch.distributed.all_reduce(violations, group=get_tp_group().cpu_group)
+    return not violations.item()
