@@ -238,6 +238,9 @@ else ifeq ($(ONLY),check-cost)
 # It needs a release whose store works in the lab.
 bench: $(VENV)/.dev etcd $(ASCEND)/0.23.0.post1/.installed
 	@YRNODE_ASCEND_RELEASES=0.23.0.post1 $(PY) -m bench.check_cost
+else ifeq ($(ONLY),cache)
+bench: $(VENV)/.dev etcd $(NEWEST_LAB)
+	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.cache $(ARGS)
 else ifeq ($(ONLY),deploy)
 bench: $(VENV)/.dev etcd $(VENV)/wheels/.done
 	@$(PY) -m bench.deploy

@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.ascend, pytest.mark.releases(*WITH_STORE), pytest.mark
 def cluster(lab):
     """The replica b has two workers, and the policy that is not safe by itself."""
     changes = {
+        "datasystem.breaker.batch_size": "4MB",
         "groups.b.tensor_parallel": 2,
         "groups.b.kv_connector.extra": {"kv_load_failure_policy": "recompute"},
     }
@@ -58,6 +59,21 @@ def test_a_request_that_is_cancelled_in_a_failing_load_leaves_no_blocks(cluster)
     assert_right_afterwards(cluster, [prompt])
 
 
+def test_a_block_that_is_evicted_after_its_lookup_opens_no_breaker(cluster):
+    prompt = cluster.store(A, blocks=60) + create_text(2.2)
+    before = cluster.read_report("n1")
+    lookups = before.calls["lookup"].succeeded
+    with ThreadPoolExecutor() as pool, cluster.fault("copy-in", "sleep 1.5"):
+        response = pool.submit(cluster.complete, B, prompt)
+        cluster.nodes.wait("lookup", lambda: cluster.read_report("n1").calls["lookup"].succeeded > lookups)
+        cluster.evict_blocks()
+    assert response.result().result == FAILED
+    after = cluster.read_report("n1")
+    assert after.calls["load"].missed > before.calls["load"].missed
+    assert after.openings == before.openings, after.last_error
+    assert_right_afterwards(cluster, [prompt])
+
+
 def test_the_relay_hides_loads_that_keep_failing(cluster):
     documents = [cluster.store(base) for base in (A, B) * 6]
     before = sum(count_failed_loads(cluster, node) for node in ("n0", "n1"))
@@ -67,8 +83,9 @@ def test_the_relay_hides_loads_that_keep_failing(cluster):
 
 
 def test_a_load_may_take_much_longer_than_the_timeouts(cluster):
-    document = cluster.store(B, blocks=48)
+    document = cluster.store(B, blocks=18)
     before = cluster.read_report("n0")
-    with cluster.fault("copy-in", "sleep 20"):
+    # Each of its three batches exceeds the timeout for a copy.
+    with cluster.fault("copy-in", "sleep 7"):
         assert cluster.count_hits(A, document + "y") >= len(document)
     assert cluster.read_report("n0").openings == before.openings

@@ -10,6 +10,8 @@ import os
 import random
 import re
 import string
+import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -29,6 +31,15 @@ A, B = (f"http://{netns.address(i)}:{RANK_PORT}" for i in range(2))
 RELAY = f"http://{netns.address(1)}:8000"
 BLOCK_TOKENS = 128
 RIGHT, WRONG, FAILED = "right", "wrong", "failed"
+_FILL_CACHE = """
+import sys, uuid
+from yr.datasystem import KVClient, WriteMode
+for host in sys.argv[2:]:
+    client = KVClient(host, int(sys.argv[1]))
+    client.init()
+    for _ in range(400):
+        client.set(uuid.uuid4().hex, bytes(2 << 20), WriteMode.NONE_L2_CACHE_EVICT)
+"""
 
 
 def create_text(blocks, source=random):
@@ -109,6 +120,13 @@ class BlockCluster:
         finally:
             (self.faults / name).unlink()
 
+    def evict_blocks(self):
+        """Write several times as much into each worker as it holds."""
+        port = str(self.file["datasystem"]["port"])
+        words = [*self.nodes["n1"].namespace.prefix, sys.executable, "-c", _FILL_CACHE, port]
+        env = {"DATASYSTEM_CLIENT_LOG_DIR": str(self.nodes.dir)}
+        subprocess.run([*words, netns.address(0), netns.address(1)], env=env, check=True, timeout=scale(120))
+
     def signal_worker(self, node, number):
         """Return its pid."""
         pid = self.nodes[node].component("worker")["pid"]
@@ -161,8 +179,7 @@ def block_cluster(lab, changes=None):
             "ASCEND_LAB_STEP_SECONDS": "0.05",
             "OMP_NUM_THREADS": "1",
         }
-        file = build_cluster_file(lab, groups, env=env, cache=True, router=router)
-        file = file.changed({"datasystem.shared_memory": "512MB", **(changes or {})})
+        file = build_cluster_file(lab, groups, env=env, cache=True, router=router).changed(changes or {})
         with running(file, 2) as nodes:
             nodes.wait("relay", lambda: nodes["n1"].chat(RELAY))
             yield BlockCluster(nodes, file, Path(faults))

@@ -26,9 +26,9 @@ NEW_SETTINGS = {
     FORMAT_2: ("0.2.0", {("checks", "rank.canary", "mode"): "off"}),
     VERSION_0_2_0: ("0.3.0", {"groups.serve.kv_connector.ascend_store.client.request_timeout_ms": 9000}),
     VERSION_0_3_0: ("0.4.0", {"deploy.python": "python3"}),
-    VERSION_0_4_0: (None, {"groups.serve.args.seed": 1}),
+    VERSION_0_4_0: ("0.5.0", {"datasystem.breaker.lookup_timeout": "2s"}),
 }
-"""By a release: the version that accepts it first, and an edit that the release rejects. 0.4.0 has all settings."""
+"""By a release: the version that accepts it first, and an edit that the release rejects."""
 ADDED = {release: set() for release in VERSIONS} | {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}}
 """What ranks get since each release."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from yrnode.config import hccl, layout
 from yrnode.config.arguments import merge_node_args, merge_node_env, merge_rank_args
 from yrnode.config.cluster import Cluster
+from yrnode.config.datasystem import CircuitBreaker
 from yrnode.config.declarations import dump_for_digest
 from yrnode.config.group import Group
 from yrnode.config.peers import find_peer, list_peers
@@ -61,6 +62,9 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         settings["router.relay"] = True
     if group.hash_seed:
         settings[f"hash seed of {name}"] = group.hash_seed
+    breaker = cluster.datasystem.breaker
+    if breaker != CircuitBreaker() and compute_block_format(cluster, group):
+        settings["datasystem.breaker"] = dump_for_digest(breaker)
     if group.has_config_file and not group.overrides_config_file:
         settings[f"default flags of {name}"] = "left to its config file"
     if group.kv_connector.ascend_store is not None:

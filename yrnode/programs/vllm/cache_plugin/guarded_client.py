@@ -31,7 +31,7 @@ class GuardedClient:
         self._gate = gate
         self._breaker = Breaker(state)
         # With a single thread, abandoned lookups cannot pile up in a sick cache worker.
-        self._lookups = futures.ThreadPoolExecutor(1, "yrnode-cache-lookup")
+        self._lookups = futures.ThreadPoolExecutor(1, "yrnode-lookup")
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -43,7 +43,7 @@ class GuardedClient:
             if batch is None:
                 return [False] * len(keys)
             found += batch
-        self._state.count("lookup", "succeeded")
+        self._breaker.record_success("lookup")
         return found
 
     def batch_is_exist(self, keys: list[str]) -> list[int]:
@@ -101,7 +101,7 @@ class GuardedClient:
                 continue
             self._gate.record_failed_load()
             return keys[part.start :]
-        self._state.count("load", "succeeded")
+        self._breaker.record_success("load")
         return []
 
     def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> None:
@@ -111,7 +111,7 @@ class GuardedClient:
                 return
             if not self._copy_batch("save", keys, part, copy):
                 return
-        self._state.count("save", "succeeded")
+        self._breaker.record_success("save")
 
     def _copy_batch(self, operation: Operation, keys: list[str], part: slice, copy: Copy) -> bool:
         """Only the client's own timeout limits a copy: an abandoned one could overwrite another request's blocks."""
@@ -132,8 +132,7 @@ class GuardedClient:
         return False
 
     def _record_failure(self, operation: Operation, keys: list[str], error: Exception) -> None:
-        self._state.count(operation, "failed")
-        self._breaker.open(f"{operation} failed: {error}", lambda: self._probe(keys[:MAX_BATCH_KEYS]))
+        self._breaker.record_failure(operation, error, lambda: self._probe(keys[:MAX_BATCH_KEYS]))
 
     def _probe(self, failed_keys: list[str]) -> None:
         for keys in (PROBE_KEYS, failed_keys):

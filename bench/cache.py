@@ -1,0 +1,126 @@
+"""What the circuit breaker costs a healthy cache, and what a fault on one machine costs the replica on the other.
+
+Two replicas of the Ascend lab share real blocks. Needs root.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import random
+import signal
+import tempfile
+import time
+import timeit
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+from tests.support import ascend
+from tests.support.ascend_releases import NEWEST
+from tests.support.block_cluster import RELAY, A, B, BlockCluster, block_cluster, count_results, create_text
+from yrnode.model.units import MB
+from yrnode.programs.vllm.cache_plugin.guarded_client import GuardedClient
+from yrnode.programs.vllm.cache_plugin.save_gate import SaveGate
+from yrnode.programs.vllm.cache_plugin.settings import Settings
+from yrnode.programs.vllm.cache_plugin.shared_state import SharedState
+
+CALLS = 5000
+LOST_MACHINE_S = 60.0
+
+
+def measure_calls(directory: Path) -> None:
+    """The client returns at once, so all of the time is the breaker's. The engine has 16 workers."""
+    keys = [f"key-{number}" for number in range(64)]
+    blocks = [SimpleNamespace(blob_list=[SimpleNamespace(size=MB // 16)] * 160)] * len(keys)
+    state = SharedState(directory / "state", 17, 0)
+    gate = SaveGate(state, hides_failed_loads=False, suspects_all_loads=False)
+    instant = SimpleNamespace(exist=lambda keys: [True] * len(keys), mget_h2d=lambda *_: [], mset_d2h=lambda *_: None)
+    client = GuardedClient(instant, Settings(True, 1, 5, 64 * MB, str(directory)), state, gate)
+    calls: dict[str, Callable[[], object]] = {
+        "lookup": partial(client.exist, keys),
+        "load": partial(client.mget_h2d, keys, blocks),
+        "save": partial(client.mset_d2h, keys, blocks),
+    }
+    for name, call in calls.items():
+        print(f"{name} of 64 blocks of 10 MB: {timeit.timeit(call, number=CALLS) / CALLS * 1e6:.0f} µs")
+
+
+def measure_hits(cluster: BlockCluster, name: str, document_count: int, request_count: int) -> None:
+    """Each run sends the same requests in the same order."""
+
+    def read_hits(counter: str) -> float:
+        return float(sum(cluster.read_counter(base, counter) for base in (A, B)))
+
+    source = random.Random(name)
+    documents = [create_text(16, source) for _ in range(document_count)]
+    before = {counter: read_hits(counter) for counter in ("prefix_cache_hits", "external_prefix_cache_hits")}
+    prompts = [source.choice(documents) + create_text(1.2, source) for _ in range(request_count)]
+    responses = [cluster.complete(source.choice((A, B)), prompt, tokens=1) for prompt in prompts]
+    local, external = (read_hits(counter) - value for counter, value in before.items())
+    print(f"{name}: {local:.0f} local and {external:.0f} external hit tokens, {count_results(responses)}")
+
+
+def measure_pause(cluster: BlockCluster, name: str, cause_fault: Callable[[], None]) -> None:
+    cluster.wait_until_shared()
+    documents = [cluster.store(A, blocks=12) for _ in range(16)]
+    with cluster.under_load(documents, base=B) as responses:
+        time.sleep(2)
+        cause_fault()
+        time.sleep(5)
+    print(f"{name}: longest pause {max(each.pause_s for each in responses):.1f} s, {count_results(responses)}")
+
+
+def break_worker(cluster: BlockCluster, number: signal.Signals, *, in_copy: bool) -> None:
+    # The rank then spends nearly all its time in copies.
+    with contextlib.ExitStack() as faults:
+        if in_copy:
+            faults.enter_context(cluster.fault("copy-in", "sleep 0.5"))
+            faults.enter_context(cluster.fault("copy-out", "sleep 0.5"))
+            time.sleep(1)
+        pid = cluster.signal_worker("n0", number)
+    cluster.wait_for_new_worker("n0", pid)
+
+
+def lose_machine(cluster: BlockCluster) -> None:
+    """It has the only member of etcd, so its worker stays in the ring."""
+    cluster.nodes.switch.cut("n0")
+    cluster.nodes["n0"].kill_everything()
+    time.sleep(LOST_MACHINE_S / 2)
+    with cluster.under_load([create_text(8) for _ in range(20)], base=RELAY) as responses:
+        time.sleep(LOST_MACHINE_S / 2)
+    print(f"through the relay, {LOST_MACHINE_S / 2:g} to {LOST_MACHINE_S:g} s later: {count_results(responses)}")
+    print(cluster.nodes["n1"].cli("status").stdout)
+
+
+def measure_faults(cluster: BlockCluster) -> None:
+    for in_copy in (False, True):
+        for name, number in (("killed worker", signal.SIGKILL), ("frozen worker", signal.SIGSTOP)):
+            label = f"{name} during a copy" if in_copy else name
+            measure_pause(cluster, label, partial(break_worker, cluster, number, in_copy=in_copy))
+    measure_pause(cluster, "lost machine", partial(lose_machine, cluster))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--no-breaker", action="store_true", help="turn the breaker off")
+    parser.add_argument("--no-faults", action="store_true", help="measure only the healthy cache")
+    options = parser.parse_args()
+    print(f"vllm-ascend {NEWEST}")
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
+        measure_calls(Path(directory))
+        lab = ascend.create_lab(NEWEST, Path(directory))
+        # The prompts of this check would change the hits.
+        changes = {"datasystem.breaker.enabled": not options.no_breaker, "checks": {"rank.cache": {"period": "30m"}}}
+        with block_cluster(lab, changes) as cluster:
+            measure_hits(cluster, "cache with room", document_count=12, request_count=50)
+            measure_hits(cluster, "full cache", document_count=50, request_count=200)
+            if not options.no_faults:
+                measure_faults(cluster)
+            if not options.no_breaker:
+                print(cluster.read_report("n1"))
+
+
+if __name__ == "__main__":
+    main()
