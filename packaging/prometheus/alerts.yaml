@@ -232,14 +232,14 @@ groups:
           runbook: docs/runbook.md#yrnodeworkeroutofring
 
       - alert: YrnodeCacheOff
-        expr: yrnode_cache_use{use=~"connector-inactive|worker-not-ready"} == 1
+        expr: yrnode_cache_use{use=~"connector-inactive|worker-not-ready|failing"} == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.component }} on {{ $labels.node }} does not use the external cache'
           description: >-
-            For 15 minutes {{ $labels.component }} on {{ $labels.node }} has computed all tokens that its local cache
-            does not have ({{ $labels.use }}). Run yrnode cache: it shows the hit rates and the state of the worker.
+            For 15 minutes {{ $labels.component }} on {{ $labels.node }} has not been able to use the external cache
+            ({{ $labels.use }}). Run yrnode cache: it shows the hit rates, the failed calls and the last error.
           runbook: docs/runbook.md#yrnodecacheoff
 
       - alert: YrnodeCacheCold

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.api.fake_node_handle import BEGAN, R0, FakeNodeHandle, rank, snapshot, view
 from yrnode.api.cache_stats import build_cache_stats
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory
+from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.snapshot import ComponentView
@@ -62,6 +64,24 @@ def test_the_rates_of_all_ranks_are_weighted_by_tokens() -> None:
 def test_misses_are_explained_by_the_worker(change: ComponentView, expected: str) -> None:
     history = create_history((R0, 950.0, CacheCounts(0, 0, 0, 0)), (R0, 999.0, CacheCounts(2000, 0, 2000, 0)))
     assert get_stats(history, change)["ranks"][R0]["use"] == expected
+
+
+@pytest.mark.parametrize(
+    ("evidence", "expected"),
+    [
+        ({"is_lasting": True}, "failing"),
+        ({"refuted_at": 990.0}, "failing"),
+        ({"refuted_at": 990.0, "works": True}, "hits"),
+        ({"refuted_at": 900.0}, "hits"),
+    ],
+)
+def test_hits_whose_loads_have_failed_are_not_a_working_cache(evidence: dict[str, Any], expected: str) -> None:
+    changed = replace(rank(R0), features={Feature.CACHE: FeatureEvidence(Feature.CACHE, **evidence)})
+    assert get_stats(HITS, changed)["ranks"][R0]["use"] == expected
+
+
+def test_the_effective_rate_without_prefix_caching() -> None:
+    assert get_stats(create_history((R0, 999.0, CacheCounts(0, 0, 1000, 900))))["all"]["eff_total"] == 0.9
 
 
 def test_ranks_without_samples_have_no_rates() -> None:

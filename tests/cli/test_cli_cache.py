@@ -15,8 +15,10 @@ from tests.cli.command_line import run_command
 from tests.support.etcd import free_ports
 from yrnode.api.server import ApiServer
 from yrnode.explain.status.cache_stats import COLD_S, CacheCounts
+from yrnode.model.cache_breaker import BreakerReport, CallCounts
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState, NodeRegistration
+from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.snapshot import ComponentView
@@ -113,6 +115,23 @@ async def test_an_inactive_connector_is_a_failure(lab: ThreeApis) -> None:
         code, out, _ = await lab.cache()
         assert code == 1
         assert "connector-inactive" in out
+
+
+async def test_an_open_breaker_with_its_counts(lab: ThreeApis) -> None:
+    calls = {"lookup": CallCounts(9), "load": CallCounts(1, 2, 3, 4), "save": CallCounts()}
+    report = BreakerReport(calls, is_open=True, openings=2, last_error="no link")
+    rank = replace(create_rank(), breaker=report, features={Feature.CACHE: FeatureEvidence(Feature.CACHE)})
+    async with lab.daemon("n0", *SMALL) as node:
+        node.state = replace(node.state, components={**node.state.components, R0: rank})
+        code, out, _ = await lab.cache()
+        rates, counts, error = (" ".join(line.split()) for line in out.splitlines() if R0 in line)
+        assert (code, rates.split()[-1]) == (1, "failing")
+        assert (counts, error) == (f"n0 {R0} open 2 0 of 9 2 of 6 0 of 0", f"{R0}: last error: no link")
+        _, out, _ = await lab.cache("-o", "json")
+        assert json.loads(out)["ranks"][R0]["breaker"]["calls"]["load"]["skipped"] == 4
+        page = node.metrics.render().decode()
+        assert f'yrnode_cache_calls_total{{component="{R0}",node="n0",operation="load",result="failed"}} 2' in page
+        assert f'yrnode_cache_breaker_state{{component="{R0}",node="n0",state="open"}} 1' in page
 
 
 async def test_all_nodes_are_summed_by_tokens(lab: ThreeApis) -> None:

@@ -150,6 +150,10 @@ NEW, OLD = COLD_S / 2, COLD_S * 2
         (CacheCounts(60, 0, 60, 0), True, OLD, CacheUse.IDLE),
         (CacheCounts(1000, 0, 1000, 10), True, NEW, CacheUse.HITS),
         (CacheCounts(1000, 990, 10, 10), True, OLD, CacheUse.HITS),
+        # Without prefix caching there are no local lookups.
+        (CacheCounts(0, 0, 1000, 900), True, OLD, CacheUse.HITS),
+        (CacheCounts(0, 0, 1000, 0), True, OLD, CacheUse.NO_HITS),
+        (CacheCounts(0, 0, 1000, 0), True, None, CacheUse.WORKER_NOT_READY),
     ],
 )
 def test_how_the_caches_are_used(

@@ -5,12 +5,19 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING, cast
 
-from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory, list_cache_stats, sum_counts
+from yrnode.explain.status.cache_stats import (
+    CacheCounts,
+    CacheHistory,
+    classify_breaker,
+    list_cache_stats,
+    sum_counts,
+)
+from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.snapshot import Snapshot
 
 if TYPE_CHECKING:
-    from yrnode.interface.cache import CacheJson, HitRatesJson, TokensJson
+    from yrnode.interface.cache import BreakerJson, CacheCallsJson, CacheJson, HitRatesJson, TokensJson
 
 SERIES_STEP_S = 10.0
 
@@ -31,10 +38,20 @@ def build_cache_stats(
                 **format_hit_rates(window, rank.total),
                 "sampled_s": _round(rank.sampled_s, 1),
                 "age_s": _round(rank.age_s, 1),
+                "breaker": _build_breaker(rank.breaker) if rank.breaker else None,
             }
             for rank, window in zip(ranks, windows, strict=True)
         },
         "all": format_hit_rates(sum_counts(windows), sum_counts(rank.total for rank in ranks)),
+    }
+
+
+def _build_breaker(report: BreakerReport) -> BreakerJson:
+    return {
+        "state": classify_breaker(report).value,
+        "openings": report.openings,
+        "calls": {name: cast("CacheCallsJson", asdict(counts)) for name, counts in report.calls.items()},
+        "detail": report.defect or report.last_error,
     }
 
 

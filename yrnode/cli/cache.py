@@ -12,12 +12,21 @@ from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon, read_response
 from yrnode.cli.peer_client import PeerError
 from yrnode.cli.table import format_table, print_result
-from yrnode.explain.status.cache_stats import CACHE_PROBLEMS, MAX_WINDOW_S, MIN_WINDOW_S, CacheCounts, sum_counts
+from yrnode.explain.status.cache_stats import (
+    CACHE_PROBLEMS,
+    MAX_WINDOW_S,
+    MIN_WINDOW_S,
+    BreakerState,
+    CacheCounts,
+    sum_counts,
+)
+from yrnode.model.cache_breaker import OPERATIONS
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
+    from yrnode.interface.cache import BreakerJson, CacheCallsJson
     from yrnode.interface.commands import ClusterCacheJson
 
 TIMEOUT_S = 5.0
@@ -64,7 +73,7 @@ def _add_other_nodes(
 
 
 def format_text(answer: dict[str, Any]) -> list[str]:
-    """A row for each rank, one for all together, and the nodes that did not answer."""
+    """A row for each rank, one for all together, the nodes that did not answer, and the circuit breakers."""
     nodes = answer.get("nodes") or {answer["node"]: answer}
     ranks = [(node, name, rank) for node, one in nodes.items() for name, rank in one.get("ranks", {}).items()]
     rows = [
@@ -74,7 +83,28 @@ def format_text(answer: dict[str, Any]) -> list[str]:
     errors = [f"{node}: {sanitize_text(one['error'])}" for node, one in nodes.items() if "error" in one]
     period = f"win: the last {format_time_span(answer['window_s'])}; total: since the start of each rank"
     explanation = f"{period}; ext: share of the local misses; eff: local and external together"
-    return [*format_table(("node", "rank", *_RATES, "meaning"), rows), "", *errors, explanation]
+    breakers = _format_breakers([(node, name, rank["breaker"]) for node, name, rank in ranks if rank.get("breaker")])
+    return [*format_table(("node", "rank", *_RATES, "meaning"), rows), "", *errors, explanation, *breakers]
+
+
+def _format_breakers(breakers: list[tuple[str, str, BreakerJson]]) -> list[str]:
+    """A table of the ranks that have or should have a circuit breaker, and their last errors."""
+    if not breakers:
+        return []
+    rows = []
+    details = []
+    for node, name, breaker in breakers:
+        failures = (_format_failures(breaker["calls"].get(operation)) for operation in OPERATIONS)
+        rows.append((node, name, breaker["state"], str(breaker["openings"]), *failures))
+        if breaker["detail"]:
+            label = "no breaker" if breaker["state"] == BreakerState.MISSING else "last error"
+            details.append(sanitize_text(f"{name}: {label}: {breaker['detail']}"))
+    header = ("node", "rank", "breaker", "openings", *(f"failed_{operation}s" for operation in OPERATIONS))
+    return ["", *format_table(header, rows), *details]
+
+
+def _format_failures(calls: CacheCallsJson | None) -> str:
+    return f"{calls['failed']} of {calls['succeeded'] + calls['missed'] + calls['failed']}" if calls else "-"
 
 
 def _query_other_nodes(client: DaemonClient, args: argparse.Namespace, path: str) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from yrnode.cli.verify_features import add_logged_errors
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_url, list_node_servers, list_router_groups, list_router_urls
 from yrnode.config.load import read_file_to_run
-from yrnode.explain.incidents.unproven_features import describe_feature
+from yrnode.explain.incidents.failing_features import describe_feature
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from yrnode.explain.incidents.unproven_features import SETTLE_S
+from yrnode.explain.incidents.failing_features import SETTLE_S
 from yrnode.model.check_result import NOT_TESTED
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.feature import READ_PERIOD_S, Feature

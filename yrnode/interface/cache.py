@@ -4,7 +4,7 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
-from yrnode.explain.status.cache_stats import CacheUse
+from yrnode.explain.status.cache_stats import BreakerState, CacheUse
 from yrnode.interface.doc import Doc
 
 
@@ -30,10 +30,25 @@ class HitRatesJson(TypedDict):
     tokens: Annotated[TokensJson, Doc("the counts that the rates are computed from")]
 
 
+class CacheCallsJson(TypedDict):
+    succeeded: Annotated[int, Doc("calls without an error")]
+    failed: Annotated[int, Doc("calls with an error or a timeout")]
+    missed: Annotated[int, Doc("calls that found a block evicted, or no room. A healthy full cache has them too")]
+    skipped: Annotated[int, Doc("calls that the circuit breaker has prevented")]
+
+
+class BreakerJson(TypedDict):
+    state: Annotated[str, Doc("while it is open, the rank serves without the external cache", BreakerState)]
+    openings: Annotated[int, Doc("how often it has opened since the start of the rank")]
+    calls: Annotated[dict[str, CacheCallsJson], Doc("by `lookup`, `load` and `save`, since the start of the rank")]
+    detail: Annotated[str, Doc("why it is missing, otherwise its last error, or empty")]
+
+
 class RankCacheJson(HitRatesJson):
     use: Annotated[str, Doc("how the rank has used its caches", CacheUse)]
     sampled_s: Annotated[float | None, Doc("how much of the window has samples")]
     age_s: Annotated[float | None, Doc("the age of the last sample")]
+    breaker: Annotated[BreakerJson | None, Doc("its circuit breaker; null if none is configured or it is not up")]
 
 
 class CacheJson(TypedDict):

@@ -280,7 +280,7 @@ class VerifiedRankJson(TypedDict):
     external_cache: Annotated[str, Doc("`ok`, `no hit for …` or `not tested, because …`; empty if it does not apply")]
     not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a connector, otherwise empty")]
     long_prompt_withheld: Annotated[str, Doc("why the rank had no room for a long prompt, or empty")]
-    logged_errors: Annotated[dict[str, str], Doc("by feature that has not been seen to work, an error of the log")]
+    logged_errors: Annotated[dict[str, str], Doc("by feature that fails, an error of the log or the breaker")]
 
 
 class VerifiedStackJson(TypedDict):

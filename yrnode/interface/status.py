@@ -94,7 +94,7 @@ class CheckJson(TypedDict):
 
 class UnprovenJson(TypedDict):
     feature: Annotated[str, Doc("what the cluster file enables, such as `external cache`")]
-    error: Annotated[str, Doc("a recent error for it from the log, or empty")]
+    error: Annotated[str, Doc("a recent error for it, or empty")]
     error_age_s: Annotated[float | None, Doc("the time since the last one")]
     is_lasting: Annotated[bool, Doc("the errors began with the start, or have been repeated")]
 
@@ -137,7 +137,7 @@ class ComponentJson(ComponentSummaryJson):
     failures: Annotated[int, Doc("its failure count")]
     checks: Annotated[dict[str, CheckJson], Doc("its checks")]
     not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a part of it, otherwise empty")]
-    unproven: Annotated[list[UnprovenJson], Doc("the features of a rank that have not been seen to work")]
+    unproven: Annotated[list[UnprovenJson], Doc("the features of a rank that have not been seen to work, or fail")]
     group: Annotated[str | None, Doc("its group")]
     standby: Annotated[StandbyJson | None, Doc("the process that is prepared to replace it")]
     should_run: Annotated[bool, Doc("no operator has stopped it")]

@@ -86,7 +86,7 @@ class Reason(OpenEnum):
     DEGRADED = "degraded"  # yrnode has dropped something, or fails to do something again and again
     START_STUCK = "start-stuck"  # a starting process answers, but one of its checks keeps failing
     LOGGED_ERROR = "logged-error"  # an error in a log that may explain such a start
-    FEATURE_FAILS = "feature-fails"  # a feature of a rank has not been seen to work, and its log has errors for it
+    FEATURE_FAILS = "feature-fails"  # a feature of a rank has repeated errors, or has had errors since its start
     SLOW_REPLICA = "slow-replica"  # much slower than its equals under a like load
     IDLE_REPLICA = "idle-replica"  # without requests, while a replica has a queue
     ROUTER_BUSY = "router-busy"  # the sample proxy takes no rank back while it counts unfinished requests
@@ -95,6 +95,7 @@ class Reason(OpenEnum):
     FOREIGN_BACKEND = "foreign-backend"  # the router has a backend that yrnode has not added
     NOTIFY_FAILED = "notify-failed"  # a notification was not accepted, or cannot be sent
     RESTART_WITHHELD = "restart-withheld"  # a restart is due, and `restarts.only_exits` leaves it to an operator
+    NO_BREAKER = "no-breaker"  # a rank uses the external cache without the circuit breaker that it should have
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from enum import Enum
 
 READ_PERIOD_S = 2.0
-"""How often the daemon reads the log of a rank that has an unproven feature."""
+"""How often the daemon reads the log and the circuit breaker of a rank."""
 
 
 class Feature(Enum):
@@ -19,12 +20,14 @@ class Feature(Enum):
 
 @dataclass(frozen=True)
 class FeatureError:
-    """An error for a feature, quoted from the log."""
+    """An error for a feature, quoted from the log or the circuit breaker."""
 
     text: str
     refutes_hits: bool = False
     """A load has failed. vLLM counts a hit before it loads the blocks."""
     is_expected_once: bool = False
+    is_expected_when_full: bool = False
+    """Blocks were evicted after their lookup, or there was no room for new ones."""
 
 
 @dataclass(frozen=True)
@@ -33,13 +36,17 @@ class FeatureEvidence:
 
     feature: Feature
     works: bool = False
+    """It has been seen to work, and has not failed repeatedly since."""
     hits: float = 0.0
-    refuted_hits: float = 0.0
+    judged_hits: float = 0.0
+    """The hits that have already counted as a proof, or that an error has refuted."""
     refuted_at: float = -math.inf
     error: str = ""
     error_count: int = 0
-    """How many readings of the log had errors, from `first_at` to `last_at`."""
+    """How many readings had errors, from `first_at` to `last_at`."""
     first_at: float = 0.0
     last_at: float = 0.0
     is_lasting: bool = False
     """The errors began with the start, or have been repeated."""
+    failed_operations: Mapping[str, int] = field(default_factory=dict)
+    """By operation of the circuit breaker: the readings with failures since its last success."""

@@ -7,6 +7,7 @@ from dataclasses import FrozenInstanceError, dataclass, field, fields
 from enum import Enum
 from functools import cached_property
 
+from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
@@ -98,6 +99,8 @@ class ComponentView:
     start_duration_s: float | None = None
     checks: Mapping[str, CheckHistory] = field(default_factory=dict)
     features: Mapping[Feature, FeatureEvidence] = field(default_factory=dict)
+    breaker: BreakerReport | None = None
+    """Of a rank that has or should have a circuit breaker. If it has none, the report has a defect."""
     last_failure: Failure | None = None
     failure_count: int = 0
     restart_count: int = 0
@@ -124,6 +127,11 @@ class ComponentView:
     def restart_unit(self) -> str:
         """What restarts when it fails: its serving group, or itself."""
         return self.spec.group or self.name
+
+    @property
+    def active_breaker(self) -> BreakerReport | None:
+        """The report of a circuit breaker that protects the rank."""
+        return self.breaker if self.breaker and not self.breaker.defect else None
 
     @property
     def is_clean(self) -> bool:

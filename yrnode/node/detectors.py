@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from yrnode.explain.incidents.breaker_evidence import detect_missing_breakers
+from yrnode.explain.incidents.failing_features import detect_failing_features
 from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
-from yrnode.explain.incidents.unproven_features import detect_failing_features
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ROUTER
 from yrnode.model.snapshot import NodeProblem, Snapshot
@@ -61,6 +62,7 @@ DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "foreign backends": detect_foreign_backends,
     "busy router": detect_busy_router,
     "features": detect_failing_features,
+    "circuit breakers": detect_missing_breakers,
 }
 
 

@@ -8,8 +8,9 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 
 from yrnode.explain.incidents import fault_reports
-from yrnode.explain.incidents.unproven_features import qualify_result
+from yrnode.explain.incidents.failing_features import qualify_result
 from yrnode.model.action import Catch, ComponentAction, PublishPhase, Write, WriteRecords
+from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.check_result import CheckResult
 from yrnode.model.cluster import ClusterState, OperatorRequest
@@ -117,6 +118,11 @@ class NodeState(NodeView):
         view = self.components.get(name)
         if view is not None and view.instance == instance and not features.items() <= view.features.items():
             self._set(replace(view, features={**view.features, **features}))
+
+    def record_breaker(self, name: str, instance: str, report: BreakerReport | None) -> None:
+        view = self.components.get(name)
+        if view is not None and view.instance == instance and view.breaker != report:
+            self._set(replace(view, breaker=report))
 
     def reset_checks(self, name: str) -> None:
         """Failures during the start do not count against the running instance."""

@@ -22,8 +22,16 @@ from yrnode.explain.incidents.low_resources import list_present_uses
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.parts import Condition
 from yrnode.explain.status import readiness
-from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, CacheHistory, CacheUse, list_cache_stats
+from yrnode.explain.status.cache_stats import (
+    DEFAULT_WINDOW_S,
+    BreakerState,
+    CacheHistory,
+    CacheUse,
+    classify_breaker,
+    list_cache_stats,
+)
 from yrnode.explain.status.node_differences import compare_nodes
+from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckHistory, CheckStatus
 from yrnode.model.flag_check import FlagResult
@@ -106,6 +114,10 @@ GAUGES = {
         "Fraction of the queried tokens that were found in the cache: local, external or effective (either of them).",
     ),
     "cache_use": ("component tier use", "1 for the present use of the caches by the rank, 0 for the others."),
+    "cache_breaker_state": (
+        "component state",
+        "1 for the present state of the rank's circuit breaker (closed, open or missing), 0 for the others.",
+    ),
     "notify_active": ("", "1 while this node is the active sender of notifications, otherwise 0."),
     "notify_faults": ("", "Number of receivers and other senders for which this node reports a fault."),
     "failed_tasks": ("", "Number of internal tasks of yrnode that have failed and not recovered yet."),
@@ -122,6 +134,11 @@ COUNTERS = {
         "component tier cache result",
         "Number of tokens that were queried in the cache, and found there.",
     ),
+    "cache_calls": (
+        "component operation result",
+        "Number of the rank's lookups, loads and saves in the external cache: succeeded, failed, missed or skipped.",
+    ),
+    "cache_breaker_openings": ("component", "Number of times that the rank's circuit breaker has opened."),
     "notifications": ("receiver result", "Number of messages that this daemon has sent, or has failed to send."),
     "engine_recoveries": (
         "group",
@@ -280,6 +297,15 @@ class Gauges:
             for cache in ("local", "external"):
                 for result in ("queries", "hits"):
                     self.set("cache_tokens", getattr(stats.total, f"{cache}_{result}"), *rank, cache, result)
+            if stats.breaker is not None:
+                self._set_breaker(stats.rank, stats.breaker)
+
+    def _set_breaker(self, rank: str, report: BreakerReport) -> None:
+        self._set_one_of("cache_breaker_state", BreakerState, classify_breaker(report), rank)
+        self.set("cache_breaker_openings", report.openings, rank)
+        for operation, counts in report.calls.items():
+            for result, count in asdict(counts).items():
+                self.set("cache_calls", count, rank, operation, result)
 
     def set_daemon(self, certificate_expiries: Mapping[Path, float]) -> None:
         daemon = psutil.Process()

@@ -83,6 +83,7 @@ const ZH = {
   // use of the cache
   "no-data": "无数据", "idle": "无请求", "not-configured": "未配置外部缓存", "worker-not-ready": "数据系统 Worker 未就绪",
   "connector-inactive": "未查询外部缓存", "local-only": "仅本地命中", "cold": "冷缓存", "no-hits": "未命中", "hits": "命中",
+  "failing": "外部缓存故障",
   // other nodes, and backends of the router
   "up": "在线", "absent": "离线", "fenced": "已隔离", "in": "已加入", "leaving": "移出中", "out": "未加入",
   // the page

@@ -173,12 +173,18 @@ ADVICE = {
         "日志报错", "read the log on {node}", "如持续如此，请在 {node} 上查看日志。", "A rank cannot start", _LOGS
     ),
     Reason.FEATURE_FAILS: _act(
-        "功能未生效",
+        "功能异常",
         "read the errors on {node}, remove their cause, and test again; yrnode restarts nothing for this",
         "需要处理：请在 {node} 上查看报错，排除原因后重新测试；yrnode 不会因此重启任何组件。",
         "YrnodeCheckFails",
         _LOGS,
         "yrnode verify",
+    ),
+    Reason.NO_BREAKER: _inform(
+        "缺少缓存熔断器",
+        "while it uses the cache, a fault there can stall it or cause wrong responses; nothing restarts for this",
+        "该 rank 使用缓存期间，缓存故障可能导致其停顿或返回错误的响应；yrnode 不会因此重启任何组件。",
+        "A rank has no circuit breaker",
     ),
     Reason.SLOW_REPLICA: _watch(
         "副本过慢",

@@ -1,7 +1,8 @@
 """Hit rates of the prefix caches, in a time window and since the rank's start, and what they mean.
 
 vLLM counts tokens. It looks up only those in the external cache that the local one does not have, so the share that
-both save together is (local hits + external hits) / local queries.
+both save together is (local hits + external hits) / local queries. Without prefix caching there are no local
+queries, and all tokens are looked up in the external cache.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ from __future__ import annotations
 import operator
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
-from yrnode.model.lifecycle import ComponentState
+from yrnode.model.cache_breaker import BreakerReport
+from yrnode.model.feature import Feature
+from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
 
 DEFAULT_WINDOW_S = 60.0
@@ -49,6 +52,11 @@ class CacheCounts:
         return increase if min(_get_values(increase)) >= 0 else None
 
     @property
+    def queries(self) -> float:
+        """The tokens that were looked up in any cache."""
+        return max(self.local_queries, self.local_hits + self.external_queries)
+
+    @property
     def local_hit_rate(self) -> float | None:
         return _compute_share(self.local_hits, self.local_queries)
 
@@ -59,7 +67,7 @@ class CacheCounts:
     @property
     def effective_hit_rate(self) -> float | None:
         """The share of tokens that one of the caches had."""
-        return _compute_share(self.local_hits + self.external_hits, self.local_queries)
+        return _compute_share(self.local_hits + self.external_hits, self.queries)
 
 
 _get_values = operator.attrgetter("local_queries", "local_hits", "external_queries", "external_hits")
@@ -138,9 +146,22 @@ class CacheUse(str, Enum):
     COLD = "cold"  # no hits yet, because the worker has just started
     NO_HITS = "no-hits"  # no hits, although the worker has run for long
     HITS = "hits"
+    FAILING = "failing"  # lookups, loads or saves fail, or the circuit breaker is open
 
 
-CACHE_PROBLEMS = (CacheUse.WORKER_NOT_READY, CacheUse.CONNECTOR_INACTIVE)
+CACHE_PROBLEMS = (CacheUse.WORKER_NOT_READY, CacheUse.CONNECTOR_INACTIVE, CacheUse.FAILING)
+
+
+class BreakerState(str, Enum):
+    CLOSED = "closed"  # the rank uses the external cache
+    OPEN = "open"  # it serves without the cache until a probe succeeds
+    MISSING = "missing"  # it should have a circuit breaker, but has none that works
+
+
+def classify_breaker(report: BreakerReport) -> BreakerState:
+    if report.defect:
+        return BreakerState.MISSING
+    return BreakerState.OPEN if report.is_open else BreakerState.CLOSED
 
 
 def classify_cache_use(window: CacheCounts | None, external: bool, worker_s: float | None) -> CacheUse:
@@ -148,7 +169,7 @@ def classify_cache_use(window: CacheCounts | None, external: bool, worker_s: flo
     ready."""
     if window is None:
         return CacheUse.NO_DATA
-    if window.local_queries <= 0:
+    if window.queries <= 0:
         return CacheUse.IDLE
     if not external:
         return CacheUse.NOT_CONFIGURED
@@ -179,6 +200,8 @@ class CacheStats:
     window: CacheCounts | None = None
     sampled_s: float | None = None
     age_s: float | None = None
+    breaker: BreakerReport | None = None
+    """Only for a component of this node, whose report covers all of its engines."""
 
 
 def list_cache_stats(history: CacheHistory, snapshot: Snapshot, window_s: float) -> list[CacheStats]:
@@ -192,18 +215,33 @@ def list_cache_stats(history: CacheHistory, snapshot: Snapshot, window_s: float)
     for name in history.ranks:
         if name not in ranks and (head := heads.get(name.split("/")[1])):
             ranks[name] = head
+    # A headless rank has a circuit breaker, but no metrics.
+    ranks |= {name: component for name, component in snapshot.components.items() if component.breaker}
     worker_s = _get_worker_uptime(snapshot.components.get("worker"), snapshot.now)
     stats = []
     for name, component in sorted(ranks.items()):
+        found = CacheStats(name, CacheUse.NO_DATA)
         samples = history.ranks.get(name)
-        if samples is None or samples.latest is None:
-            stats.append(CacheStats(name, CacheUse.NO_DATA))
-            continue
-        window, sampled_s = samples.count_window(window_s, snapshot.now) or (None, None)
-        use = classify_cache_use(window, component.spec.uses_external_cache, worker_s)
-        age_s = max(0.0, snapshot.now - samples.latest.at)
-        stats.append(CacheStats(name, use, samples.latest.counts, window, sampled_s, age_s))
+        if samples is not None and samples.latest is not None:
+            window, sampled_s = samples.count_window(window_s, snapshot.now) or (None, None)
+            use = classify_cache_use(window, component.spec.uses_external_cache, worker_s)
+            age_s = max(0.0, snapshot.now - samples.latest.at)
+            found = CacheStats(name, use, samples.latest.counts, window, sampled_s, age_s)
+        if found.use is not CacheUse.WORKER_NOT_READY and _is_cache_failing(component, snapshot.now - window_s):
+            found = replace(found, use=CacheUse.FAILING)
+        is_own = name == component.name and component.state in PAST_STARTUP
+        stats.append(replace(found, breaker=component.breaker) if is_own else found)
     return stats
+
+
+def _is_cache_failing(rank: ComponentView, window_began_at: float) -> bool:
+    """vLLM counts a hit before it loads the blocks, so the hit rates do not show this."""
+    evidence = rank.features.get(Feature.CACHE)
+    if evidence is None or rank.state not in PAST_STARTUP:
+        return False
+    is_open = rank.active_breaker is not None and rank.active_breaker.is_open
+    has_false_hits = evidence.refuted_at >= window_began_at and not evidence.works
+    return is_open or evidence.is_lasting or has_false_hits
 
 
 def _get_worker_uptime(worker: ComponentView | None, now: float) -> float | None:

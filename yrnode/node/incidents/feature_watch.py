@@ -1,4 +1,4 @@
-"""Read the log and the counters of each ready rank, until all its features have been seen to work."""
+"""Read the log, the counters and the circuit breaker of each running rank, to see whether its features work."""
 
 from __future__ import annotations
 
@@ -6,17 +6,21 @@ import math
 import time
 from dataclasses import dataclass, field, replace
 
-from yrnode.explain.incidents import unproven_features as rule
+from yrnode.explain.incidents import failing_features as rule
+from yrnode.explain.incidents.breaker_evidence import add_report
 from yrnode.explain.status.cache_stats import CacheHistory
+from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.check_params import PromptParams
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.feature import Feature, FeatureError, FeatureEvidence
-from yrnode.model.lifecycle import ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.limits import truncate_text
 from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.spec import ComponentSpec
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
+from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, expects_breaker, read_breaker_report
 from yrnode.programs.vllm.spec.cache_use import list_features
 from yrnode.threads import Lane
 
@@ -24,19 +28,34 @@ RECONNECT_S = 30.0
 """A rank may log errors for so long after the fault of a dependency."""
 
 
+@dataclass(frozen=True)
+class _Reading:
+    errors: dict[Feature, FeatureError]
+    breaker: BreakerReport | None
+
+
 @dataclass
 class _WatchedRank:
     output: OutputReader
     features: dict[Feature, FeatureEvidence]
     since: float
+    is_adopted: bool
     dependencies: set[tuple[str, str, int]] = field(default_factory=set)
     excused_until: float = -math.inf
 
-    def list_unproven(self) -> list[FeatureEvidence]:
-        return [evidence for evidence in self.features.values() if not evidence.works]
+    def read_files(self, spec: ComponentSpec) -> _Reading:
+        report = None
+        if expects_breaker(spec):
+            report = read_breaker_report(spec) or BreakerReport(defect=self._explain_missing_breaker(spec))
+        return _Reading(find_feature_errors(self.output.read_new_lines()), report)
 
-    def read_errors(self) -> dict[Feature, FeatureError]:
-        return find_feature_errors(self.output.read_new_lines())
+    def _explain_missing_breaker(self, spec: ComponentSpec) -> str:
+        allowed = spec.env.get("VLLM_PLUGINS")
+        if allowed is not None and PLUGIN not in allowed.split(","):
+            return f"VLLM_PLUGINS excludes it; add {PLUGIN} to that variable"
+        if self.is_adopted:
+            return f"it was started without one, as before yrnode 0.5.0; to add it: yrnode restart {spec.group}"
+        return f"vLLM has not loaded the plug-in {PLUGIN}; for the cause: yrnode logs {spec.name}"
 
     def compare_dependencies(self, rank: ComponentView, snapshot: Snapshot) -> None:
         ready = rule.list_ready_dependencies(rank, snapshot)
@@ -58,32 +77,50 @@ class FeatureWatch:
 
     async def read_ranks(self) -> None:
         ranks = [view for view in self._state.components.values() if view.spec.kind == "rank" and view.instance]
-        self._watched = {rank.instance: self._watched.get(rank.instance) or _begin_watch(rank) for rank in ranks}
+        self._watched = {rank.instance: self._watched.get(rank.instance) or self._begin_watch(rank) for rank in ranks}
         for rank in ranks:
             self._publish_evidence(rank)
-        due = [r for r in ranks if r.state is ComponentState.READY and self._watched[r.instance].list_unproven()]
+        due = [rank for rank in ranks if rank.state in PAST_STARTUP and self._watched[rank.instance].features]
         if not due:
             return
-        errors = await self._lane.run(lambda: [self._watched[rank.instance].read_errors() for rank in due])
+        readings = await self._lane.run(lambda: [self._watched[rank.instance].read_files(rank.spec) for rank in due])
         snapshot = self._state.create_snapshot(time.monotonic())
-        for rank, found in zip(due, errors, strict=True):
-            self._update_evidence(rank, found, snapshot)
+        for rank, reading in zip(due, readings, strict=True):
+            self._update_evidence(rank, reading, snapshot)
 
-    def _update_evidence(self, rank: ComponentView, errors: dict[Feature, FeatureError], snapshot: Snapshot) -> None:
+    def _begin_watch(self, rank: ComponentView) -> _WatchedRank:
+        features = {feature: FeatureEvidence(feature) for feature in list_features(rank.spec.argv)}
+        output = OutputReader(rank.spec.log_file, rank.instance)
+        return _WatchedRank(output, features, time.monotonic(), is_adopted=rank.instance in self._adopted)
+
+    def _update_evidence(self, rank: ComponentView, reading: _Reading, snapshot: Snapshot) -> None:
         now = snapshot.now
         watched = self._watched[rank.instance]
         watched.compare_dependencies(rank, snapshot)
-        is_early = rank.instance not in self._adopted and now - (rank.ready_at or 0.0) < rule.FIRST_TESTS_S
-        for previous in watched.list_unproven():
-            evidence = previous
-            if error := errors.get(evidence.feature):
-                redacted = replace(error, text=truncate_text(self._state.redact(error.text)))
-                evidence = rule.add_error(evidence, redacted, now, is_early=is_early)
-            evidence = rule.forget_errors(evidence, now, is_excused=now < watched.excused_until)
-            watched.features[evidence.feature] = rule.add_hits(
-                evidence, self._count_hits(rank, evidence.feature), now
-            )
+        report = reading.breaker
+        if report is not None:
+            report = replace(report, last_error=self._redact(report.last_error), defect=self._redact(report.defect))
+        for feature, previous in watched.features.items():
+            if feature is Feature.CACHE and report and not report.defect:
+                # The counts of an adopted rank may include faults that are over.
+                baseline = rank.active_breaker or (report if watched.is_adopted else BreakerReport())
+                evidence = add_report(previous, baseline, report, now)
+            else:
+                evidence = self._add_log(rank, previous, reading.errors.get(feature), now)
+            watched.features[feature] = rule.forget_errors(evidence, now, is_excused=now < watched.excused_until)
+        self._state.record_breaker(rank.name, rank.instance, report)
         self._publish_evidence(rank)
+
+    def _add_log(
+        self, rank: ComponentView, evidence: FeatureEvidence, error: FeatureError | None, now: float
+    ) -> FeatureEvidence:
+        if error is not None:
+            is_early = rank.instance not in self._adopted and now - (rank.ready_at or 0.0) < rule.FIRST_TESTS_S
+            evidence = rule.add_error(evidence, replace(error, text=self._redact(error.text)), now, is_early=is_early)
+        return rule.add_hits(evidence, self._count_hits(rank, evidence.feature), now)
+
+    def _redact(self, text: str) -> str:
+        return truncate_text(self._state.redact(text))
 
     def _publish_evidence(self, rank: ComponentView) -> None:
         self._state.record_features(rank.name, rank.instance, dict(self._watched[rank.instance].features))
@@ -99,8 +136,3 @@ class FeatureWatch:
             is_answered = rank.get_result("canary").shown_status is CheckStatus.OK
             return max(hits, is_answered) if feature is Feature.TRANSFER else 0.0
         return hits if feature is Feature.CACHE else 0.0
-
-
-def _begin_watch(rank: ComponentView) -> _WatchedRank:
-    features = {feature: FeatureEvidence(feature) for feature in list_features(rank.spec.argv)}
-    return _WatchedRank(OutputReader(rank.spec.log_file, rank.instance), features, time.monotonic())

@@ -116,7 +116,7 @@ class RankToVerify:
 class RankReport:
     """The result of one rank. `counts`: tokens, counted while it received the long prompts, which a decode
     rank does not get, and neither one that `generates` no text. `external_cache`: the result of its test.
-    `withheld`: why a long prompt was not sent to it. `logged_errors`: by feature that was not seen to work."""
+    `withheld`: why a long prompt was not sent to it. `logged_errors`: by feature that fails."""
 
     name: str
     health: str

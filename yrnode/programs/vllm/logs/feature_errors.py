@@ -32,6 +32,11 @@ _HARMLESS = re.compile(
     # The other keys have worked, and these may have been evicted.
     r"|Failed to \w+ (\d+) keys out of (?!\1\.)\d+\. (?!type=)"
 )
+_FULL_CACHE = re.compile(
+    # The two numbers are Mooncake's codes for no room and for a missing key.
+    r"Failed to put .*(\[Out of memory\]|error_codes=\[-200\])"
+    r"|Failed to get .*(\d\. Check key existence|error_codes=\[-704\])"
+)
 _ASCEND_PREFIX = re.compile(r"^\[vllm-ascend\] (\[\S+\] )?- ")
 _FAILED_LOAD = re.compile(r".{0,40}\b(get|load|receive)\b", re.IGNORECASE)
 _EXCEPTION = re.compile(r"[\w.]+(Error|Exception): ")
@@ -51,6 +56,7 @@ def find_feature_errors(output: str) -> dict[Feature, FeatureError]:
             messages[0],
             refutes_hits=feature is Feature.TRANSFER or any(map(_FAILED_LOAD.match, messages)),
             is_expected_once=_EXPECTED_MARK in output,
+            is_expected_when_full=all(map(_FULL_CACHE.match, messages)),
         )
         for feature, messages in found.items()
     }

@@ -1,6 +1,7 @@
-"""A feature that has not been seen to work, and for which the log has errors, is a problem.
+"""A feature with repeated errors is a problem, until it is seen to work again.
 
-Neither half is enough: many features cannot be tested, and those that work also log errors.
+One error is not enough, because features that work have some too. The errors of the cache come from the rank's
+circuit breaker (`breaker_evidence.py`), and all others from the log.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.model.check_result import CheckResult, CheckStatus, not_tested
 from yrnode.model.feature import Feature, FeatureError, FeatureEvidence
 from yrnode.model.group import Phase
 from yrnode.model.layout import CACHE_GROUP
@@ -21,42 +22,55 @@ FIRST_TESTS_S = 40.0
 SETTLE_S = 15.0
 """The counters of a rank, and the checks of its dependencies, may lag behind its log by this much."""
 REPEATED_ERRORS = 3
+NEXT_SAVE_S = 45.0
+"""Within this time a test has usually saved another prompt. The log does not show a save that succeeds."""
 FORGET_S = 600.0
 """Longer than the longest pause between two tests of the cache."""
 
 
 def add_error(evidence: FeatureEvidence, error: FeatureError, now: float, *, is_early: bool) -> FeatureEvidence:
     """`is_early`: it was logged in the start of the instance, or in its first tests."""
-    first_at = evidence.first_at if evidence.error else now
-    count = evidence.error_count + 1
-    is_repeated = count >= REPEATED_ERRORS and now - first_at >= SETTLE_S
-    is_expected = error.is_expected_once and count == 1
-    return replace(
+    if error.is_expected_when_full and evidence.works:
+        return evidence
+    counted = replace(
         evidence,
         # Each new text of a problem is written to etcd.
         error=evidence.error if evidence.is_lasting else error.text,
-        error_count=count,
-        first_at=first_at,
+        error_count=evidence.error_count + 1,
+        first_at=evidence.first_at if evidence.error else now,
         last_at=now,
-        is_lasting=evidence.is_lasting or is_repeated or (is_early and not is_expected),
         refuted_at=now if error.refutes_hits else evidence.refuted_at,
     )
+    is_expected = evidence.works or (error.is_expected_once and counted.error_count == 1)
+    if _is_repeated(counted) or (is_early and not is_expected):
+        return replace(counted, works=False, is_lasting=True)
+    return counted
+
+
+def _is_repeated(evidence: FeatureEvidence) -> bool:
+    return evidence.error_count >= REPEATED_ERRORS and evidence.last_at - evidence.first_at >= SETTLE_S
 
 
 def add_hits(evidence: FeatureEvidence, hits: float, now: float) -> FeatureEvidence:
-    """`hits`: since the start. They prove the feature if the next reading of the log has no failed load either."""
-    if now - evidence.refuted_at < SETTLE_S:
-        return replace(evidence, hits=hits, refuted_hits=hits)
-    if min(hits, evidence.hits) > evidence.refuted_hits:
-        return FeatureEvidence(evidence.feature, works=True)
-    return replace(evidence, hits=hits)
+    """`hits`: since the start. New ones prove the feature if the next reading of the log has no failed load."""
+    # Old blocks still have hits while every save fails.
+    has_failed_save = evidence.last_at > evidence.refuted_at and now - evidence.last_at < NEXT_SAVE_S
+    if now - evidence.refuted_at < SETTLE_S or (has_failed_save and _is_repeated(evidence)):
+        return replace(evidence, hits=hits, judged_hits=hits)
+    confirmed_hits = min(hits, evidence.hits)
+    if confirmed_hits <= evidence.judged_hits:
+        return replace(evidence, hits=hits)
+    proven = replace(evidence, works=True, is_lasting=False, hits=hits, judged_hits=confirmed_hits)
+    return proven if has_failed_save else clear_errors(proven)
 
 
 def forget_errors(evidence: FeatureEvidence, now: float, *, is_excused: bool) -> FeatureEvidence:
     """Drop errors that have ended long ago, or that the fault of a dependency explains."""
-    if is_excused or now - evidence.last_at >= FORGET_S:
-        return replace(evidence, error="", error_count=0, is_lasting=False)
-    return evidence
+    return clear_errors(evidence) if is_excused or now - evidence.last_at >= FORGET_S else evidence
+
+
+def clear_errors(evidence: FeatureEvidence) -> FeatureEvidence:
+    return replace(evidence, error="", error_count=0, is_lasting=False, failed_operations={})
 
 
 def list_ready_dependencies(rank: ComponentView, snapshot: Snapshot) -> set[tuple[str, str, int]]:
@@ -79,15 +93,23 @@ def has_cache_fault(snapshot: Snapshot) -> bool:
 
 
 def qualify_result(rank: ComponentView, check: str, result: CheckResult) -> CheckResult:
-    """The check of the cache sees only the counter of hits, which also rises if their load fails."""
+    """The check of the cache sees only its own prompts, and a counter of hits that also rises if their load fails."""
     evidence = rank.features.get(Feature.CACHE)
-    if check == "cache" and evidence and evidence.error and result.shown_status is CheckStatus.OK:
-        return replace(result, detail=f"{result.detail}; but its log has errors for the cache", is_tested=False)
+    if check != "cache" or evidence is None or result.status is not CheckStatus.OK:
+        return result
+    breaker = rank.active_breaker
+    if breaker and breaker.is_open:
+        return not_tested("its circuit breaker is open")
+    if evidence.error and not evidence.works:
+        return replace(result, detail=f"{result.detail}; but it has errors for the cache", is_tested=False)
+    if breaker and evidence.works and not result.is_tested:
+        loads = breaker.calls["load"].succeeded
+        return replace(result, detail=f"successful loads from the external cache: {loads}", is_tested=True)
     return result
 
 
 def describe_feature(name: str) -> str:
-    return f"its {name} has not been seen to work, and its log has errors for it"
+    return f"its {name} fails"
 
 
 def detect_failing_features(snapshot: Snapshot) -> dict[str, Cause]:
