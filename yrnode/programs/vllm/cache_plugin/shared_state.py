@@ -21,7 +21,7 @@ Operation = Literal["lookup", "load", "save"]
 Result = Literal["succeeded", "failed", "missed", "skipped"]
 
 
-class Counts(ctypes.Structure):
+class SlotCounts(ctypes.Structure):
     _fields_ = (
         ("succeeded", ctypes.c_uint64),
         ("failed", ctypes.c_uint64),
@@ -32,9 +32,9 @@ class Counts(ctypes.Structure):
 
 class Slot(ctypes.Structure):
     _fields_ = (
-        ("lookup", Counts),
-        ("load", Counts),
-        ("save", Counts),
+        ("lookup", SlotCounts),
+        ("load", SlotCounts),
+        ("save", SlotCounts),
         ("is_open", ctypes.c_uint64),
         ("openings", ctypes.c_uint64),
         ("suspect_step", ctypes.c_uint64),  # The latest step whose load has failed, or may have.

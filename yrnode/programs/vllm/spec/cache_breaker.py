@@ -15,7 +15,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm import cache_plugin
 from yrnode.programs.vllm.cache_plugin.settings import SETTINGS_FILE, Settings
-from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, Counts, parse_slots
+from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SlotCounts, parse_slots
 from yrnode.programs.vllm.spec.rank_packages import build_package_files, read_rank_file, write_package_files
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
@@ -75,6 +75,6 @@ def read_state_files(directory: Path) -> BreakerReport | None:
     )
 
 
-def _sum_counts(counts: Sequence[Counts]) -> CallCounts:
+def _sum_counts(counts: Sequence[SlotCounts]) -> CallCounts:
     results = (field.name for field in fields(CallCounts))
     return CallCounts(**{result: sum(getattr(each, result) for each in counts) for result in results})

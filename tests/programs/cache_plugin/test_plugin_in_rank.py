@@ -1,0 +1,119 @@
+"""Which ranks get the plug-in, and what its copy does in a process with a small stand-in for vllm-ascend."""
+
+import json
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+
+from tests.programs.conftest import by_name
+from tests.support.cluster_file import STORE, ClusterFile
+from tests.support.waiting import scale
+from yrnode.model.errors import UsageError
+from yrnode.programs.rollout_targets import select_revision_settings
+from yrnode.programs.vllm.cache_plugin.bridge import SDK_MODULE
+from yrnode.programs.vllm.cache_plugin.plugin import BACKEND_MODULE, CONNECTOR_MODULE
+from yrnode.programs.vllm.spec.cache_breaker import expects_breaker, prepare_cache_plugin, read_breaker_report
+from yrnode.programs.vllm.spec.rank_packages import write_package_files
+
+FILE = ClusterFile(
+    cluster="c",
+    nodes={"n0": {"address": "10.0.0.1"}, "n1": {"address": "10.0.0.2"}},
+    groups={
+        "cached": {"ranks": {"n0": 1}, "model": "m", "kv_connector": STORE},
+        "plain": {"ranks": {"n1": 1}, "model": "m"},
+    },
+)
+MODULES = {
+    SDK_MODULE: """
+class HeteroClient:
+    def __init__(self, req_timeout_ms=0):
+        self.timeout_ms = req_timeout_ms
+    def exist(self, keys):
+        return [True] * len(keys)
+""",
+    BACKEND_MODULE: f"""
+class YuanrongBackend:
+    def __init__(self):
+        from {SDK_MODULE} import HeteroClient
+        self.client = HeteroClient()
+    def get(self) RESULT: pass
+""",
+    CONNECTOR_MODULE: f"""
+class AscendStoreConnector:
+    def __init__(self, vllm_config, role, kv_cache_config):
+        from {BACKEND_MODULE} import YuanrongBackend
+        self.client = YuanrongBackend(lazy_init=False).client
+    def bind_connector_metadata(self, metadata): pass
+""",
+}
+RANK = f"""
+import importlib.metadata, json, sys
+from types import SimpleNamespace as Of
+for entry in importlib.metadata.entry_points(group="vllm.general_plugins"):
+    entry.load()()
+from {CONNECTOR_MODULE} import AscendStoreConnector
+extra, groups = json.loads(sys.argv[1])
+parallel = Of(nnodes_within_dp=1, distributed_executor_backend="mp", data_parallel_index=0, rank=0, world_size=1)
+config = Of(parallel_config=parallel, kv_transfer_config=Of(kv_connector_extra_config=extra))
+client = AscendStoreConnector(config, Of(name="WORKER"), Of(kv_cache_groups=range(groups))).client
+assert client.batch_is_exist(["key"]) == [1]
+print(client.timeout_ms)
+"""
+
+
+@pytest.fixture
+def run_rank(host_of, tmp_path):
+    def run(breaker=None, extra=None, groups=1, result="-> list[int] | None", directory=tmp_path):
+        """Return the client's timeout, and the breaker's report."""
+        spec = by_name(host_of(str(FILE.changed({"datasystem.breaker": breaker or {}})), "n0"))["rank/cached/0"]
+        settings = {**spec.cache_plugin, "directory": str(directory)}
+        spec = replace(spec, working_dir=tmp_path, env={"PYTHONPATH": str(tmp_path)}, cache_plugin=settings)
+        files = {name.replace(".", "/") + ".py": text.replace("RESULT", result) for name, text in MODULES.items()}
+        write_package_files(tmp_path, files)
+        words = [sys.executable, "-S", "-c", RANK, json.dumps([{"backend": "yuanrong", **(extra or {})}, groups])]
+        output = subprocess.check_output(words, env=prepare_cache_plugin(spec), cwd="/", timeout=scale(60))
+        return int(output), read_breaker_report(spec)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("situation", "timeout_ms"),
+    [
+        ({}, 5000),
+        ({"breaker": {"copy_timeout": "8s"}}, 8000),
+        ({"groups": 2}, 0),
+        ({"extra": {"use_layerwise": True}}, 0),
+        ({"result": ""}, 0),
+    ],
+)
+def test_copies_get_a_timeout_only_where_vllm_reports_failed_loads(run_rank, situation, timeout_ms):
+    found_ms, report = run_rank(**situation)
+    assert (found_ms, report.calls["lookup"].succeeded, report.defect) == (timeout_ms, 1, "")
+
+
+def test_without_the_breaker_the_store_is_still_bridged(run_rank, tmp_path):
+    assert run_rank(breaker={"enabled": False}) == (0, None)
+    assert run_rank(directory=tmp_path / "missing") == (0, None)
+
+
+def test_only_a_rank_with_the_store_gets_it_and_its_rendering_does_not_change(host_of):
+    cached = by_name(host_of(str(FILE), "n0"))["rank/cached/0"]
+    assert expects_breaker(cached)
+    assert "PYTHONPATH" not in cached.env
+    assert prepare_cache_plugin(by_name(host_of(str(FILE), "n1"))["rank/plain/0"]) == {}
+
+
+@pytest.mark.parametrize(("breaker", "changed"), [({"lookup_timeout": "1s"}, []), ({"enabled": False}, ["cached"])])
+def test_its_settings_roll_out_with_the_groups_that_use_the_cache(host_of, breaker, changed):
+    clusters = (host_of(str(file), "n0").cluster for file in (FILE, FILE.changed({"datasystem.breaker": breaker})))
+    before, after = (select_revision_settings(each, ("n0", "n1"), 0).compute_digests() for each in clusters)
+    assert [target for target in before if before[target] != after[target]] == changed
+
+
+@pytest.mark.parametrize(("key", "value"), [("lookup_timeout", "1ms"), ("copy_timeout", "2h"), ("batch_size", "1KB")])
+def test_unusable_limits_are_rejected(host_of, key, value):
+    with pytest.raises(UsageError, match=f"datasystem.breaker.{key}"):
+        host_of(str(FILE.changed({f"datasystem.breaker.{key}": value})), "n0")
