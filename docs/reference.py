@@ -22,7 +22,7 @@ from yrnode.compat.deprecated import names as deprecated
 from yrnode.config.load import parse_cluster_file
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.status import restart_timing
-from yrnode.explain.status.cache_stats import CacheUse
+from yrnode.explain.status.cache_stats import BreakerState, CacheUse
 from yrnode.extras.importer.proof import intended, rank_changes
 from yrnode.extras.importer.proof.compared_process import COMMAND, VLLM
 from yrnode.model import blockers
@@ -175,7 +175,7 @@ def format_labels() -> str:
         (
             "state",
             f"of a component: {_list_values(ComponentState)}; of a group: {_list_values(GroupState)}; "
-            f"of the headline: {_list_values(ServingState)}",
+            f"of the headline: {_list_values(ServingState)}; of a circuit breaker: {_list_values(BreakerState)}",
         ),
         ("incident`, `culprit", "as in `yrnode incidents`"),
         ("reason", "the [reason](events.md#reasons) of an event"),

@@ -45,6 +45,13 @@ def down(component: str, nodes: str) -> Failures:
         (SAFE, Failures(), {}),
         (Roles(("a",), ("a",), RouterLayout(("a",), ("blue",)), {"blue": ("a",)}), Failures(), {}),
         (replace(SAFE, etcd=("b",)), Failures(), {"only-etcd": "b"}),
+        (
+            replace(SAFE, etcd=("b",), groups_without_breaker=REPLICAS),
+            Failures(),
+            {"only-etcd": "b", "no-breaker": "b"},
+        ),
+        (replace(SAFE, etcd=("b",), groups_without_breaker=("blue",)), Failures(), {"only-etcd": "b"}),
+        (replace(SAFE, groups_without_breaker=REPLICAS), Failures(), {}),
         (replace(SAFE, etcd=()), Failures(), {}),
         (SAFE, down("etcd", "a"), {"last-quorum": "bc"}),
         (SAFE, down("etcd", "ab"), {}),

@@ -11,6 +11,7 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.explain.status.restart_timing import RestartStep
+from yrnode.model.cache_breaker import BreakerReport, CallCounts
 from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import Tier
 from yrnode.model.notification import NotifyStatus
@@ -25,7 +26,7 @@ from yrnode.telemetry.metrics import Metrics
 
 def list_snapshots():
     loading = snapshot(
-        rank(R0),
+        replace(rank(R0), breaker=BreakerReport({"load": CallCounts()})),
         view(KEEPALIVED, Tier.SERVICE),
         node_checks={"log_dir": BAD},
         standbys={R0: StandbyStatus(next(iter(StandbyState)), 7, 1024)},

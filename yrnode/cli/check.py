@@ -31,6 +31,7 @@ from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
 from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
 from yrnode.programs.etcd import host_checks
 from yrnode.programs.vllm.preflight import rank_devices
+from yrnode.programs.vllm.spec.block_format import compute_block_format, stores_in_workers
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import FileCheckJson, FindingJson, HostCheckJson
@@ -121,7 +122,12 @@ def _share_one_output() -> bool:
 
 def _check_single_points(cluster: Cluster) -> list[Finding]:
     name = "single point of failure"
-    found = [Finding.warning(name, p.text, advice=p.cure) for p in find_single_points(build_roles(cluster))]
+    roles = build_roles(cluster)
+    if not cluster.datasystem.breaker.enabled:
+        formats = {key: compute_block_format(cluster, group) for key, group in cluster.groups.items()}
+        users = tuple(key for key, blocks in formats.items() if stores_in_workers(cluster, blocks))
+        roles = replace(roles, groups_without_breaker=users)
+    found = [Finding.warning(name, p.text, advice=p.cure) for p in find_single_points(roles)]
     return found if found or cluster.has_one_node else [Finding.ok(name, "none")]
 
 

@@ -136,6 +136,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         notes.append("does not wait for unfinished requests")
     if impact.get("postponed"):
         notes.append("etcd is unavailable: until it is back, no group starts and other nodes do not get this request")
+    notes += impact.get("cache_notes", ())
     notes += impact.get("revision_notes", ())
     notes += impact.get("obstacles", ())
     return [*lines, *(f"  {note}" for note in notes)]
@@ -144,7 +145,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
 def format_components(impact: dict[str, Any]) -> str:
     """The affected components of this node, the groups that restart with them, and the unaffected components."""
     coupled = impact.get("coupled_groups")
-    untouched = impact["untouched"]
+    untouched = [name for name in impact["untouched"] if name not in impact.get("cache_users", ())]
     return (
         ", ".join(impact["components"])
         + (f"; also restarts {', '.join(coupled)}" if coupled else "")

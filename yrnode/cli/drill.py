@@ -109,7 +109,8 @@ def format_drill_impact(impact: dict[str, Any]) -> list[str]:
     if drill == "daemon-kill":
         return [title, "  restarts no component; failures are not repaired until yrnode runs again", *extent]
     start_time = control.format_start_time(impact.get("typical_s"))
-    return [title, f"  restarts {control.format_components(impact)}", *extent, start_time]
+    notes = [f"  {note}" for note in impact.get("cache_notes", ())]
+    return [title, f"  restarts {control.format_components(impact)}", *extent, start_time, *notes]
 
 
 def _measure_repair(

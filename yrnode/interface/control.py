@@ -12,6 +12,8 @@ class ImpactJson(TypedDict):
     target: Annotated[str, Doc("its target")]
     components: Annotated[list[str], Doc("the components of this node that start or stop, in order")]
     untouched: Annotated[list[str], Doc("its other components")]
+    cache_users: Annotated[list[str], Doc("those of `untouched` that use a cache worker which stops")]
+    cache_notes: Annotated[list[str], Doc("what the groups of all nodes notice while that worker is down")]
     coupled_groups: Annotated[list[str], Doc("groups that restart with the affected ones")]
     applies_without_components: Annotated[bool, Doc("it has an effect also without a component of this node")]
     groups: Annotated[list[str], Doc("groups that are affected as a whole")]

@@ -50,3 +50,5 @@ class FeatureEvidence:
     """The errors began with the start, or have been repeated."""
     failed_operations: Mapping[str, int] = field(default_factory=dict)
     """By operation of the circuit breaker: the readings with failures since its last success."""
+    stalled_at: float = -math.inf
+    """When a canary or the requests of clients last went unanswered, whatever the cause."""

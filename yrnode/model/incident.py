@@ -109,6 +109,8 @@ class NodeHealth:
     """Only one node publishes them."""
     deadly_requests: tuple[DeadlyRequest, ...] = ()
     shutting_down: bool = False
+    groups_without_breaker: tuple[Name, ...] = ()
+    """Those whose ranks on this node use the workers without a circuit breaker."""
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,8 @@ class Roles:
     router: RouterLayout
     groups: Mapping[str, tuple[str, ...]]
     services: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    groups_without_breaker: tuple[str, ...] = ()
+    """They use the cache workers without a circuit breaker."""
 
 
 @dataclass(frozen=True)

@@ -345,7 +345,7 @@ class NodeView:
     # ClusterSync
     cluster: ClusterState = field(default_factory=ClusterState)
     last_ready_at: Mapping[str, float] = field(default_factory=dict)
-    """By serving group: when one of its nodes last reported that it has become ready."""
+    """By group: when one of its nodes last reported that it has become ready."""
     cluster_synced: bool = False
     """The cluster state is complete and up to date, and this node's lease is valid."""
     synced_at: float = 0.0

@@ -201,6 +201,11 @@ class ComponentSpec:
         return self.tier is Tier.ENGINE and other.tier is Tier.SERVICE and other.group == self.group
 
     @property
+    def expects_breaker(self) -> bool:
+        """Whether it is a rank that gets a circuit breaker for the external cache at its start."""
+        return bool(self.cache_plugin.get("enabled"))
+
+    @property
     def needs_etcd(self) -> bool:
         return self.tier is not Tier.ETCD and Tier.ETCD not in self.starts_without
 

@@ -18,7 +18,7 @@ from yrnode.policy.components import etcd_member, services
 from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
 from yrnode.policy.components.routers import list_parts
 from yrnode.policy.components.start_blockers import find_revision_blocker
-from yrnode.policy.ranks import stuck_starts, wrong_answers
+from yrnode.policy.ranks import cache_users, stuck_starts, wrong_answers
 from yrnode.policy.ranks.engine_recovery import find_engine_fault
 from yrnode.policy.ranks.excuses import is_explained_by_recovery
 from yrnode.policy.revisions.report import build_revision_report
@@ -54,6 +54,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         deadly_requests=snapshot.deadly_requests,
         holds_router_address=snapshot.holds_router_address,
         shutting_down=snapshot.shutting_down,
+        groups_without_breaker=cache_users.list_own_groups_without_breaker(snapshot),
         unreachable_replicas=tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed),
     )
 

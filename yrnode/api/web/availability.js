@@ -20,6 +20,7 @@ const SINGLE_POINTS_ZH = {
   "last-replica": "{nodes} 故障将导致服务中断：目前只有 {name} 在提供服务；请等待或恢复 {down}。",
   "only-service": "{nodes} 故障后将无法自愈：组依赖的 {name} 只在此运行；请为该服务再配置一个节点。",
   "last-service": "{nodes} 故障后将无法自愈：{down} 上的 {name} 已不可用；请将其恢复，或更换该节点。",
+  "no-breaker": "{nodes} 故障将导致服务中断：没有 etcd 时，{name} 会因丢失的 worker 而停顿；请为 rank 启用熔断器，或保持三个 etcd 成员运行。",
 };
 
 function describeSinglePoint({kind, text, cure, values}) {

@@ -11,6 +11,7 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.roles import Failures, Roles
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.ranks.cache_users import list_groups_without_breaker
 from yrnode.policy.revisions.report import collect_revision_reports
 
 
@@ -35,6 +36,7 @@ def collect_roles(snapshot: Snapshot) -> Roles:
         router=snapshot.router_layout,
         groups=groups,
         services={name: nodes[name] for name in (current.needed_by if current else ()) if name in nodes},
+        groups_without_breaker=tuple(list_groups_without_breaker(snapshot)),
     )
 
 

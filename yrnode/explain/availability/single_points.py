@@ -25,6 +25,7 @@ class Risk(str, Enum):
     LAST_REPLICA = "last-replica"
     ONLY_SERVICE = "only-service"
     LAST_SERVICE = "last-service"
+    NO_BREAKER = "no-breaker"
 
 
 class RiskEffect(str, Enum):
@@ -74,6 +75,11 @@ RISK_TEXTS = {
     ),
     Risk.LAST_SERVICE: RiskText(
         RiskEffect.NO_HEALING, "{name} is down on {down}", "bring it back, or replace the node"
+    ),
+    Risk.NO_BREAKER: RiskText(
+        RiskEffect.OUTAGE,
+        "without etcd, {name} would stall on the lost cache worker",
+        "give the ranks a circuit breaker, or keep three members of etcd running",
     ),
 }
 EFFECT_TEXTS = {
@@ -125,7 +131,17 @@ def find_single_points(roles: Roles, failures: Failures = NO_FAILURES) -> list[S
     if len(roles.nodes) == 1:
         return []
     found = (*_find_routers(roles, failures), *_find_groups(roles, failures), *_find_healing(roles, failures))
-    return [point for point in found if point.nodes]
+    return [point for point in (*found, *_find_cache_stalls(roles, found)) if point.nodes]
+
+
+def _find_cache_stalls(roles: Roles, found: Sequence[SinglePoint]) -> Iterator[SinglePoint]:
+    """A dead worker is dropped only through etcd. Nodes whose loss is an outage anyway are not named again."""
+    outages = {node for point in found if point.effect is RiskEffect.OUTAGE for node in point.nodes}
+    members = (node for point in found if point.risk in (Risk.ONLY_ETCD, Risk.LAST_QUORUM) for node in point.nodes)
+    for node in members:
+        stalled = tuple(name for name in roles.groups_without_breaker if node not in roles.groups[name])
+        if stalled and node not in outages:
+            yield SinglePoint(Risk.NO_BREAKER, (node,), stalled)
 
 
 def _split_nodes(component: str, nodes: Sequence[str], failures: Failures) -> tuple[tuple[str, ...], tuple[str, ...]]:

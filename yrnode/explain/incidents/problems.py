@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from yrnode.explain.incidents.cache_stalls import find_stalled_groups
 from yrnode.explain.status.postponed_work import describe_postponed_work
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
@@ -36,6 +37,7 @@ def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[
         *_find_removed_nodes(snapshot),
         *(problem for problem in published if problem.blocks or problem.interrupts),
         *_find_etcd_problems(snapshot),
+        *find_stalled_groups(snapshot),
         *_find_requests(snapshot),
         *_find_lost_ranks(snapshot),
         *_find_ignored_keys(snapshot),

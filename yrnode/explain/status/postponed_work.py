@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from yrnode.model.group import GroupKind, GroupOperation, GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.text import shorten_names
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol
 from yrnode.policy.components import component
 from yrnode.policy.group import decision
+from yrnode.policy.ranks import cache_users
 
 
 @dataclass(frozen=True)
@@ -47,13 +49,25 @@ def _find_reason(snapshot: Snapshot) -> tuple[str, float | None] | None:
 
 
 def _describe_effects(snapshot: Snapshot) -> Iterator[str]:
-    yield "running components are not affected; restarts are postponed"
+    yield f"{_describe_running_components(snapshot)}; restarts are postponed"
     yield from filter(None, (_describe_group(group, snapshot) for group in snapshot.groups.values()))
     yield from filter(None, (_describe_worker(worker, snapshot) for worker in snapshot.components.values()))
     if targets := operator_requests.find_unpublished(snapshot):
         yield f"requests not written to etcd yet: {', '.join(targets)}"
     if not snapshot.cluster_synced:
         yield "requests made on other nodes do not reach this node"
+
+
+def _describe_running_components(snapshot: Snapshot) -> str:
+    lost = ", ".join(cache_users.list_workers_lost_with_etcd(snapshot))
+    if lost and cache_users.list_cache_users(snapshot):
+        stalled = cache_users.list_groups_without_breaker(snapshot)
+        effect = "ranks without a circuit breaker may stall" if stalled else "ranks serve without the external cache"
+        return f"the cache worker on {lost} is lost too, so {effect}"
+    bypassing = [c.name for c in snapshot.components.values() if c.active_breaker and c.active_breaker.is_open]
+    if bypassing:
+        return f"running components continue, {shorten_names(bypassing)} without the external cache"
+    return "running components are not affected"
 
 
 def _describe_group(group: GroupView, snapshot: Snapshot) -> str:

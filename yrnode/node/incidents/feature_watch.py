@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from yrnode.explain.incidents import failing_features as rule
 from yrnode.explain.incidents.breaker_evidence import add_report
+from yrnode.explain.incidents.cache_stalls import add_stall
 from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.check_params import PromptParams
@@ -20,7 +21,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
-from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, expects_breaker, read_breaker_report
+from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, read_breaker_report
 from yrnode.programs.vllm.spec.cache_use import list_features
 from yrnode.threads import Lane
 
@@ -45,7 +46,7 @@ class _WatchedRank:
 
     def read_files(self, spec: ComponentSpec) -> _Reading:
         report = None
-        if expects_breaker(spec):
+        if spec.expects_breaker:
             report = read_breaker_report(spec) or BreakerReport(defect=self._explain_missing_breaker(spec))
         return _Reading(find_feature_errors(self.output.read_new_lines()), report)
 
@@ -107,6 +108,7 @@ class FeatureWatch:
                 evidence = add_report(previous, baseline, report, now)
             else:
                 evidence = self._add_log(rank, previous, reading.errors.get(feature), now)
+                evidence = add_stall(evidence, rank, now)
             watched.features[feature] = rule.forget_errors(evidence, now, is_excused=now < watched.excused_until)
         self._state.record_breaker(rank.name, rank.instance, report)
         self._publish_evidence(rank)

@@ -17,11 +17,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from yrnode.explain.status import worker_impact
 from yrnode.explain.status.operation_progress import estimate_start_time
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorCommand, OperatorRequest, RestartRequest, is_later
 from yrnode.model.identity import Requester
-from yrnode.model.layout import ROUTER
+from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
@@ -37,7 +38,16 @@ from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
 from yrnode.policy.operator import impact as impacts
 from yrnode.policy.operator.obstacles import list_obstacles
-from yrnode.policy.operator.verbs import RESTART, RESUME, START, ResolvedRequest, list_paused_targets, resolve_request
+from yrnode.policy.operator.verbs import (
+    DRILL,
+    RESTART,
+    RESUME,
+    START,
+    STOP,
+    ResolvedRequest,
+    list_paused_targets,
+    resolve_request,
+)
 from yrnode.policy.revisions.start_request import list_revision_notes
 
 if TYPE_CHECKING:
@@ -66,6 +76,8 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
     others = [c for c in components if c.name not in impact.components]
     unhealthy = [c for c in components if should_run(c, snapshot) and c.state in _HEALED_STATES]
     other_routers = routers.list_other_serving_routers(snapshot.node_name, snapshot)
+    workers = _list_stopping_workers(request, impact)
+    cache_users = worker_impact.list_affected_groups(groups, snapshot) if workers else []
     typical_s = None
     if verb.starts:
         with background.continue_after_error("estimate of a start"):
@@ -75,6 +87,8 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
         "target": request.target,
         "components": list(impact.components),
         "untouched": [c.name for c in others if c.spec.group not in impact.coupled_groups],
+        "cache_users": [c.name for c in others if c.spec.group in cache_users],
+        "cache_notes": worker_impact.describe_worker_stop(cache_users, workers, snapshot),
         "coupled_groups": list(impact.coupled_groups),
         "applies_without_components": impacts.applies_without_components(request),
         "groups": groups,
@@ -89,6 +103,18 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
         "postponed": not (snapshot.etcd_available and snapshot.cluster_synced) and bool(groups),
         "accepted": accepted,
     }
+
+
+def _list_stopping_workers(request: ResolvedRequest, impact: impacts.Impact) -> tuple[str, ...]:
+    """The nodes whose cache workers the request interrupts."""
+    snapshot = request.snapshot
+    cache = snapshot.group_layouts.get(CACHE_GROUP)
+    if cache is None or request.verb not in (STOP, RESTART, DRILL):
+        return ()
+    if CACHE_GROUP in impact.groups:
+        return cache.nodes
+    has_worker = any(snapshot.components[name].spec.cache_group for name in impact.components)
+    return (snapshot.node_name,) if has_worker else ()
 
 
 def apply_request(

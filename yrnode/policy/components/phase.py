@@ -90,7 +90,8 @@ def get_ready_since(group: GroupView, cluster: ClusterState, now: float) -> floa
 def list_groups_with_new_ready_node(old: ClusterState, new: ClusterState) -> Iterator[str]:
     for name, reports in new.reports_by_group.items() if new.reports_by_group is not old.reports_by_group else ():
         before = old.phase_reports(name)
-        is_changed = name != CACHE_GROUP and reports is not before
+        # No worker has returned when a new daemon reads their reports for the first time.
+        is_changed = reports is not before and (name != CACHE_GROUP or bool(before))
         if is_changed and _count_ready(reports) > _count_ready(before):
             yield name
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckName, CheckStatus, Measurements
+from yrnode.model.feature import Feature
 from yrnode.model.known_errors import is_victim
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import DAY_S
@@ -32,6 +33,8 @@ START_ERRORS_S = 60.0
 """The same during a start, when other groups may not be ready for it."""
 UNTESTED_FROZEN_S = 30.0
 """Without test requests: an engine that is frozen or has raised hangs if nothing has moved for this long."""
+FAILED_LOAD_S = 30.0
+"""For so long a failed load from the external cache explains the errors of clients."""
 START_FAULT_S = 10.0
 """During a start: how long a process may be stopped, or the server may outlive it. Its own exit explains more."""
 
@@ -203,11 +206,15 @@ def _find_failed_health(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
     return Symptom(cause.message, cause, snapshot.now - rank.checks["health"].failing_since, 0.0, ("health",))
 
 
-def _find_failing_clients(rank: ComponentView, _: Snapshot) -> Symptom | None:
+def _find_failing_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
     """Only tests succeed. That is a fault of the rank if clients were served until then."""
     progress = _get_progress(rank)
     # Without a result of the canary, the errors may be those of a full queue.
     if "failing_s" not in progress or not (rank.get_result("canary").status is CheckStatus.OK or _is_untested(rank)):
+        return None
+    cache = rank.features.get(Feature.CACHE)
+    if rank.active_breaker and cache and snapshot.now - cache.refuted_at < FAILED_LOAD_S:
+        # The rank would answer their retries, because each failed load opens its circuit breaker.
         return None
     message = "answers clients only with errors"
     cause = Cause(Reason.CHECK_FAILED, message, rank.get_result("progress").detail, rank.name, still_answers=True)
@@ -236,6 +243,9 @@ def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Caus
     progress = _get_progress(rank)
     backlog_s = progress.get("backlog_s", 0.0)
     if rank.get_result("cache").measurements.get("lost", 0.0) < LOST_RETRIEVALS or not backlog_s:
+        return None
+    if rank.active_breaker and rank.active_breaker.is_open:
+        # No test can have the hit that would reset the count, and new requests do not wait for the cache.
         return None
     excuse = excuses.find_excuse(rank, snapshot)
     if backlog_s < max(progress["stall_limit_s"], excuse.limit_s if excuse else 0.0):

@@ -11,9 +11,11 @@ from yrnode.model.cause import Reason
 from yrnode.model.check_params import ProgressParams
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.incident import NodeTime
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.ranks.cache_users import lacks_breaker, list_workers_lost_with_etcd
 from yrnode.policy.ranks.engine_recovery import find_engine_fault
 from yrnode.policy.ranks.stall_limit import FULL_CACHE, MAX_FACTOR
 
@@ -40,6 +42,9 @@ def find_excuse(rank: ComponentView, snapshot: Snapshot) -> Excuse | None:
     abort_s = params["abort_timeout_s"]
     if _is_worker_down(rank, snapshot):
         found.append(Excuse("the worker is down or has just returned", MAX_FACTOR * params["stall_timeout_s"]))
+    elif lacks_breaker(rank, snapshot) and _is_other_worker_down(rank, snapshot):
+        reason = "the worker of another node is down or has just returned"
+        found.append(Excuse(reason, MAX_FACTOR * params["stall_timeout_s"]))
     # A canary that fails after the return of prefill, or through another prefill group, shows a fault of its own.
     settled_s = 0.0 if rank.fails_now("canary") else SETTLED_S
     down = [source for source in params["kv_sources"] if _was_down(source, settled_s, snapshot)]
@@ -58,10 +63,20 @@ def _is_worker_down(rank: ComponentView, snapshot: Snapshot) -> bool:
     for worker in (other for other in snapshot.list_lower_components(rank.tier) if other.tier is Tier.CACHE):
         if worker.state is not ComponentState.READY or worker.fails_now("kv") or worker.fails_now("liveness"):
             return True
-        returned_at = worker.ready_at or 0.0
-        if rank.ready_at is not None and returned_at > rank.ready_at and snapshot.now - returned_at < SETTLED_S:
+        if _has_just_returned(worker.ready_at or 0.0, rank, snapshot):
             return True
     return False
+
+
+def _is_other_worker_down(rank: ComponentView, snapshot: Snapshot) -> bool:
+    workers = (other for other in snapshot.components.values() if other.tier is Tier.CACHE)
+    if any(worker.fails_now("peers") for worker in workers) or list_workers_lost_with_etcd(snapshot):
+        return True
+    return _has_just_returned(snapshot.last_ready_at.get(CACHE_GROUP, 0.0), rank, snapshot)
+
+
+def _has_just_returned(returned_at: float, rank: ComponentView, snapshot: Snapshot) -> bool:
+    return rank.ready_at is not None and returned_at > rank.ready_at and snapshot.now - returned_at < SETTLED_S
 
 
 def _was_down(group: str, within_s: float, snapshot: Snapshot) -> bool:

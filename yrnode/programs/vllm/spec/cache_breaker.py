@@ -52,10 +52,6 @@ def build_plugin_files(settings: Mapping[str, Any]) -> dict[str, str]:
     return build_package_files(cache_plugin, PLUGIN, "plugin") | {f"{PLUGIN}/{SETTINGS_FILE}": json.dumps(settings)}
 
 
-def expects_breaker(spec: ComponentSpec) -> bool:
-    return bool(spec.cache_plugin.get("enabled"))
-
-
 def read_breaker_report(spec: ComponentSpec) -> BreakerReport | None:
     """Return None if no process of the rank has installed the breaker."""
     return read_state_files(Path(spec.cache_plugin["directory"])) if spec.cache_plugin else None

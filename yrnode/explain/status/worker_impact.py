@@ -1,0 +1,31 @@
+"""Describe what the ranks of all nodes notice while a cache worker is down."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from yrnode.model.snapshot import Snapshot
+from yrnode.model.text import shorten_names
+from yrnode.policy.cluster.operator_requests import is_stopped
+from yrnode.policy.ranks.cache_users import list_cache_users, list_groups_without_breaker
+
+
+def list_affected_groups(stopping_groups: Collection[str], snapshot: Snapshot) -> list[str]:
+    """The groups that use the workers, and keep running."""
+    names = (name for name in list_cache_users(snapshot) if name not in stopping_groups)
+    return [name for name in names if not is_stopped(name, snapshot)]
+
+
+def describe_worker_stop(groups: Sequence[str], nodes: Collection[str], snapshot: Snapshot) -> list[str]:
+    """`nodes`: those whose workers stop."""
+    lacking = list_groups_without_breaker(snapshot)
+    by_effect: dict[str, list[str]] = {}
+    for name in groups:
+        is_local = not snapshot.group_layouts[name].node_set.isdisjoint(nodes)
+        if name in lacking:
+            effect = "no circuit breaker, so requests may stall or fail"
+        else:
+            effect = "loads in progress may fail; after a pause of seconds, requests are served without the cache"
+        end = "is back, which a restart also waits for" if is_local else "is back or has left the ring"
+        by_effect.setdefault(f"{effect} until the worker {end}", []).append(name)
+    return [f"{shorten_names(names)}: {effect}" for effect, names in by_effect.items()]

@@ -1,0 +1,48 @@
+"""Which groups depend on the cache workers, and which of them a faulty worker can stall.
+
+A long prompt has blocks on every worker, so the worker of any node matters to every such group.
+"""
+
+from __future__ import annotations
+
+from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.versions import FIFTH_VERSION, is_before
+
+
+def list_cache_users(snapshot: Snapshot) -> list[str]:
+    return [name for name, layout in snapshot.group_layouts.items() if layout.stores_in_workers]
+
+
+def lacks_breaker(rank: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether it uses the workers without a circuit breaker. One that starts is expected to get its breaker."""
+    layout = snapshot.group_layouts.get(rank.restart_unit)
+    if rank.spec.kind != "rank" or layout is None or not layout.stores_in_workers:
+        return False
+    return bool(rank.breaker.defect) if rank.breaker else not rank.spec.expects_breaker
+
+
+def list_own_groups_without_breaker(snapshot: Snapshot) -> tuple[str, ...]:
+    ranks = (rank for rank in snapshot.components.values() if lacks_breaker(rank, snapshot))
+    return tuple(dict.fromkeys(rank.restart_unit for rank in ranks))
+
+
+def list_groups_without_breaker(snapshot: Snapshot) -> list[str]:
+    """Those with such a rank on any node that reports."""
+    found = set(list_own_groups_without_breaker(snapshot))
+    earlier_nodes = set()
+    for name, node in snapshot.cluster.nodes.items():
+        if name != snapshot.node_name:
+            found.update(node.health.groups_without_breaker)
+            if is_before(node.version, FIFTH_VERSION):
+                earlier_nodes.add(name)
+    layouts = snapshot.group_layouts
+    return [name for name in list_cache_users(snapshot) if name in found or earlier_nodes & layouts[name].node_set]
+
+
+def list_workers_lost_with_etcd(snapshot: Snapshot) -> list[str]:
+    """The nodes whose workers are gone but stay in the ring, because a worker is dropped only through etcd."""
+    cache = snapshot.group_layouts.get(CACHE_GROUP)
+    if cache is None or snapshot.etcd_available:
+        return []
+    return [node for node in snapshot.etcd_search.lost_members if node in cache.node_set]
