@@ -1,8 +1,7 @@
-"""`yrnode check` rejects what the real releases reject, with the same cause, and its cure works."""
+"""`yrnode check` rejects what the real releases reject, with the same cause."""
 
 import json
 import re
-import subprocess
 from dataclasses import replace
 
 import pytest
@@ -11,7 +10,6 @@ from tests.support import netns
 from tests.support.ascend import EXAMPLES, WITHOUT_BACKEND, create_lab, list_named_releases, render
 from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
 from tests.support.cluster_file import STORE
-from tests.support.waiting import scale
 from yrnode.config.load import load_cluster
 from yrnode.model.versions import parse_version
 from yrnode.programs import specs
@@ -72,17 +70,12 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
     code, found, errors = run_check(file)
     assert code == 1
     assert errors.startswith("waiting for vLLM to check external, headless")
-    accepted = {"headless", "external", "stale-p", "stale-d"} if lab.release == "0.18.0" else {"headless"}
+    accepted = {"headless", "external", "stale-p", "stale-d"} if lab.release == "0.18.0" else {"headless", "store"}
     assert {name for name, cause in causes.items() if not cause} == accepted, causes
 
     # The backend is one finding for all groups.
-    (backend,) = (f for name, f in found.items() if name.startswith("vllm-ascend") and f["severity"] == "blocker")
-    if lab.release == WITHOUT_BACKEND:
-        assert "no yuanrong backend" in backend["message"]
-    elif causes["store"] == "the backend does not see the worker's keys":
-        assert "which datasystem 0.8.1 does not have" in backend["message"]
-    else:
-        assert causes["store"] in backend["message"]
+    backend = [f for name, f in found.items() if name.startswith("vllm-ascend") and f["severity"] == "blocker"]
+    assert ["no yuanrong backend" in f["message"] for f in backend] == [True] * (lab.release == WITHOUT_BACKEND)
     for name, cause in (causes | {"store": ""}).items():
         finding = found[f"vLLM for {name}"]
         assert finding["severity"] == ("blocker" if cause else "good"), finding
@@ -92,21 +85,19 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
         assert "remove groups.stale-p.kv_connector.mooncake.module_path" in found["vLLM for stale-p"]["advice"]
 
 
-def test_the_printed_cure_makes_the_store_usable(lab, tmp_path):
-    lab = create_lab(lab.release, tmp_path / "own")
+def test_the_published_backend_needs_only_the_plugin(lab):
     router = {"node": "n0", "script": str(lab.proxy), "groups": ["a", "b"], "user": "root"}
-    file = build_file(lab, {name: {"kv_connector": STORE} for name in "ab"}, router=router)
-    _, found, _ = run_check(file, "--quick")
+    file = build_file(lab, {name: {"kv_connector": STORE} for name in "ab"}, router=router, env=lab.device_env)
+    code, found, errors = run_check(file, "--quick")
     assert found["router's imports"]["severity"] == "good"
+    assert found["datasystem's device plug-in"]["severity"] == "good"
     if lab.release == WITHOUT_BACKEND:
         assert "0001-Implement-yuanrong-backend.patch" in found["vllm-ascend"]["advice"]
-    elif command := found["vllm-ascend"].get("command"):
-        for _ in range(2):
-            subprocess.run(["sh", "-c", command], check=True, timeout=scale(60))
-        code, found, errors = run_check(file, "--quick")
-        assert code == 0, errors
-    else:
-        assert found["vllm-ascend"]["severity"] == "good"
+        return
+    assert code == 0, errors
+    _, found, _ = run_check(file.changed({"env.VLLM_PLUGINS": "ascend"}), "--quick")
+    blockers = [finding for finding in found.values() if finding["severity"] == "blocker"]
+    assert [finding["advice"] for finding in blockers] == ["add yrnode_cache to VLLM_PLUGINS"]
 
 
 def test_an_example_is_accepted_by_its_releases_and_gets_the_cause_of_any_other(lab, tmp_path):

@@ -15,9 +15,7 @@ def test_two_hosts_serve(lab):
             host = site.add_host(bind=[lab.dir])
             host.sh(f"rm /usr/local/bin/vllm; echo 'PATH={lab.dir}/bin:$PATH' >/root/.profile")
         flags = f"--model={lab.get_model()}", "--address", ADDRESS, *PROGRAMS, "--", "--max-model-len", "8192"
-        assert "no external KV cache: npu1, npu2: vllm-ascend with datasystem" in site.run(
-            "init", "--hosts=npu[1-2]", *flags
-        )
+        assert "no external KV cache" not in site.run("init", "--hosts=npu[1-2]", *flags)
         file = ClusterFile.parse(site.file.read_text())
-        site.file.write_text(str(file.changed({"env": RANK_ENV | lab.quick_env})))
+        site.file.write_text(str(file.changed({"env": RANK_ENV | lab.quick_env | lab.device_env})))
         assert site.complete(site.deploy(*PROGRAMS, "--timeout=10m")) == 4

@@ -44,6 +44,7 @@ def test_the_life_of_a_copy(site, tmp_path):
     offline = f"--packages={tmp_path}"
     with site.unchanged():
         assert "lacks the locked wheel of openyuanrong-datasystem" in site.deploy(offline, code=1)
+    host.run("podman", "stop", "yrnode")
     assert "copy the datasystem" in site.deploy()
     site.operate("verify")
     assert_only_in_use(host, COPY)

@@ -84,6 +84,11 @@ def test_a_rank_that_does_not_load_the_plugin(tmp_path, backend, caller, plugins
     assert words in problem.message
 
 
+def test_a_breaker_that_is_switched_off_is_not_missed(tmp_path):
+    context = install_ascend(tmp_path, caller="", datasystem=", breaker: {enabled: false}", VLLM_PLUGINS="ascend")
+    assert list_problems(context) == []
+
+
 @pytest.mark.parametrize(
     ("changes", "name", "severity", "words"),
     [

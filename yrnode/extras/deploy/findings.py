@@ -14,6 +14,7 @@ from yrnode.model.blockers import name_flag_check
 from yrnode.model.grouping import group_pairs
 from yrnode.programs import node_differences
 from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.programs.datasystem import preflight_client
 from yrnode.programs.vllm.preflight import ascend_versions, npus, yuanrong_backend
 
 MAX_DIFFERENCES = 5
@@ -29,7 +30,7 @@ _SOURCES = {
 }
 _OF_HARDWARE = (npus.NAME, npus.LINKS, npus.ADDRESSES, ascend_versions.CANN, ascend_versions.DRIVER)
 _OF_IMAGE = (yuanrong_backend.ASCEND, "transformers")
-_OF_DATASYSTEM = (yuanrong_backend.SDK, yuanrong_backend.PAIR)
+_OF_DATASYSTEM = (yuanrong_backend.SDK, yuanrong_backend.PAIR, preflight_client.NAME)
 
 
 def merge_findings(

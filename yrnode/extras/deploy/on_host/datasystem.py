@@ -67,7 +67,7 @@ def find_datasystems(request: DatasystemRequest) -> FoundDatasystems:
     cluster = parse_for_host(request.text)
     daemon = find_daemon_process(get_node_directories(cluster, request.node).state_dir, may_be_hidden=True)
     env = read_environment(daemon, request.is_in_image)
-    program = shutil.which(DSCLI, path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path(env)]))
+    program = shutil.which(DSCLI, path=env.get("PATH", os.defpath))
     own_dscli = Path(program) if program and not read_copy(program) else None
     try:
         python = _describe_python(create_host(cluster, request.node, env))

@@ -16,7 +16,9 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
+from yrnode.programs.vllm.cache_plugin import bridge
 from yrnode.programs.vllm.preflight import backend_source, failed_loads, npus
+from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, expects_breaker
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
@@ -26,12 +28,10 @@ SDK = "yr.datasystem"
 PAIR = "vllm-ascend with datasystem"
 SDK_DISTRIBUTION = "openyuanrong-datasystem"
 BREAKER = "circuit breaker"
-PLUGIN = "yrnode_cache"
-_BRIDGED_KEYWORD = "lazy_init"
 _BRIDGED_METHODS = {
-    "batch_is_exist": "exist",
-    "mget_h2d_from_multi_buffers": "mget_h2d",
-    "mset_d2h_from_multi_buffers": "mset_d2h",
+    bridge.batch_is_exist.__name__: "exist",
+    bridge.mget_h2d_from_multi_buffers.__name__: "mget_h2d",
+    bridge.mset_d2h_from_multi_buffers.__name__: "mset_d2h",
 }
 """The methods that the plug-in adds to the client, each with the method that it needs for that."""
 ADD_PLUGIN = f"add {PLUGIN} to VLLM_PLUGINS"
@@ -74,7 +74,7 @@ def check_backend_before_start(context: PreflightContext) -> list[Finding]:
 def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:
     has_plugin = PLUGIN in ranks[0].env.get("VLLM_PLUGINS", PLUGIN).split(",")
     found = _check_packages(context, ranks, has_plugin)
-    if has_plugin or any(finding.advice == ADD_PLUGIN for finding in found):
+    if has_plugin or not expects_breaker(ranks[0]) or any(finding.advice == ADD_PLUGIN for finding in found):
         return found
     groups = ", ".join(dict.fromkeys(rank.group or "" for rank in ranks))
     message = f"the ranks of {groups} have no circuit breaker: a cache fault can stall them or cause wrong responses"
@@ -113,7 +113,7 @@ def _evaluate_ascend(installed: InstalledBackend, has_npus: bool, has_plugin: bo
         )
         return Finding.blocker(ASCEND, f"{version}: no yuanrong backend", "yuanrong_backend.py in it", advice)
     rejected = backend_source.list_rejected_keywords(installed.caller_source, installed.source)
-    unbridged = [keyword for keyword in rejected if keyword != _BRIDGED_KEYWORD]
+    unbridged = [keyword for keyword in rejected if keyword != bridge.LAZY_INIT]
     if has_plugin or unbridged:
         rejected = unbridged
     if not rejected:
