@@ -18,7 +18,7 @@ from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.cache_plugin import bridge
 from yrnode.programs.vllm.preflight import backend_source, failed_loads, npus
-from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, expects_breaker
+from yrnode.programs.vllm.spec.cache_breaker import PLUGIN
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
@@ -74,7 +74,7 @@ def check_backend_before_start(context: PreflightContext) -> list[Finding]:
 def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:
     has_plugin = PLUGIN in ranks[0].env.get("VLLM_PLUGINS", PLUGIN).split(",")
     found = _check_packages(context, ranks, has_plugin)
-    if has_plugin or not expects_breaker(ranks[0]) or any(finding.advice == ADD_PLUGIN for finding in found):
+    if has_plugin or not ranks[0].expects_breaker or any(finding.advice == ADD_PLUGIN for finding in found):
         return found
     groups = ", ".join(dict.fromkeys(rank.group or "" for rank in ranks))
     message = f"the ranks of {groups} have no circuit breaker: a cache fault can stall them or cause wrong responses"
