@@ -16,7 +16,8 @@ from yrnode.model.cluster import NodeRegistration
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.incident import NodeHealth
-from yrnode.model.layout import GroupLayout
+from yrnode.model.layout import GroupLayout, RouterLayout
+from yrnode.model.routing import RouterStatus
 from yrnode.node.operator.operator_requests import describe_impact
 from yrnode.policy.operator.impact import compute_impact
 from yrnode.policy.operator.verbs import resolve_request
@@ -53,6 +54,23 @@ def test_the_headline_after_the_loss_of_a_worker_with_etcd(breaker, error_at, ca
     assert status["service"]["state"] == state
     assert effect in status["problems"][0]["detail"]
     assert not build_health(s).problems
+
+
+@pytest.mark.parametrize(
+    ("breaker", "lost", "state"),
+    [(OPEN, ("n1",), "reduced"), (None, ("n1",), "not-serving"), (None, ("n1", "n2"), "unknown")],
+    ids=["it serves", "it stalls", "it may be cut off itself"],
+)
+def test_the_headline_of_the_surviving_replica(breaker, lost, state):
+    evidence = FeatureEvidence(Feature.CACHE, last_at=99.0, stalled_at=99.0)
+    s = replace(
+        build_snapshot(view(RANK, breaker=breaker, features={Feature.CACHE: evidence}), **LOST_WITH_ETCD),
+        etcd_search=EtcdSearch(lost_members=lost),
+        group_layouts={**LAYOUTS, "far": GroupLayout(lost, rank_count=2)},
+        router_layout=RouterLayout((ME,), ("serve", "far"), (("serve", "far"),)),
+        router=RouterStatus("relay", ""),
+    )
+    assert get_status(s)["service"]["state"] == state
 
 
 @pytest.mark.parametrize(

@@ -48,6 +48,8 @@ def evaluate_group(
     if requested := find_requested_stop(name, tuple(phases), snapshot):
         return requested
     is_readable = snapshot.cluster_synced or name in snapshot.groups
+    if not is_readable and _is_lost_with_etcd(phases, snapshot, problems):
+        return HeadlinePart(Condition.UNREACHABLE, snapshot.etcd_status_since)
     if not is_readable or (record is None and not snapshot.records_restored):
         return create_unknown_part("", snapshot)
     if record is None:
@@ -61,6 +63,13 @@ def evaluate_group(
     if incident is not None and not may_be_over:
         return HeadlinePart(Condition.RESTARTING, since)
     return _evaluate_phases(name, record, phases, snapshot, problems)
+
+
+def _is_lost_with_etcd(nodes: Collection[str], snapshot: Snapshot, problems: Sequence[Problem]) -> bool:
+    """While a group of this node fails, an unknown replica on a silent machine would hide the outage."""
+    lost = set(snapshot.etcd_search.lost_members)
+    may_be_cut_off = len(lost) > 1 and lost.issuperset(snapshot.other_nodes)
+    return not lost.isdisjoint(nodes) and not may_be_cut_off and any(problem.interrupts for problem in problems)
 
 
 def _evaluate_missing_record(nodes: Collection[str], snapshot: Snapshot) -> HeadlinePart:
