@@ -14,6 +14,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.programs.relay.program",  # with a filtered environment
     "yrnode.extras.deploy.machine",  # in isolated mode
     "yrnode.extras.deploy.wheels",  # in isolated mode
+    "yrnode.extras.deploy.on_host.datasystem",  # in isolated mode
     "yrnode.extras.fake_vllm.faults",  # in isolated mode
     "yrnode.extras.deploy.on_host.agent",
     "yrnode.extras.demo.stack",
@@ -22,7 +23,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.process.standby_template",
     "yrnode.extras.importer.proof.intended",
 }
-"""Only the first five start the interpreter. The others use its path to find programs, show it or compare it."""
+"""Only the first six start the interpreter. The others use its path to find programs, show it or compare it."""
 
 
 def own_interpreter(source: str) -> Iterator[int]:

@@ -25,14 +25,16 @@ from yrnode.programs.specs import create_host
 
 TIMEOUT_S = 60.0
 _DESCRIBE_PYTHON = """
-import json, os, sys
+import json, os, site, sys
+paths = [*sys.path, site.getusersitepackages(), *os.environ.get("PYTHONPATH", "").split(":")]
 print(json.dumps({
     "path": os.path.realpath(sys.executable),
     "version": "%d.%d" % sys.version_info[:2],
     "glibc": int(os.confstr("CS_GNU_LIBC_VERSION").split(".")[1]),
-    "has_sdk": any(os.path.isfile(f"{directory}/yr/datasystem/__init__.py") for directory in sys.path),
+    "has_sdk": any(os.path.isfile(f"{directory}/yr/datasystem/__init__.py") for directory in paths),
 }))
 """
+"""Root runs it in isolated mode, so it names the further directories of a rank itself."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +86,7 @@ def _describe_python(host: Host) -> RankPython:
         raise UsageError("the Python of bin.vllm is not known")
     if problems := find_world_writable_files(Path(vllm[0]), Path(python)):
         raise UsageError(*problems)
-    result = run_command([python, "-B", "-c", _DESCRIBE_PYTHON], host.engine_env, TIMEOUT_S)
+    result = run_command([python, "-I", "-B", "-c", _DESCRIBE_PYTHON], host.engine_env, TIMEOUT_S)
     try:
         return RankPython(**json.loads(result.output.splitlines()[-1]))
     except (IndexError, ValueError):
