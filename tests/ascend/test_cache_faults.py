@@ -59,9 +59,10 @@ FAULTS = [*COPY_FAULTS, *COPY_FAULTS, kill_worker, freeze_worker]
 
 def run_faults(cluster):
     """Return the bad responses. The run ends early at a wrong one."""
+    cluster.wait_until_shared()
     source = random.Random(SEED)
     # Together they exceed a rank's own cache. The first ones are popular, so requests share their loads.
-    documents = [create_text(16, source) for _ in range(16)]
+    documents = [create_text(16, source) for _ in range(32)]
     documents += documents[:4] * 2
     end = time.monotonic() + DURATION_S
     with (

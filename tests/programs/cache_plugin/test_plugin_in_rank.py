@@ -14,7 +14,7 @@ from yrnode.model.errors import UsageError
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.vllm.cache_plugin.bridge import SDK_MODULE
 from yrnode.programs.vllm.cache_plugin.plugin import BACKEND_MODULE, CONNECTOR_MODULE
-from yrnode.programs.vllm.spec.cache_breaker import prepare_cache_plugin, read_breaker_report
+from yrnode.programs.vllm.spec.cache_breaker import expects_breaker, prepare_cache_plugin, read_breaker_report
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
 
 FILE = ClusterFile(
@@ -64,10 +64,10 @@ print(client.timeout_ms)
 
 
 @pytest.fixture
-def run_rank(host_of, tmp_path):
+def run_rank(create_host, tmp_path):
     def run(breaker=None, extra=None, groups=1, result="-> list[int] | None", directory=tmp_path):
         """Return the client's timeout, and the breaker's report."""
-        spec = by_name(host_of(str(FILE.changed({"datasystem.breaker": breaker or {}})), "n0"))["rank/cached/0"]
+        spec = by_name(create_host(str(FILE.changed({"datasystem.breaker": breaker or {}})), "n0"))["rank/cached/0"]
         settings = {**spec.cache_plugin, "directory": str(directory)}
         spec = replace(spec, working_dir=tmp_path, env={"PYTHONPATH": str(tmp_path)}, cache_plugin=settings)
         files = {name.replace(".", "/") + ".py": text.replace("RESULT", result) for name, text in MODULES.items()}
@@ -99,21 +99,23 @@ def test_without_the_breaker_the_store_is_still_bridged(run_rank, tmp_path):
     assert run_rank(directory=tmp_path / "missing") == (0, None)
 
 
-def test_only_a_rank_with_the_store_gets_it_and_its_rendering_does_not_change(host_of):
-    cached = by_name(host_of(str(FILE), "n0"))["rank/cached/0"]
-    assert cached.expects_breaker
+def test_only_a_rank_with_the_store_gets_it_and_its_rendering_does_not_change(create_host):
+    cached = by_name(create_host(str(FILE), "n0"))["rank/cached/0"]
+    assert expects_breaker(cached)
     assert "PYTHONPATH" not in cached.env
-    assert prepare_cache_plugin(by_name(host_of(str(FILE), "n1"))["rank/plain/0"]) == {}
+    assert prepare_cache_plugin(by_name(create_host(str(FILE), "n1"))["rank/plain/0"]) == {}
 
 
 @pytest.mark.parametrize(("breaker", "changed"), [({"lookup_timeout": "1s"}, []), ({"enabled": False}, ["cached"])])
-def test_its_settings_roll_out_with_the_groups_that_use_the_cache(host_of, breaker, changed):
-    clusters = (host_of(str(file), "n0").cluster for file in (FILE, FILE.changed({"datasystem.breaker": breaker})))
+def test_its_settings_roll_out_with_the_groups_that_use_the_cache(create_host, breaker, changed):
+    clusters = (
+        create_host(str(file), "n0").cluster for file in (FILE, FILE.changed({"datasystem.breaker": breaker}))
+    )
     before, after = (select_revision_settings(each, ("n0", "n1"), 0).compute_digests() for each in clusters)
     assert [target for target in before if before[target] != after[target]] == changed
 
 
 @pytest.mark.parametrize(("key", "value"), [("lookup_timeout", "1ms"), ("copy_timeout", "2h"), ("batch_size", "1KB")])
-def test_unusable_limits_are_rejected(host_of, key, value):
+def test_unusable_limits_are_rejected(create_host, key, value):
     with pytest.raises(UsageError, match=f"datasystem.breaker.{key}"):
-        host_of(str(FILE.changed({f"datasystem.breaker.{key}": value})), "n0")
+        create_host(str(FILE.changed({f"datasystem.breaker.{key}": value})), "n0")

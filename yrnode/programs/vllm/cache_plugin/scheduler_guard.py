@@ -60,7 +60,8 @@ class SchedulerGuard:
             for carrier in (metadata, scheduler_output):
                 setattr(carrier, STAMP, (self._step, self._processed_step))
             started = [request.req_id for request in scheduler_output.scheduled_new_reqs]
-            resumed = scheduler_output.scheduled_cached_reqs.resumed_req_ids
+            # vLLM 0.35 schedules a resumed request as a new one.
+            resumed = getattr(scheduler_output.scheduled_cached_reqs, "resumed_req_ids", ())
             self._admissions += map(self._describe_admission, (*started, *resumed))
         return metadata
 
