@@ -29,6 +29,7 @@ nav:
       - guides/new-image.md
       - guides/replicas.md
       - guides/routers.md
+      - guides/cache.md
       - guides/prefill-decode.md
       - guides/services.md
       - guides/etcd.md

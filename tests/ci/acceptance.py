@@ -10,6 +10,10 @@ REAL_PREFILL_AND_DECODE = (
     f"ascend/test_served_example.py::test_it_serves_passes_verify_and_heals_without_a_prompt_on_decode[{NEWEST}]"
 )
 SCENARIOS = {
+    "guides/cache.md": (
+        f"ascend/test_failed_loads.py::test_requests_with_one_prefix_are_right_after_its_load_has_failed[{NEWEST}]",
+        f"ascend/test_failed_loads.py::test_the_relay_hides_loads_that_keep_failing[{NEWEST}]",
+    ),
     "guides/certificates.md": (
         "node/test_certs_cluster.py::test_only_clients_with_a_certificate_can_write",
         "node/test_certs_cluster.py::test_replaced_certificates_are_used_without_a_new_daemon",

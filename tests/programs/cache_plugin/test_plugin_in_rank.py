@@ -14,7 +14,7 @@ from yrnode.model.errors import UsageError
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.vllm.cache_plugin.bridge import SDK_MODULE
 from yrnode.programs.vllm.cache_plugin.plugin import BACKEND_MODULE, CONNECTOR_MODULE
-from yrnode.programs.vllm.spec.cache_breaker import expects_breaker, prepare_cache_plugin, read_breaker_report
+from yrnode.programs.vllm.spec.cache_breaker import prepare_cache_plugin, read_breaker_report
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
 
 FILE = ClusterFile(
@@ -101,7 +101,7 @@ def test_without_the_breaker_the_store_is_still_bridged(run_rank, tmp_path):
 
 def test_only_a_rank_with_the_store_gets_it_and_its_rendering_does_not_change(create_host):
     cached = by_name(create_host(str(FILE), "n0"))["rank/cached/0"]
-    assert expects_breaker(cached)
+    assert cached.expects_breaker
     assert "PYTHONPATH" not in cached.env
     assert prepare_cache_plugin(by_name(create_host(str(FILE), "n1"))["rank/plain/0"]) == {}
 
