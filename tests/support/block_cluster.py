@@ -89,8 +89,9 @@ class BlockCluster:
         return document
 
     def read_counter(self, base, name="external_prefix_cache_hits"):
+        """Also reads a gauge."""
         _, page = self.nodes["n1"].request(f"{base}/metrics")
-        return float(re.search(rf"(?m)^vllm:{name}_total\{{.*\}} (\S+)", page)[1])
+        return float(re.search(rf"(?m)^vllm:{name}(?:_total)?\{{.*\}} (\S+)", page)[1])
 
     def count_hits(self, base, prompt):
         """Return the tokens that the external cache has supplied for a right response."""

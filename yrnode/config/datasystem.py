@@ -51,7 +51,7 @@ class CircuitBreaker(Model):
     enabled: bool = True
     """Without it, a sick worker stalls every replica, and a failed load can cause wrong responses."""
     lookup_timeout: CallTimeout = Field(default="1s", validate_default=True)
-    """How long a lookup of up to 2000 blocks may take."""
+    """How long a lookup of up to 2000 keys may take."""
     copy_timeout: CallTimeout = Field(default="5s", validate_default=True)
     """How long the workers may take for one batch of a load or a save. The copy to or from the NPU has no limit."""
     batch_size: Annotated[Size, require(lambda size: size >= MB, "must be at least 1MB")] = Field(

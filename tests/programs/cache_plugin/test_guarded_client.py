@@ -121,6 +121,17 @@ def test_an_error_keeps_all_workers_from_the_cache_until_a_probe_succeeds(tmp_pa
     assert all(other.lookup())
 
 
+def test_no_probe_enables_a_disabled_cache_and_its_saves_are_reported_as_failed(tmp_path):
+    worker = Worker(tmp_path, 0)
+    worker.client.faults["lookup"] = UNAVAILABLE
+    worker.lookup()
+    worker.state.disable_cache("unknown release")
+    worker.client.faults.clear()
+    wait_until(lambda: not worker.state.own.is_open)
+    with pytest.raises(RuntimeError, match="not saved"):
+        worker.guarded.mset_d2h_from_multi_buffers(["a"], [[0]], [[5]])
+
+
 def test_a_lookup_that_hangs_is_abandoned(tmp_path):
     worker = Worker(tmp_path, 0, timeout_s=0.1)
     released = threading.Event()

@@ -15,7 +15,8 @@ HIT = (256, False)
 class Scheduler:
     """Has the policy `recompute`. Like vLLM after a preemption, it finds no affected request by itself."""
 
-    def __init__(self, state):
+    def __init__(self, state, *, spans_nodes=False):
+        self.loading = set()
         self.state = state
         self.recompute_kv_load_failures = True
         self.failed_recving_kv_req_ids = set()
@@ -27,9 +28,10 @@ class Scheduler:
             evict_blocks=self.evicted.update,
         )
         self.connector = SimpleNamespace(
-            build_connector_meta=lambda _: SimpleNamespace(), get_num_new_matched_tokens=lambda *_: HIT
+            build_connector_meta=lambda _: SimpleNamespace(loading_req_ids=set(self.loading)),
+            get_num_new_matched_tokens=lambda *_: HIT,
         )
-        SchedulerGuard(self, state).attach(self.connector)
+        SchedulerGuard(self, state, spans_nodes=spans_nodes).attach(self.connector)
 
     def add(self, prompt, blocks):
         """A prompt has one letter for each block, and is also the request's ID."""
@@ -50,6 +52,8 @@ class Scheduler:
 
     def _handle_invalid_blocks(self, _invalid):
         return set()
+
+    _handle_failed_recving = _handle_invalid_blocks
 
     def update_from_output(self, _step, invalid=()):
         """Return the requests that end with an error."""
@@ -91,6 +95,32 @@ def test_only_the_failed_prompt_bypasses_the_cache(scheduler):
     scheduler.update_from_output(scheduler.schedule(abc=[1, 2, 3]), {2})
     match = scheduler.connector.get_num_new_matched_tokens
     assert [match(scheduler.add(prompt, []), 0) for prompt in ("abc", "abd", "")] == [(0, False), HIT, HIT]
+
+
+def test_on_several_nodes_all_prompts_bypass_it(scheduler):
+    scheduler = Scheduler(scheduler.state, spans_nodes=True)
+    match = scheduler.connector.get_num_new_matched_tokens
+    assert match(scheduler.add("xy", []), 0) == HIT
+    scheduler.update_from_output(scheduler.schedule(abc=[1, 2, 3]), {2})
+    assert match(scheduler.add("xy", []), 0) == (0, False)
+
+
+def test_a_load_that_is_reported_by_request_is_not_repeated(scheduler):
+    waiting = scheduler.add("xy", [7, 8])
+    scheduler._handle_failed_recving({"xy"})
+    assert scheduler.connector.get_num_new_matched_tokens(waiting, 0) == (0, False)
+
+
+def test_workers_report_the_load_of_a_failed_request_until_its_blocks_are_freed(scheduler):
+    failed = scheduler.add("xy", [7, 8])
+    scheduler.add("ab", [1, 2])
+    scheduler.loading = {"xy", "ab"}
+    scheduler.schedule()
+    failed.is_finished = lambda: True
+    scheduler.loading = set()
+    assert [scheduler.schedule().metadata.loading_req_ids for _ in range(2)] == [{"xy"}] * 2
+    del scheduler.requests["xy"]
+    assert scheduler.schedule().metadata.loading_req_ids == set()
 
 
 def test_each_step_names_the_last_one_that_was_processed(scheduler):

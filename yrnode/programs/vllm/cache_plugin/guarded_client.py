@@ -77,7 +77,9 @@ class GuardedClient:
 
         # The callers of this method save without a lookup, which finds a sick worker much sooner than a copy.
         self.exist(keys)
-        self._save(keys, list(map(sum, sizes)), copy)
+        if not self._save(keys, list(map(sum, sizes)), copy):
+            # Otherwise they would take the blocks for stored, and leave a gap in the prompt.
+            raise RuntimeError("the blocks were not saved; `yrnode cache` shows the circuit breaker")
 
     def _look_up(self, keys: list[str]) -> list[bool] | None:
         if self._state.is_open:
@@ -104,14 +106,16 @@ class GuardedClient:
         self._breaker.record_success("load")
         return []
 
-    def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> None:
+    def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> bool:
+        """Return whether all blocks were saved."""
         for part in split_batches(sizes, self._settings.batch_bytes):
             if self._state.is_open or not self._gate.may_save():
                 self._state.count("save", "skipped")
-                return
+                return False
             if not self._copy_batch("save", keys, part, copy):
-                return
+                return False
         self._breaker.record_success("save")
+        return True
 
     def _copy_batch(self, operation: Operation, keys: list[str], part: slice, copy: Copy) -> bool:
         """Only the client's own timeout limits a copy: an abandoned one could overwrite another request's blocks."""

@@ -67,14 +67,17 @@ def _create_guard(connector: Any, vllm_config: Any, role: Any, kv_cache_config: 
     parallel = vllm_config.parallel_config
     is_worker = role.name == "WORKER"
     is_hidden = hides_failed_loads(connector, extra, kv_cache_config)
-    may_span_nodes = parallel.nnodes_within_dp > 1 or parallel.distributed_executor_backend == "ray"
     path = Path(settings.directory, f"{FILE_PREFIX}{parallel.data_parallel_index}")
     # The scheduler's slot follows those of the workers.
     own_index = parallel.rank % parallel.world_size if is_worker else parallel.world_size
     state = SharedState(path, parallel.world_size + 1, own_index)
-    suspects_all_loads = may_span_nodes and not extra.get("load_async")
+    suspects_all_loads = _may_span_nodes(parallel) and not extra.get("load_async")
     gate = SaveGate(state, hides_failed_loads=is_hidden, suspects_all_loads=suspects_all_loads)
     return ConnectorGuard(connector, settings, state, gate, is_worker=is_worker)
+
+
+def _may_span_nodes(parallel_config: Any) -> bool:
+    return bool(parallel_config.nnodes_within_dp > 1 or parallel_config.distributed_executor_backend == "ray")
 
 
 def hides_failed_loads(connector: Any, extra: dict[str, Any], kv_cache_config: Any) -> bool:
@@ -137,7 +140,8 @@ def _initialize_scheduler(initialize: Callable[..., None], scheduler: Any, *args
     for connector in _list_connectors(getattr(scheduler, "connector", None)):
         if state := getattr(connector, "yrnode_state", None):
             with disabling_cache_on_error(state):
-                SchedulerGuard(scheduler, state).attach(connector)
+                spans_nodes = _may_span_nodes(scheduler.vllm_config.parallel_config)
+                SchedulerGuard(scheduler, state, spans_nodes=spans_nodes).attach(connector)
 
 
 def _list_connectors(connector: Any) -> Iterator[Any]:

@@ -14,7 +14,7 @@ STAMP = "yrnode_steps"
 It is a plain tuple, which a worker without the plug-in can unpickle."""
 HIDDEN_FAILURE = (
     "a load has failed, which vLLM ignores with this model or setting: the rank may give wrong responses "
-    "and stores no blocks until it restarts"
+    "until it restarts"
 )
 
 

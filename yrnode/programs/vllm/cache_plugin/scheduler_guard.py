@@ -30,26 +30,31 @@ class Admission:
 
 
 class SchedulerGuard:
-    def __init__(self, scheduler: Any, state: SharedState) -> None:
+    def __init__(self, scheduler: Any, state: SharedState, *, spans_nodes: bool) -> None:
         self._scheduler = scheduler
         self._state = state
+        self._spans_nodes = spans_nodes
         self._recomputes = scheduler.recompute_kv_load_failures
         self._step = 0
         self._processed_step = 0
         self._admissions: list[Admission] = []
         """Those of the steps in flight."""
         self._bypass_until: dict[bytes, float] = {}
-        """By the hash of a prompt's last block."""
+        """By `_identify_prompt`."""
+        self._loading: set[str] = set()
+        """The requests with an asynchronous load."""
 
     def attach(self, connector: Any) -> None:
         wrap_method(connector, "get_num_new_matched_tokens", self._match_tokens)
         wrap_method(connector, "build_connector_meta", self._begin_step)
         wrap_method(self._scheduler, "_handle_invalid_blocks", self._handle_invalid_blocks)
         wrap_method(self._scheduler, "update_from_output", self._end_step)
+        if hasattr(self._scheduler, "_handle_failed_recving"):
+            wrap_method(self._scheduler, "_handle_failed_recving", self._handle_failed_requests)
 
     def _match_tokens(self, match: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
         with disabling_cache_on_error(self._state):
-            if request.block_hashes and time.monotonic() < self._bypass_until.get(request.block_hashes[-1], 0.0):
+            if time.monotonic() < self._bypass_until.get(self._identify_prompt(request), 0.0):
                 return 0, False
         return match(request, *args, **kwargs)
 
@@ -63,7 +68,15 @@ class SchedulerGuard:
             # vLLM 0.35 schedules a resumed request as a new one.
             resumed = getattr(scheduler_output.scheduled_cached_reqs, "resumed_req_ids", ())
             self._admissions += map(self._describe_admission, (*started, *resumed))
+            self._keep_running_loads(getattr(metadata, "loading_req_ids", set()))
         return metadata
+
+    def _keep_running_loads(self, loading: set[str]) -> None:
+        """vllm-ascend 0.23 forgets the load of a failed request, so that its blocks would never be freed."""
+        for request in map(self._scheduler.requests.get, self._loading):
+            if request is not None and request.is_finished():
+                loading.add(request.request_id)
+        self._loading = set(loading)
 
     def _describe_admission(self, request_id: str) -> Admission:
         block_ids = self._scheduler.kv_cache_manager.get_block_ids(request_id)[0]
@@ -96,6 +109,12 @@ class SchedulerGuard:
             self._bypass_cache(self._list_unfinished(failed | scheduler.failed_recving_kv_req_ids))
         return failed
 
+    def _handle_failed_requests(self, handle: Callable[[set[str]], set[str]], request_ids: set[str]) -> set[str]:
+        """vLLM 0.35 reports the asynchronous loads of a hybrid model by request."""
+        with disabling_cache_on_error(self._state):
+            self._bypass_cache(self._list_unfinished(request_ids))
+        return handle(request_ids)
+
     def _list_unfinished(self, request_ids: Iterable[str]) -> list[Any]:
         requests = map(self._scheduler.requests.get, request_ids)
         return [request for request in requests if request is not None and not request.is_finished()]
@@ -104,8 +123,13 @@ class SchedulerGuard:
         now = time.monotonic()
         self._bypass_until = {prompt: until for prompt, until in self._bypass_until.items() if until > now}
         for request in requests:
-            if request.block_hashes:
-                self._bypass_until[request.block_hashes[-1]] = now + BYPASS_S
+            self._bypass_until[self._identify_prompt(request)] = now + BYPASS_S
+
+    def _identify_prompt(self, request: Any) -> bytes:
+        """On several nodes all prompts count as one, because lookups do not see the breakers of the other nodes."""
+        if self._spans_nodes or not request.block_hashes:
+            return b""
+        return bytes(request.block_hashes[-1])
 
 
 def find_corrupted_requests(admissions: list[Admission], invalid_block_ids: set[int]) -> set[str]:

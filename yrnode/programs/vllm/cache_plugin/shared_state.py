@@ -36,6 +36,7 @@ class Slot(ctypes.Structure):
         ("load", SlotCounts),
         ("save", SlotCounts),
         ("is_open", ctypes.c_uint64),
+        ("is_disabled", ctypes.c_uint64),
         ("openings", ctypes.c_uint64),
         ("suspect_step", ctypes.c_uint64),  # The latest step whose load has failed, or may have.
         ("error_at_ns", ctypes.c_uint64),
@@ -62,7 +63,7 @@ class SharedState:
 
     @property
     def is_open(self) -> bool:
-        return any(slot.is_open for slot in self._slots)
+        return any(slot.is_open or slot.is_disabled for slot in self._slots)
 
     @property
     def suspect_step(self) -> int:
@@ -83,7 +84,7 @@ class SharedState:
     def disable_cache(self, reason: str) -> None:
         """Open the breaker until the rank restarts, because a failed load could no longer be contained."""
         self.record_defect(f"{reason}, so the rank serves without the external cache")
-        self.own.is_open = True
+        self.own.is_disabled = True
 
 
 def parse_slots(content: bytes) -> list[Slot]:

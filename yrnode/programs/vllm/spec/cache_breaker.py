@@ -64,7 +64,7 @@ def read_state_files(directory: Path) -> BreakerReport | None:
         return None
     return BreakerReport(
         calls={operation: _sum_counts([getattr(slot, operation) for slot in slots]) for operation in OPERATIONS},
-        is_open=any(slot.is_open for slot in slots),
+        is_open=any(slot.is_open or slot.is_disabled for slot in slots),
         openings=sum(slot.openings for slot in slots),
         last_error=max(slots, key=lambda slot: slot.error_at_ns).error.decode(errors="replace"),
         defect=next((slot.defect.decode(errors="replace") for slot in slots if slot.defect), ""),
