@@ -129,6 +129,19 @@ def test_the_only_replica_keeps_the_key_of_its_next_start(how, valid):
     assert list_valid_keys(two, ring) == valid
 
 
+@pytest.mark.parametrize("how", ["stopped", "failed", "lost", "restarting"])
+def test_another_model_that_stays_down_does_not_keep_a_shared_key(how):
+    two = TwoRevisions(NEW, OLD | {"groups.green.args.served-model-name": "other"})
+    ring = KeyRing()
+    interrupt(two, how)
+    assert list_valid_keys(two, ring) == ["old", "new"]
+    two.run({"blue": RolloutState(two.new)})
+    may_run = how == "restarting"
+    assert list_valid_keys(two, ring) == (["old", "new"] if may_run else ["new"])
+    assert list_key_notices(two) == [("old-key", "green")] * may_run
+    assert ring.groups["green"]["models"] == ["other"]
+
+
 def test_a_replaced_key_stays_invalid_when_all_replicas_are_down():
     two = TwoRevisions(NEW, OLD)
     two.run({"blue": RolloutState(two.new)})

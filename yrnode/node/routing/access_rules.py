@@ -9,10 +9,9 @@ from yrnode.config.served_models import collect_served_names
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import FOURTH_VERSION
-from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.cluster.versions import list_awaited_nodes
-from yrnode.policy.routing.api_keys import choose_key_sources
+from yrnode.policy.routing.api_keys import choose_key_sources, has_retired_keys
 from yrnode.relay.messages import NO_KEY, AccessRules, GroupKeys
 
 
@@ -51,10 +50,9 @@ def _describe_group(name: str, cluster: Cluster, of_router: RenderedRevision, sn
     # The key for another model must not open the one that the group still serves.
     keeps_model = name in current.layouts and not models.isdisjoint(current.layouts[name].served_names)
     next_keys = current.api_keys.get(name, ()) if keeps_model else ()
-    if next_keys and list_fenced_members(name, snapshot):
-        # A fenced node rejoins with the current revision.
+    if next_keys and has_retired_keys(name, snapshot):
         keys = next_keys
-        generation = f"fenced {revisions.current}"
+        generation = f"retired {revisions.current}"
     elif record is not None and running is not None and name in running.api_keys:
         keys = running.api_keys[name]
         generation = f"{record.generation} {revision}"

@@ -24,6 +24,21 @@ def choose_key_sources(snapshot: Snapshot) -> dict[str, str]:
     return sources
 
 
+def has_retired_keys(name: str, snapshot: Snapshot) -> bool:
+    """Whether only the current revision's keys open this group, although it has not had its rollout."""
+    if list_fenced_members(name, snapshot):
+        # A fenced node rejoins with the current revision.
+        return True
+    revisions = snapshot.revisions
+    next_keys = _get_keys(name, revisions.current, snapshot)
+    groups = snapshot.router_layout.groups
+    sharing = {each for each in groups if _get_keys(each, revisions.current, snapshot) == next_keys}
+    behind = {each for each in sharing if _get_keys(each, revisions.assigned.get(each, ""), snapshot) != next_keys}
+    # Until the first rollout, clients may have only the old key.
+    has_begun = behind != sharing
+    return has_begun and name in behind and all(_stays_down(each, snapshot) for each in behind)
+
+
 def find_outdated_keys(snapshot: Snapshot) -> dict[str, tuple[str, ...]]:
     """Return the keys of each group that still admits requests which the current revision rejects.
 
@@ -36,14 +51,18 @@ def find_outdated_keys(snapshot: Snapshot) -> dict[str, tuple[str, ...]]:
     sources = choose_key_sources(snapshot)
     outdated = {}
     for name in snapshot.router_layout.groups:
-        running = revisions.rendered.get(revisions.assigned.get(name, ""))
-        keys = running.api_keys.get(name) if running else None
+        keys = _get_keys(name, revisions.assigned.get(name, ""), snapshot)
         next_keys = current.api_keys.get(name)
-        if keys is None or not next_keys or name in sources or list_fenced_members(name, snapshot):
+        if keys is None or not next_keys or name in sources or has_retired_keys(name, snapshot):
             continue
         if not keys or not set(keys) <= set(next_keys):
             outdated[name] = keys
     return outdated
+
+
+def _get_keys(name: str, revision: str, snapshot: Snapshot) -> tuple[str, ...] | None:
+    rendered = snapshot.revisions.rendered.get(revision)
+    return rendered.api_keys.get(name) if rendered else None
 
 
 def _stays_down(name: str, snapshot: Snapshot) -> bool:
