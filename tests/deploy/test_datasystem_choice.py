@@ -1,5 +1,6 @@
 """Which datasystem a host gets, and how its components find the copy."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, write_files
+from tests.support.cluster_file import ClusterFile
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.extras.deploy.bundles import Bundles
 from yrnode.extras.deploy.datasystem import stage_datasystem
@@ -123,3 +125,23 @@ def test_components_do_not_depend_on_the_link_to_the_copy(tmp_path):
     assert worker.get_params("kv", WorkerParams)["python"] == f"{home}/bin/python"
     paths = context.select_specs("rank")[0].env["PYTHONPATH"].split(":")
     assert paths[:2] == [str(next(home.glob("lib/*/site-packages"))), "/own"]
+
+
+@pytest.mark.parametrize("is_link", [True, False])
+@pytest.mark.parametrize(("python", "chosen"), [("3.10", 1), ("3.12", 2), ("3.13", 2)])
+def test_a_rank_gets_the_copy_for_its_own_python(tmp_path, python, chosen, is_link):
+    homes = [tmp_path / f"dscli-{index:012}" for index in range(4)]
+    for index, version in enumerate(("3.10", "3.10", "3.12", "3.12")):
+        write_files(homes[index], {"bin/dscli": "", f"lib/python{version}/site-packages/yr.py": ""})
+        os.utime(homes[index], (index, index))
+    (tmp_path / "dscli").symlink_to(homes[2] / "bin/dscli")
+    venv = tmp_path / "engine"
+    write_files(venv, {"bin/vllm": f"#!{venv}/bin/python\n"})
+    if is_link:
+        (venv / "bin/python").symlink_to(tmp_path / f"python{python}")
+    else:
+        write_files(venv, {"bin/python": "", f"lib/python{python}/site-packages/vllm.py": ""})
+    file = ClusterFile.parse(CLUSTER).changed({"bin.dscli": f"{tmp_path}/dscli", "bin.vllm": f"{venv}/bin/vllm"})
+    context = create_context(tmp_path, str(file))
+    assert context.select_specs("rank")[0].env["PYTHONPATH"].startswith(str(homes[chosen]))
+    assert context.select_specs("worker")[0].argv[0] == f"{homes[2]}/bin/dscli"

@@ -13,6 +13,7 @@ from yrnode.config.deploy import DSCLI
 from yrnode.programs.base.spec.environment import find_program
 
 _COPY = re.compile(rf"(.*/{DSCLI}-[0-9a-f]{{12}})/bin/{DSCLI}")
+_VERSIONED_PYTHON = re.compile(r"python3\.\d+")
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,10 @@ class CopiedDatasystem:
 
     dscli: Path
     packages: Path
+
+    @property
+    def home(self) -> Path:
+        return self.dscli.parent.parent
 
 
 def find_copied_datasystem(cluster: Cluster, caller_env: Mapping[str, str]) -> CopiedDatasystem | None:
@@ -34,3 +39,20 @@ def read_copy(program: str | Path) -> CopiedDatasystem | None:
     if match and (packages := next(Path(match[1]).glob("lib/python*/site-packages"), None)):
         return CopiedDatasystem(Path(match[0]), packages)
     return None
+
+
+def choose_copy(linked: CopiedDatasystem, interpreter: str) -> CopiedDatasystem:
+    """Return `linked`, unless only other copies fit this Python, as for a revision with an earlier `bin.vllm`."""
+    python = _find_versioned_name(interpreter) if interpreter else ""
+    if python in ("", linked.packages.parent.name):
+        return linked
+    copies = map(read_copy, linked.home.parent.glob(f"{DSCLI}-*/bin/{DSCLI}"))
+    fitting = (copy for copy in copies if copy and copy.packages.parent.name == python)
+    return max(fitting, key=lambda copy: copy.home.stat().st_mtime, default=linked)
+
+
+def _find_versioned_name(interpreter: str) -> str:
+    """Such as `python3.11`. If a virtual environment has copied its interpreter, only its `lib` has that name."""
+    program = Path(os.path.realpath(interpreter))
+    names = (path.name for path in (program, *program.parent.parent.glob("lib/python*")))
+    return next(filter(_VERSIONED_PYTHON.fullmatch, names), "")

@@ -12,7 +12,10 @@ from yrnode.config.arguments import format_arguments, merge_rank_args, merge_ran
 from yrnode.config.group import AscendStore
 from yrnode.config.layout import Server, get_worker_address
 from yrnode.config.npu_copy import REMOTE_H2D
+from yrnode.programs.base.spec.copied_datasystem import choose_copy
+from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.python_programs import find_interpreter
 from yrnode.programs.vllm.spec.cache_use import list_rank_connectors
 
 ADDRESS_VARIABLE = "DS_WORKER_ADDR"
@@ -40,8 +43,10 @@ def add_copied_client(host: Host, env: dict[str, str]) -> dict[str, str]:
     """Let a rank import the client of its worker's datasystem, if `yrnode deploy` has copied that."""
     if host.copied_datasystem is None:
         return env
+    vllm = find_program(host.cluster.bin.vllm, host.engine_env)
+    copy = choose_copy(host.copied_datasystem, find_interpreter(vllm, host.engine_env))
     # The copy comes first, because a client of another version may not work with the worker.
-    paths = (str(host.copied_datasystem.packages), env.get("PYTHONPATH"))
+    paths = (str(copy.packages), env.get("PYTHONPATH"))
     return {**env, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
