@@ -1,7 +1,7 @@
 # GLM-5 W8A8 on eight Atlas 800I A2 with separate prefill and decode. p0 to p3 prefill (one rank of 8 NPUs each),
 # d0 to d3 decode (two ranks of 4 NPUs each). MooncakeConnectorV2 transfers KV blocks from prefill to decode.
 # For vllm-ascend 0.35.0rc1.
-# It has no external KV cache: this release needs datasystem 0.9.2 for that, whose wheel is on that project's release page.
+# It has no external KV cache. To add one, see docs/guides/cache.md.
 # Adjust the values marked "change", and copy the same file to all machines. Later changes: `yrnode apply` on one.
 
 cluster: glm5-pd                      # change if several clusters share one etcd: each needs its own name

@@ -1,6 +1,5 @@
 # Three machines with etcd and one rank each, and a router. etcd tolerates the loss of one machine.
 # For vllm-ascend 0.23.0.post1 and 0.26.0rc1.
-# With 0.35, the store needs datasystem 0.9.2.
 # Adjust the values marked "change", and copy the same file to all machines. Later changes: `yrnode apply` on one.
 
 cluster: prod                         # change if several clusters share one etcd: each needs its own name

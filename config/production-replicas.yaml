@@ -1,6 +1,5 @@
 # Three machines with a replica each. Any one of them may fail or reboot, and clients keep one address.
 # For vllm-ascend 0.23.0.post1 and 0.26.0rc1.
-# With 0.35, the store needs datasystem 0.9.2.
 # Adjust the values marked "change", and copy the same file to all machines. Later changes: `yrnode apply` on one.
 
 cluster: prod

@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.timeout(2400),
 ]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
-NO_DEVICE = "Failed to put"
+NO_DEVICE = "No device manager available"
 """Without an NPU, the store can copy no block, and yrnode rightly reports that."""
 
 # Each pattern with its replacement.

@@ -71,8 +71,8 @@ CASES = {
         {},
         set(),
     ),
-    "store": (f"{SERVE} {format_connector(*STORE)}", REMOTE_H2D, set()),
-    "store in args": (f"{SERVE} {format_connector(*STORE, engine_id='1')}", {}, set()),
+    "store": (f"{SERVE} {format_connector(*STORE)}", REMOTE_H2D, {"PYTHONPATH"}),
+    "store in args": (f"{SERVE} {format_connector(*STORE, engine_id='1')}", {}, {"PYTHONPATH"}),
     "pair": (PAIR, {}, set()),
     "relay": (SERVE, RELAY, {"--middleware", "PYTHONPATH"}),
     "default of API servers": (f"{SERVE} -dp 2", {"groups.serve.args": REMOVED}, {"--api-server-count"}),
@@ -144,7 +144,8 @@ def find_pattern(name, table):
 def test_a_launched_rank_has_exactly_the_listed_changes(shell, script, changes, expected):
     Path(SCRIPT).write_text(script)
     names = list_further_changes(shell, import_host(shell, changes))
-    assert {find_pattern(name, AT_EACH_START) or name for name in names} == expected.union(*AT_EACH_START)
+    in_all_cases = set().union(*AT_EACH_START) - {"PYTHONPATH"}
+    assert {find_pattern(name, AT_EACH_START) or name for name in names} == expected | in_all_cases
 
 
 def test_the_table_for_other_files_has_exactly_the_changes_of_the_cases():
@@ -153,7 +154,8 @@ def test_the_table_for_other_files_has_exactly_the_changes_of_the_cases():
 
 
 def test_the_import_names_the_changes_that_the_script_leaves_room_for(shell):
-    Path(SCRIPT).write_text(f"OMP_NUM_THREADS=4 VLLM_CACHE_ROOT=/c {SERVE} --watchdog-config '{{\"timeout\": 5}}'")
+    serve = f"{SERVE} {format_connector(*STORE)}"
+    Path(SCRIPT).write_text(f"OMP_NUM_THREADS=4 VLLM_CACHE_ROOT=/c {serve} --watchdog-config '{{\"timeout\": 5}}'")
     answer = json.loads(call_yrnode("import", SCRIPT, "-o", "json").stdout)
     reported = {row["text"].removeprefix("vLLM: ") for row in answer["intended"]}
     observed = {find_pattern(name, AT_EACH_START) for name in list_further_changes(shell, import_host(shell, {}))}

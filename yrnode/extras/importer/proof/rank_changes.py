@@ -25,6 +25,10 @@ AT_EACH_START: dict[tuple[str, ...], str] = {
     compiled_files.VARIABLES[compiled_files.BYTECODE][:1]: (
         "added if vLLM is installed without bytecode, which is then kept in `restarts.compile_dir`"
     ),
+    ("PYTHONPATH",): (
+        "with the datasystem, it begins with the plug-in for the cache's circuit breaker, and with the datasystem's "
+        "client if `yrnode deploy` has copied that"
+    ),
     ("YRNODE_*",): "added, so that yrnode recognizes the rank's processes, also after its own restart",
     (*IMAGE_VARIABLES, OUTER_VARIABLES): (
         "left out, unless a script sets them; write them in `env`. Of yrnode's own environment, a rank gets only "
