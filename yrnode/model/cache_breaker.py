@@ -29,6 +29,10 @@ class BreakerReport:
     """Whether the rank now serves without the cache."""
     openings: int = 0
     last_error: str = ""
-    """Of the latest failed call or probe. It is not redacted."""
+    """Of the latest failed call or probe, or why the breaker stays open until a restart. It is not redacted."""
     defect: str = ""
     """Why the plug-in, although vLLM has loaded it, cannot protect this rank."""
+    hides_failed_loads: bool = False
+    """Whether vLLM computes on the blocks of a failed load, as with a hybrid model."""
+    has_hidden_failure: bool = False
+    """Whether that has happened, so that the rank may give wrong responses until it restarts."""

@@ -80,7 +80,7 @@ class Reason(OpenEnum):
     NOT_ANSWERING = "not-answering"  # a rank gives no answers or only errors, and is not restarted yet
     ASLEEP = "asleep"  # an operator has put the engines of a rank to sleep, or has paused them
     RESOURCE_LOW = "resource-low"  # open files, threads, memory or another resource is nearly used up
-    WRONG_ANSWERS = "wrong-answers"  # a rank fails probes that its model has passed before
+    WRONG_ANSWERS = "wrong-answers"  # a rank fails probes that its model has passed, or has used a failed cache load
     HOST_FAULT = "host-fault"  # a component cannot start, and a check of the host has found a possible cause
     HOST_CHANGED = "host-changed"  # a periodic check of the host has found what will end or prevent the service
     DEGRADED = "degraded"  # yrnode has dropped something, or fails to do something again and again

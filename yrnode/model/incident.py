@@ -111,6 +111,8 @@ class NodeHealth:
     shutting_down: bool = False
     groups_without_breaker: tuple[Name, ...] = ()
     """Those whose ranks on this node use the workers without a circuit breaker."""
+    groups_hiding_failed_loads: tuple[Name, ...] = ()
+    """Those whose ranks on this node would compute on the blocks of a failed load, despite their breakers."""
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from yrnode.explain.incidents.breaker_evidence import detect_missing_breakers
+from yrnode.explain.incidents.breaker_evidence import detect_hidden_failures, detect_missing_breakers
 from yrnode.explain.incidents.failing_features import detect_failing_features
 from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
 from yrnode.model.cause import Cause, Reason
@@ -63,6 +63,7 @@ DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "busy router": detect_busy_router,
     "features": detect_failing_features,
     "circuit breakers": detect_missing_breakers,
+    "cache loads": detect_hidden_failures,
 }
 
 

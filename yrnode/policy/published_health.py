@@ -55,6 +55,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         holds_router_address=snapshot.holds_router_address,
         shutting_down=snapshot.shutting_down,
         groups_without_breaker=cache_users.list_own_groups_without_breaker(snapshot),
+        groups_hiding_failed_loads=cache_users.list_own_groups_hiding_failed_loads(snapshot),
         unreachable_replicas=tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed),
     )
 

@@ -10,7 +10,7 @@ from tests.support.waiting import scale, wait_until
 from yrnode.model.cache_breaker import CallCounts
 from yrnode.programs.vllm.cache_plugin import breaker
 from yrnode.programs.vllm.cache_plugin.guarded_client import MAX_BATCH_KEYS, PROBE_KEYS, GuardedClient, split_batches
-from yrnode.programs.vllm.cache_plugin.save_gate import HIDDEN_FAILURE, STAMP, SaveGate
+from yrnode.programs.vllm.cache_plugin.save_gate import STAMP, SaveGate
 from yrnode.programs.vllm.cache_plugin.settings import Settings
 from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SharedState
 from yrnode.programs.vllm.spec.cache_breaker import read_state_files
@@ -213,4 +213,21 @@ def test_after_a_hidden_failure_the_rank_reports_it_and_saves_nothing(tmp_path):
     failing.client.faults["load"] = list
     failing.load()
     assert not other.save()
-    assert read_state_files(tmp_path).defect == HIDDEN_FAILURE
+    report = read_state_files(tmp_path)
+    assert (report.defect, report.has_hidden_failure) == ("", True)
+
+
+@pytest.mark.parametrize("hidden", [False, True])
+def test_the_report_says_beforehand_whether_vllm_hides_failures(tmp_path, hidden):
+    Worker(tmp_path, 0, hidden=hidden).load()
+    report = read_state_files(tmp_path)
+    assert (report.hides_failed_loads, report.has_hidden_failure) == (hidden, False)
+
+
+def test_a_disabled_cache_is_reported_as_an_open_breaker_with_its_reason(tmp_path):
+    worker = Worker(tmp_path, 0)
+    worker.state.disable_cache("unknown release")
+    worker.state.record_error("a later probe has failed")
+    report = read_state_files(tmp_path)
+    assert (report.defect, report.is_open) == ("", True)
+    assert report.last_error.startswith("unknown release")

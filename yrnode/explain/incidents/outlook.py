@@ -165,7 +165,7 @@ def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:
 def advise_on_problem(problem: Problem, problems: Sequence[Problem], snapshot: Snapshot) -> Advice:
     """A failed component restarts by itself only if no other problem prevents that."""
     cause = problem.cause
-    if cause.reason is Reason.SCALED_DOWN:
+    if cause.reason in (Reason.SCALED_DOWN, Reason.WRONG_ANSWERS):
         return create_advice(cause, snapshot, cause.component.removeprefix("rank/").partition("/")[0])
     affected = Affected(problem.interrupts) if problem.interrupts else Affected(cause.component, cause.node)
     obstacle = _find_blocking_problem(affected, problems) if cause.is_failure and not problem.blocks else None

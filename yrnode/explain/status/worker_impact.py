@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.policy.cluster.operator_requests import is_stopped
-from yrnode.policy.ranks.cache_users import list_cache_users, list_groups_without_breaker
+from yrnode.policy.ranks.cache_users import hides_failed_loads, list_cache_users, list_groups_without_breaker
 
 
 def list_affected_groups(stopping_groups: Collection[str], snapshot: Snapshot) -> list[str]:
@@ -23,7 +23,12 @@ def describe_worker_stop(groups: Sequence[str], nodes: Collection[str], snapshot
     for name in groups:
         is_local = not snapshot.group_layouts[name].node_set.isdisjoint(nodes)
         if name in lacking:
-            effect = "no circuit breaker, so requests may stall or fail"
+            effect = "no circuit breaker, so a failed load may cause wrong responses, and requests may stall or fail"
+        elif hides_failed_loads(name, snapshot):
+            effect = (
+                "vLLM ignores failed loads, so one in progress may stall, and cause wrong responses until the group "
+                "restarts; later requests are served without the cache"
+            )
         else:
             effect = "loads in progress may fail; after a pause of seconds, requests are served without the cache"
         end = "is back, which a restart also waits for" if is_local else "is back or has left the ring"

@@ -21,7 +21,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
-from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, read_breaker_report
+from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, allows_cache_plugin, read_breaker_report
 from yrnode.programs.vllm.spec.cache_use import list_features
 from yrnode.threads import Lane
 
@@ -51,8 +51,7 @@ class _WatchedRank:
         return _Reading(find_feature_errors(self.output.read_new_lines()), report)
 
     def _explain_missing_breaker(self, spec: ComponentSpec) -> str:
-        allowed = spec.env.get("VLLM_PLUGINS")
-        if allowed is not None and PLUGIN not in allowed.split(","):
+        if not allows_cache_plugin(spec.env):
             return f"VLLM_PLUGINS excludes it; add {PLUGIN} to that variable"
         if self.is_adopted:
             return f"it was started without one, as before yrnode 0.5.0; to add it: yrnode restart {spec.group}"

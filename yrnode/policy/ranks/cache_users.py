@@ -40,6 +40,17 @@ def list_groups_without_breaker(snapshot: Snapshot) -> list[str]:
     return [name for name in list_cache_users(snapshot) if name in found or earlier_nodes & layouts[name].node_set]
 
 
+def list_own_groups_hiding_failed_loads(snapshot: Snapshot) -> tuple[str, ...]:
+    ranks = (rank for rank in snapshot.components.values() if rank.breaker and rank.breaker.hides_failed_loads)
+    return tuple(dict.fromkeys(rank.restart_unit for rank in ranks))
+
+
+def hides_failed_loads(group: str, snapshot: Snapshot) -> bool:
+    if group in list_own_groups_hiding_failed_loads(snapshot):
+        return True
+    return any(group in node.health.groups_hiding_failed_loads for node in snapshot.cluster.nodes.values())
+
+
 def list_workers_lost_with_etcd(snapshot: Snapshot) -> list[str]:
     """The nodes whose workers are gone but stay in the ring, because a worker is dropped only through etcd."""
     cache = snapshot.group_layouts.get(CACHE_GROUP)

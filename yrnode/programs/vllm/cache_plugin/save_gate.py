@@ -12,16 +12,13 @@ from yrnode.programs.vllm.cache_plugin.shared_state import SharedState
 STAMP = "yrnode_steps"
 """An attribute of the connector's metadata: the number of its step, and that of the last one with a processed result.
 It is a plain tuple, which a worker without the plug-in can unpickle."""
-HIDDEN_FAILURE = (
-    "a load has failed, which vLLM ignores with this model or setting: the rank may give wrong responses "
-    "until it restarts"
-)
 
 
 class SaveGate:
     def __init__(self, state: SharedState, *, hides_failed_loads: bool, suspects_all_loads: bool) -> None:
         """`suspects_all_loads`: some workers of the engine run on other nodes, whose marks this one cannot see."""
         self.hides_failed_loads = hides_failed_loads
+        state.own.hides_failed_loads = hides_failed_loads
         self._state = state
         self._suspects_all_loads = suspects_all_loads
         self._step = 1
@@ -40,7 +37,7 @@ class SaveGate:
     def record_failed_load(self) -> None:
         self._state.own.suspect_step = self._step
         if self.hides_failed_loads:
-            self._state.record_defect(HIDDEN_FAILURE)
+            self._state.own.has_hidden_failure = True
 
     def may_save(self) -> bool:
         return self._state.suspect_step <= self._processed_step

@@ -36,7 +36,9 @@ class Slot(ctypes.Structure):
         ("load", SlotCounts),
         ("save", SlotCounts),
         ("is_open", ctypes.c_uint64),
-        ("is_disabled", ctypes.c_uint64),
+        ("is_disabled", ctypes.c_bool),  # Then `defect` has the reason.
+        ("hides_failed_loads", ctypes.c_bool),
+        ("has_hidden_failure", ctypes.c_bool),
         ("openings", ctypes.c_uint64),
         ("suspect_step", ctypes.c_uint64),  # The latest step whose load has failed, or may have.
         ("error_at_ns", ctypes.c_uint64),
@@ -83,7 +85,7 @@ class SharedState:
 
     def disable_cache(self, reason: str) -> None:
         """Open the breaker until the rank restarts, because a failed load could no longer be contained."""
-        self.record_defect(f"{reason}, so the rank serves without the external cache")
+        self.record_defect(f"{reason}, so the rank serves without the external cache until it restarts")
         self.own.is_disabled = True
 
 

@@ -18,7 +18,7 @@ from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.cache_plugin import bridge
 from yrnode.programs.vllm.preflight import backend_source, failed_loads, npus
-from yrnode.programs.vllm.spec.cache_breaker import PLUGIN
+from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, allows_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
@@ -72,7 +72,7 @@ def check_backend_before_start(context: PreflightContext) -> list[Finding]:
 
 
 def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:
-    has_plugin = PLUGIN in ranks[0].env.get("VLLM_PLUGINS", PLUGIN).split(",")
+    has_plugin = allows_cache_plugin(ranks[0].env)
     found = _check_packages(context, ranks, has_plugin)
     if has_plugin or not ranks[0].expects_breaker or any(finding.advice == ADD_PLUGIN for finding in found):
         return found

@@ -37,6 +37,11 @@ def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path
     return replace(spec, cache_plugin=asdict(settings))
 
 
+def allows_cache_plugin(env: Mapping[str, str]) -> bool:
+    """If `VLLM_PLUGINS` is set, vLLM loads only the plug-ins that it names."""
+    return PLUGIN in env.get("VLLM_PLUGINS", PLUGIN).split(",")
+
+
 def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:
     """Write the files for the start of a rank or its standby, and return its further variables."""
     if not spec.cache_plugin:
@@ -62,12 +67,18 @@ def read_state_files(directory: Path) -> BreakerReport | None:
     slots = [slot for content in contents for slot in parse_slots(content or b"")]
     if not slots:
         return None
+    latest_error = max(slots, key=lambda slot: slot.error_at_ns).error
+    # A disabled cache cannot harm the rank, so its reason counts as the error that keeps the breaker open.
+    error = next((slot.defect for slot in slots if slot.is_disabled), latest_error)
+    defect = next((slot.defect for slot in slots if slot.defect and not slot.is_disabled), b"")
     return BreakerReport(
         calls={operation: _sum_counts([getattr(slot, operation) for slot in slots]) for operation in OPERATIONS},
         is_open=any(slot.is_open or slot.is_disabled for slot in slots),
         openings=sum(slot.openings for slot in slots),
-        last_error=max(slots, key=lambda slot: slot.error_at_ns).error.decode(errors="replace"),
-        defect=next((slot.defect.decode(errors="replace") for slot in slots if slot.defect), ""),
+        last_error=error.decode(errors="replace"),
+        defect=defect.decode(errors="replace"),
+        hides_failed_loads=any(slot.hides_failed_loads for slot in slots),
+        has_hidden_failure=any(slot.has_hidden_failure for slot in slots),
     )
 
 
