@@ -221,7 +221,10 @@ def test_a_group_starts_when_every_node_is_clean() -> None:
     group = three(GroupState.STOPPING)
     found = decide(group, reports(4, P.CLEAN, P.CLEAN, P.CLEAN), *CLEAN)
     assert found is not None
-    assert (found.operation, found.record) == (G.START, replace(group.record, state=GroupState.RUNNING))
+    assert (found.operation, found.record) == (
+        G.START,
+        replace(group.record, state=GroupState.RUNNING, started_at=100.0),
+    )
 
 
 @pytest.mark.parametrize(

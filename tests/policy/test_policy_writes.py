@@ -88,6 +88,7 @@ RESET = {
     "began_at": NodeTime(ME, 1e9),
     "recovery": EngineRecovery(step=1),
     "started_as": "0.2.0",
+    "started_at": 1.7e9,
 }
 
 

@@ -13,6 +13,7 @@ _TABLES = {
         "phases",
         "groups",
         "weights_changed_at",
+        "used_weights_changed_at",
         "rollback_weights_changed_at",
         "hash_seeds",
         "versions",

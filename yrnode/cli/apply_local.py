@@ -32,7 +32,7 @@ from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.etcd import etcd_data_dir
 from yrnode.programs.etcd.etcd_data_dir import MEMBERSHIP_FILE
 from yrnode.programs.specs import create_host
-from yrnode.programs.vllm.spec.hash_seeds import choose_hash_seeds, sets_hash_seed
+from yrnode.programs.vllm.spec.hash_seeds import choose_hash_seeds, has_overriding_program
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import LocalApplyJson
@@ -63,7 +63,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     new = renderer.parse_placed(revision, file)
     revision = replace(revision, guards_entry=inherit_guard([old], new, was_default=current.guards_entry))
     # Only seeds in the current revision show each node alike that all nodes know them.
-    if current.hash_seeds and not sets_hash_seed(new, renderer.caller_env):
+    if current.hash_seeds and not has_overriding_program(new, renderer.caller_env):
         revision = replace(revision, hash_seeds=choose_hash_seeds(new, revision.id, old))
     reject_fixed_changes(old, new, file, is_stopped=True)
     changes = [format_config_change(change) for change in diff_clusters(old, new)]

@@ -74,6 +74,8 @@ class GroupRecord(Extensible):
     """What its earlier generations may have left in the external cache."""
     longest_start_s: Delay = 0.0
     """The longest limit at which a start was still working (`policy/components/start_limit.py`)."""
+    started_at: WallTime = 0.0
+    """When its members were allowed to start. Releases before 0.5.0 leave it as it is."""
 
     @property
     def needs_reports(self) -> bool:
@@ -98,6 +100,7 @@ class GroupRecord(Extensible):
             began_at=None,
             recovery=EngineRecovery(),
             started_as="",
+            started_at=0.0,
         )
 
     def has_same_state(self, other: GroupRecord) -> bool:

@@ -73,6 +73,8 @@ class GroupLayout:
     """Only with peers: the settings that determine the blocks that it exchanges with them."""
     hash_seed: str = "0"
     """The seed of its block hashes. Empty if the cluster file replaces the one that yrnode has chosen."""
+    has_fixed_seed: bool = False
+    """Whether the cluster file sets the seed for it or a group with which it shares blocks."""
 
     @cached_property
     def block_kind(self) -> BlockKind:

@@ -216,6 +216,7 @@ class RevisionReport:
     how long a start typically takes, for the groups whose first node it is. `replacements`: how many it follows.
     `image`, `image_id`: of its container, if known. `rollback_weights_changed_at`: for the groups whose first node
     it is and whose rollback would return to other blocks, when a file of that model was last changed.
+    `used_weights_changed_at`: the same for the model that a user of the cache runs, or ran before its stop.
     """
 
     current: Name = ""
@@ -227,6 +228,7 @@ class RevisionReport:
     image: Text = ""
     image_id: Text = ""
     rollback_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
+    used_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         truncate_fields(self, "image", "image_id")

@@ -13,12 +13,14 @@ from typing import Any
 import pytest
 
 from tests.node.revisions.test_library import C_BY_D, open_library, write_text
-from tests.node.revisions.test_new_weights import MOONCAKE, OPERATOR, OTHER_A, A, B, History, in_both
+from tests.node.revisions.test_new_weights import MOONCAKE, OPERATOR, OTHER_A, RENAME, A, B, History, in_both
 from tests.node.revisions.two_revisions import RENDERER, Edits, load
 from yrnode.cli.apply_local import apply_locally
 from yrnode.cli.running_config import read_file_as_applied
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
+from yrnode.model.group import GroupState
+from yrnode.model.incident import NodeTime
 from yrnode.model.revision import CurrentRevision, Revision, find_reading, get_number, list_hashes
 from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION, THIRD_VERSION, ClusterVersion
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery
@@ -30,6 +32,7 @@ from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.policy.components.cached_blocks import MAX_KINDS, describe_start_blocker
 from yrnode.policy.revisions.current import list_needed_revisions
 from yrnode.policy.revisions.report import build_revision_report, list_target_statuses
+from yrnode.policy.revisions.start_request import list_revision_notes
 from yrnode.programs.base.preflight.finding import PreflightContext, Severity
 from yrnode.programs.specs import build_specs
 from yrnode.programs.vllm.preflight.kv_settings import check_hash_seed
@@ -66,8 +69,27 @@ class SeededHistory(History):
 
     async def examine_rollbacks(self) -> None:
         library = SimpleNamespace(loaded={each.revision.id: each for each in self._revisions})
-        validator: Any = SimpleNamespace(_library=library, _state=self.state, _rollback_lane=Lane())
-        await RevisionValidator._read_rollback_times(validator)
+        validator: Any = SimpleNamespace(_library=library, _state=self.state, _used_lane=Lane())
+        await RevisionValidator._read_used_times(validator)
+
+    def stop(self, *groups: str) -> None:
+        for name in groups:
+            apply_request(self.state, "stop", name, OPERATOR)
+            self.complete_restart()
+            record = replace(self.get_record(name), state=GroupState.STOPPING)
+            self.state.cluster = self.state.cluster.with_record(name, record, 1)
+
+    async def publish_weights_times(self) -> None:
+        """Afterwards, only etcd has them, as for a node that is the first one of no group."""
+        await self.examine_rollbacks()
+        state = self.state
+        node = state.cluster.nodes["a"]
+        health = replace(node.health, revisions=build_revision_report(self.create_snapshot()))
+        state.cluster = replace(state.cluster, nodes={**state.cluster.nodes, "a": replace(node, health=health)})
+        state.revisions = replace(state.revisions, rollback_weights_changed_at={}, used_weights_changed_at={})
+
+    def list_notes(self, verb: str) -> str:
+        return " ".join(list_revision_notes(verb, ["blue"], self.create_snapshot()))
 
 
 def write_weights(model: Path, content: str) -> str:
@@ -179,6 +201,137 @@ def test_a_reused_path_keeps_its_seed_only_with_its_weights(
     assert (history.get_seed() != "0") == is_overwritten
 
 
+def serve_weights(model: Path, always: Edits | None = None) -> SeededHistory:
+    history = SeededHistory({"model": write_weights(model, "old"), **(always or {})})
+    history.restart_now("blue", "green")
+    return history
+
+
+@pytest.mark.parametrize("is_overwritten", [False, True])
+@pytest.mark.parametrize(
+    ("stopped", "edits"),
+    [(["blue", "green"], {"args.max-num-seqs": 4}), (["blue", "green"], {}), ([], {"args.max-num-seqs": 4})],
+)
+def test_other_weights_at_the_same_path_get_one_new_seed(
+    tmp_path: Path, stopped: list[str], edits: Edits, is_overwritten: bool
+) -> None:
+    history = serve_weights(tmp_path)
+    history.stop(*stopped)
+    if is_overwritten:
+        write_weights(tmp_path, "new")
+    history.apply(in_both(edits))
+    seed = history.get_seed()
+    assert (seed != "0") == is_overwritten
+    history.apply(in_both(edits))
+    assert history.get_seed() == history.get_seed("green") == seed
+
+
+async def test_a_start_with_other_weights_warns_until_any_node_applies(tmp_path: Path) -> None:
+    history = serve_weights(tmp_path / "glm")
+    history.stop("blue", "green")
+    write_weights(tmp_path / "glm", "new")
+    await history.publish_weights_times()
+    assert "yrnode apply" in history.list_notes("start")
+    (tmp_path / "glm").rename(tmp_path / "hidden")
+    history.apply({})
+    assert history.get_seed() != "0"
+    assert "other weights" not in history.list_notes("start")
+
+
+async def test_a_fault_restarts_a_group_with_other_weights_and_apply_renews_its_seed(tmp_path: Path) -> None:
+    history = serve_weights(tmp_path)
+    write_weights(tmp_path, "new")
+    await history.publish_weights_times()
+    assert history.fail_start() == {"blue": 1}
+    history.complete_restart()
+    history.serve("blue", replace(history.get_record("blue"), started_at=time.time()))
+    history.apply({})
+    assert history.list_pending() == ["blue", "green"]
+
+
+@pytest.mark.parametrize(("always", "cure"), [({}, "yrnode apply"), ({"env.PYTHONHASHSEED": 0}, "restart cache")])
+async def test_a_chmod_under_running_groups_only_warns(tmp_path: Path, always: Edits, cure: str) -> None:
+    history = serve_weights(tmp_path, always)
+    time.sleep(0.05)
+    (tmp_path / "model.safetensors").chmod(0o400)
+    await history.publish_weights_times()
+    history.apply({})
+    assert history.list_pending() == []
+    assert cure in history.list_notes("restart")
+
+
+async def test_a_rollout_warns_of_weights_that_were_overwritten_after_apply(tmp_path: Path) -> None:
+    history = serve_weights(tmp_path)
+    history.apply(in_both({"args.max-num-seqs": 4}))
+    write_weights(tmp_path, "new")
+    await history.publish_weights_times()
+    assert "other weights" in " ".join(history.preview()[1])
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_weights_count_from_the_start_and_not_from_the_stop(tmp_path: Path, is_emptied: bool) -> None:
+    history = serve_weights(tmp_path)
+    history.stop("blue")
+    stopped = replace(history.get_record("blue"), began_at=NodeTime("a", time.time()))
+    write_weights(tmp_path, "new")
+    if is_emptied:
+        history.serve("cache", replace(history.get_record("cache"), generation=2))
+    apply_request(history.state, "start", "blue", OPERATOR)
+    history.serve("blue", replace(stopped, started_at=time.time()))
+    history.apply(in_both({"args.max-num-seqs": 4}) if is_emptied else {})
+    assert (history.get_seed() == "0") == is_emptied
+
+
+def test_the_later_copy_of_an_added_replica_keeps_the_seed(tmp_path: Path) -> None:
+    history = serve_weights(tmp_path)
+    write_weights(tmp_path, "old")
+    # The first node of green is c, whose copy is older.
+    history.restart_now("blue")
+    history.apply(in_both({"args.max-num-seqs": 4}))
+    assert history.get_seed() == "0"
+
+
+async def test_a_node_without_the_model_undoes_half_a_rollout(tmp_path: Path) -> None:
+    history = serve_weights(tmp_path / "glm")
+    history.roll_out({"model": OTHER_A}, "green")
+    await history.publish_weights_times()
+    (tmp_path / "glm").rename(tmp_path / "hidden")
+    history.apply({})
+    assert history.list_pending() == ["green"]
+
+
+@pytest.mark.parametrize("model", [B, OTHER_A])
+@pytest.mark.parametrize("seed", [0, 7])
+def test_an_added_group_with_its_own_seed_leaves_the_others_alone(model: str, seed: int) -> None:
+    history = SeededHistory()
+    history.roll_out({"model": OTHER_A})
+    red = RED | {"model": model, "env": {"PYTHONHASHSEED": seed}}
+    history.apply(in_both({"model": OTHER_A}) | {"groups.red": red})
+    assert (history.list_pending(), history.get_seed("red")) == ([], str(seed))
+
+
+def test_a_script_of_env_from_cannot_set_the_seed(tmp_path: Path) -> None:
+    script = tmp_path / "script"
+    script.write_text("export PYTHONHASHSEED=0\n")
+    history = SeededHistory()
+    history.apply(in_both({"model": OTHER_A}) | {"env_from": [str(script)]})
+    assert history.get_seed() != "0"
+
+
+def test_another_apply_is_not_advised_if_the_file_sets_the_seed() -> None:
+    history = SeededHistory({"env.PYTHONHASHSEED": 0})
+    history.apply(in_both({"model": OTHER_A}))
+    assert history.preview() == (True, [RENAME])
+
+
+@pytest.mark.parametrize(("old", "new"), [("b,a", "b,a,yrnode_cache"), ("a", "yrnode_cache,a"), ("", "yrnode_cache")])
+def test_the_cache_plugin_does_not_change_the_blocks(old: str, new: str) -> None:
+    history = SeededHistory({"env.VLLM_PLUGINS": old})
+    history.roll_out({"env.VLLM_PLUGINS": new})
+    assert history.get_seed() == "0"
+    assert history.create_snapshot().group_layouts["blue"].block_format["VLLM_PLUGINS"] == {old}
+
+
 def test_weights_that_change_after_apply_get_a_seed_with_the_next_one() -> None:
     history = SeededHistory()
     history.roll_out({"model": OTHER_A}, "blue")
@@ -204,11 +357,7 @@ async def test_an_automatic_rollback_empties_the_cache_only_for_overwritten_weig
         write_weights(tmp_path / "glm", "new")
     await history.examine_rollbacks()
     if not is_own_node:
-        state = history.state
-        node = state.cluster.nodes["a"]
-        health = replace(node.health, revisions=build_revision_report(history.create_snapshot()))
-        state.cluster = replace(state.cluster, nodes={**state.cluster.nodes, "a": replace(node, health=health)})
-        state.revisions = replace(state.revisions, rollback_weights_changed_at={})
+        await history.publish_weights_times()
     assert history.fail_start() == ({"blue": 1, "green": 1, "cache": 1} if is_overwritten else {"blue": 1})
 
 
@@ -231,7 +380,6 @@ def test_a_long_history_needs_no_outage_and_keeps_the_blocks_of_seed_0(path: str
         {"groups.green.per_rank.0.env.PYTHONHASHSEED": 0},
         in_both({"env.PYTHONHASHSEED": 7}),
         in_both({"unset": ["PYTHONHASHSEED"]}),
-        {"env_from": ["SCRIPT"]},
         {"bin.vllm": "SCRIPT"},
         {"bin.vllm": ["bash", "SCRIPT"]},
         {"bin.vllm": ["env", "PYTHONHASHSEED=0", "vllm"]},

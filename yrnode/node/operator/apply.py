@@ -41,7 +41,7 @@ from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.components.etcd_nodes import STOP_ADVICE
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
-from yrnode.policy.revisions.warnings import list_pending_warnings
+from yrnode.policy.revisions.warnings import list_all_weights_warnings, list_pending_warnings
 from yrnode.programs.health_checks import list_check_versions
 from yrnode.programs.known_secrets import find_secret_comment, omit_file_names
 from yrnode.store.errors import StoreError
@@ -108,7 +108,7 @@ async def apply_revision(
         exposed = await _check_storage(sync, new, request.file) if is_changed else []
         await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
         changes: list[ChangeEffectJson] = []
-        warnings: list[str] = []
+        warnings = list_all_weights_warnings(snapshot)
         if is_changed:
             changes, warnings = await asyncio.to_thread(_preview_changes, sync.library, new, snapshot)
         doubts = (await asyncio.to_thread(renderer.parse_file, revision, request.file)).warnings
@@ -262,7 +262,7 @@ def _preview_changes(
     after = replace(snapshot, revisions=replace(snapshot.revisions, current=new.revision.id, rendered=rendered))
     effects = describe_effects(diff_clusters(library.current.cluster, new.cluster), snapshot.revisions.current, after)
     changes: list[ChangeEffectJson] = [{**format_config_change(c), "effect": effect} for c, effect in effects]
-    return changes, list_pending_warnings(after)
+    return changes, list_all_weights_warnings(after) + list_pending_warnings(after)
 
 
 async def _store_revision(sync: RevisionSync, revision: Revision, seen: ClusterState) -> None:

@@ -13,10 +13,11 @@ from yrnode.model.rendered import RenderedRevision
 from yrnode.model.revision import RevisionCheck
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
-from yrnode.node.revisions.validation import read_change_times
+from yrnode.node.revisions.validation import get_models, read_change_times
 from yrnode.policy.components.cached_blocks import collect_weights_times
 from yrnode.policy.revisions import joined_groups as policy
-from yrnode.programs.vllm.spec.hash_seeds import SeedSource, choose_hash_seeds, sets_hash_seed
+from yrnode.policy.revisions.changed_weights import collect_change_times, list_examined_groups, reads_changed_weights
+from yrnode.programs.vllm.spec.hash_seeds import SeedSource, choose_hash_seeds, has_overriding_program
 
 WEIGHTS_TIMEOUT_S = 5.0
 
@@ -24,13 +25,13 @@ WEIGHTS_TIMEOUT_S = 5.0
 def add_hash_seeds(new: LoadedRevision, loaded: Mapping[str, LoadedRevision], snapshot: Snapshot) -> LoadedRevision:
     """Return the revision with its seeds. `loaded`: the revisions in use, by ID. Blocks."""
     current = loaded[snapshot.revisions.current]
-    if not policy.allows_hash_seeds(snapshot) or sets_hash_seed(new.cluster, current.engine_env):
+    if not policy.allows_hash_seeds(snapshot) or has_overriding_program(new.cluster, current.engine_env):
         return new
     active = policy.list_active_groups(snapshot)
     by_revision = group_pairs((policy.get_group_rollout(name, snapshot).revision, name) for name in active)
     running = [SeedSource(loaded[used].cluster, names) for used, names in by_revision.items() if used in loaded]
     draft = _assign_seeds(new, choose_hash_seeds(new.cluster, new.revision.id, current.cluster, running))
-    colliding = _list_colliding_groups(draft, current, snapshot)
+    colliding = _list_colliding_groups(draft, loaded, _refresh_change_times(loaded, snapshot))
     return _assign_seeds(new, choose_hash_seeds(new.cluster, new.revision.id, current.cluster, running, colliding))
 
 
@@ -39,15 +40,29 @@ def _assign_seeds(new: LoadedRevision, seeds: Mapping[str, int]) -> LoadedRevisi
     return replace(new, revision=revision, cluster=assign_hash_seeds(new.cluster, seeds))
 
 
-def _list_colliding_groups(draft: LoadedRevision, current: LoadedRevision, snapshot: Snapshot) -> list[str]:
+def _refresh_change_times(loaded: Mapping[str, LoadedRevision], snapshot: Snapshot) -> Snapshot:
+    """The weights may have been replaced since this node's last periodic check."""
+    models = get_models(list_examined_groups(snapshot), loaded)
+    times = {**snapshot.revisions.used_weights_changed_at, **_read_local_times(models)}
+    return replace(snapshot, revisions=replace(snapshot.revisions, used_weights_changed_at=times))
+
+
+def _read_local_times(models: Mapping[str, str]) -> dict[str, float]:
+    return threads.call_with_timeout(lambda: read_change_times(models), WEIGHTS_TIMEOUT_S) or {}
+
+
+def _list_colliding_groups(
+    draft: LoadedRevision, loaded: Mapping[str, LoadedRevision], snapshot: Snapshot
+) -> list[str]:
     """Return the groups that could find wrong blocks with the seeds of the draft, but not with a new one."""
     revision = draft.revision.id
     rendered = render_layouts(draft, draft)
     models = {name: draft.cluster.groups[name].model for name in _list_new_readers(rendered, snapshot)}
-    check = RevisionCheck(revision, weights_changed_at=_estimate_change_times(models, current, snapshot))
+    check = RevisionCheck(revision, weights_changed_at=_estimate_change_times(models, loaded, snapshot))
     revisions = replace(snapshot.revisions, rendered={**snapshot.revisions.rendered, revision: rendered}, check=check)
     after = replace(snapshot, revisions=revisions)
-    return [name for name in models if policy.needs_new_seed(name, revision, after)]
+    colliding = [name for name in models if policy.needs_new_seed(name, revision, after)]
+    return colliding + [name for name in rendered.layouts if reads_changed_weights(name, revision, after)]
 
 
 def _list_new_readers(new: RenderedRevision, snapshot: Snapshot) -> list[str]:
@@ -65,16 +80,20 @@ def _list_new_readers(new: RenderedRevision, snapshot: Snapshot) -> list[str]:
 
 
 def _estimate_change_times(
-    models: Mapping[str, str], current: LoadedRevision, snapshot: Snapshot
+    models: Mapping[str, str], loaded: Mapping[str, LoadedRevision], snapshot: Snapshot
 ) -> dict[str, float]:
-    """Return by group when its model was last changed. The other nodes have only read those of `current`."""
-    local = threads.call_with_timeout(lambda: read_change_times(models), WEIGHTS_TIMEOUT_S) or {}
+    """Return by group when its model was last changed. The other nodes have only read current and used ones."""
+    current = loaded[snapshot.revisions.current]
+    local = _read_local_times(models)
+    used_times = collect_change_times(snapshot)
+    used_models = get_models({name: policy.get_group_rollout(name, snapshot).revision for name in used_times}, loaded)
+    by_model = group_pairs((model, used_times[name]) for name, model in used_models.items())
     reported = collect_weights_times(snapshot, current.revision.id)
     times = {}
     for name, model in models.items():
         if name in current.cluster.groups and current.cluster.groups[name].model == model:
             times[name] = max(local.get(name, 0.0), reported.get(name, 0.0))
         else:
-            # Weights that this node cannot see may have changed at any time.
-            times[name] = local.get(name, END)
+            # Weights that no node has examined may have changed at any time.
+            times[name] = local.get(name, max(by_model.get(model, [END])))
     return times

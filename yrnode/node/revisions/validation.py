@@ -28,6 +28,7 @@ from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.policy.components.cached_blocks import list_block_rollbacks
+from yrnode.policy.revisions.changed_weights import list_examined_groups
 from yrnode.policy.revisions.current import choose_current
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
@@ -70,13 +71,11 @@ class RevisionValidator:
         self._ids_lane = Lane()
         self._flags_lane = Lane()
         self._weights_lane = Lane()
-        self._rollback_lane = Lane()
+        self._used_lane = Lane()
         self.file_hashes: tuple[str, ...] = ("",)
         self._tasks = {"file": background.start_periodic_task("cluster file", self.compare_own_file, FILE_PERIOD_S)}
         self._tasks["weights"] = background.start_periodic_task("weights", self._read_weights_times, FILE_PERIOD_S)
-        self._tasks["rollback"] = background.start_periodic_task(
-            "weights of rollbacks", self._read_rollback_times, FILE_PERIOD_S
-        )
+        self._tasks["used"] = background.start_periodic_task("used weights", self._read_used_times, FILE_PERIOD_S)
 
     def follow_cluster(self, snapshot: Snapshot) -> None:
         """Begin to check a new revision, and end the checks of the previous one."""
@@ -176,14 +175,17 @@ class RevisionValidator:
             if check.revision == checked.revision and not times.items() <= check.weights_changed_at.items():
                 self._record_check(replace(check, weights_changed_at={**check.weights_changed_at, **times}))
 
-    async def _read_rollback_times(self) -> None:
-        """The previous weights may be overwritten while their blocks are still cached."""
-        loaded = self._library.loaded
-        rollbacks = list_block_rollbacks(self._state.create_snapshot(0.0))
-        models = {name: loaded[good].cluster.groups[name].model for name, good in rollbacks.items() if good in loaded}
-        times = await self._rollback_lane.run(read_change_times, models) if models else {}
-        if times != self._state.revisions.rollback_weights_changed_at:
-            self._state.revisions = replace(self._state.revisions, rollback_weights_changed_at=times)
+    async def _read_used_times(self) -> None:
+        """The present and the previous weights may be overwritten while their blocks are still cached."""
+        snapshot = self._state.create_snapshot(0.0)
+        times = []
+        for revisions in (list_examined_groups(snapshot), list_block_rollbacks(snapshot)):
+            models = get_models(revisions, self._library.loaded)
+            times.append(await self._used_lane.run(read_change_times, models) if models else {})
+        used, rollback = times
+        view = self._state.revisions
+        if (used, rollback) != (view.used_weights_changed_at, view.rollback_weights_changed_at):
+            self._state.revisions = replace(view, used_weights_changed_at=used, rollback_weights_changed_at=rollback)
             self._state.wake.set()
 
     def _record_check(self, check: RevisionCheck) -> None:
@@ -238,6 +240,11 @@ def _find_spare_problem(renderer: Renderer, current: LoadedRevision) -> str:
         if problem:
             return f"in place of {node}: {problem}"
     return ""
+
+
+def get_models(revisions: Mapping[str, str], loaded: Mapping[str, LoadedRevision]) -> dict[str, str]:
+    """Return the model that each group has in its revision. `revisions` and the result are by group."""
+    return {name: loaded[used].cluster.groups[name].model for name, used in revisions.items() if used in loaded}
 
 
 def read_change_times(models: Mapping[str, str]) -> dict[str, float]:

@@ -105,6 +105,17 @@ def _get_rollback_change_time(name: str, revision: str, snapshot: Snapshot) -> f
     return changed_at if read_at < changed_at else 0.0
 
 
+def list_read_times(name: str, kind: BlockKind, snapshot: Snapshot) -> list[float]:
+    """Return when the group itself has read the weights for its cached blocks of this kind, as far as is known."""
+    record = get_group_record(name, snapshot)
+    if record is None:
+        return []
+    kinds = [left for left in record.left_blocks if _is_cached(left, snapshot)]
+    if record.state is GroupState.RUNNING and (running := _get_running_kind(name, record, snapshot)):
+        kinds.append(running)
+    return [own.since for own in kinds if own.digest == kind.digest and own.since]
+
+
 def record_left_blocks(update: WriteRecords, snapshot: Snapshot) -> WriteRecords:
     """Add to the records that begin a generation which blocks the previous one has left."""
     ended = {
@@ -182,7 +193,8 @@ def _list_left_kinds(snapshot: Snapshot) -> list[Collision]:
 
 
 def _get_running_kind(name: str, record: GroupRecord, snapshot: Snapshot) -> BlockKind | None:
-    since = record.began_at.wall if record.began_at else record.written_at
+    # The generation of a stopped group begins with the stop, long before it reads its weights.
+    since = max(record.started_at, record.began_at.wall if record.began_at else 0.0) or record.written_at
     return _get_kind(name, record.rollout.revision, since, snapshot)
 
 

@@ -271,6 +271,7 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> WriteRecord
         etcd_nodes=etcd_nodes.list_members(snapshot) if group.kind is GroupKind.CACHE else (),
         nodes=group.nodes,
         replacements=snapshot.revisions.replacements.count,
+        started_at=snapshot.to_node_time(snapshot.now).wall,
         started_as=find_lowest_version(group.nodes, snapshot),
         rollout=replace(group.record.rollout, follows_current=False),
     )

@@ -52,6 +52,7 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
         revisions.own_image,
         revisions.own_image_id,
         revisions.rollback_weights_changed_at,
+        revisions.used_weights_changed_at,
     )
 
 

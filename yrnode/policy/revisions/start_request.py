@@ -12,6 +12,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.components.cached_blocks import has_other_format
 from yrnode.policy.components.services import describe_unready_services
+from yrnode.policy.revisions.changed_weights import list_weights_warnings
 from yrnode.policy.revisions.group_revision import get_last_attempt
 from yrnode.policy.revisions.joined_groups import (
     describe_block_change,
@@ -72,6 +73,8 @@ def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot)
         takes_current = verb == "start" and is_stopped(name, snapshot)
         if unready := ", ".join(describe_unready_services(name, snapshot, takes_current=takes_current)):
             notes.append(f"{name} cannot start yet: it will wait for {unready}")
+        revision = snapshot.revisions.current if takes_current else get_group_rollout(name, snapshot).revision
+        notes += list_weights_warnings(name, revision, snapshot)
     return notes + list_unapplied_notes(snapshot)
 
 

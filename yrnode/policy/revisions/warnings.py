@@ -10,6 +10,7 @@ from yrnode.model.rollout_target import TargetStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import SECOND_VERSION
 from yrnode.policy.components.cached_blocks import find_collision
+from yrnode.policy.revisions.changed_weights import list_weights_warnings
 from yrnode.policy.revisions.group_revision import list_gone_nodes
 from yrnode.policy.revisions.joined_groups import (
     allows_hash_seeds,
@@ -34,7 +35,8 @@ def list_warnings(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
     )
     if plan.target == ROUTER and plan.member and not plan.has_outage and not stays_reachable:
         failures.append(f"without router.address, the clients of {plan.member} must use another router meanwhile")
-    return [*failures, *_list_model_warnings(plan, snapshot), *_describe_return(own, snapshot)]
+    weights = list_weights_warnings(plan.target, snapshot.revisions.current, snapshot)
+    return [*failures, *weights, *_list_model_warnings(plan, snapshot), *_describe_return(own, snapshot)]
 
 
 def list_pending_warnings(snapshot: Snapshot) -> list[str]:
@@ -42,6 +44,12 @@ def list_pending_warnings(snapshot: Snapshot) -> list[str]:
     pending = dict.fromkeys(status.name for status in list_target_statuses(snapshot) if status.is_pending)
     plans = (plan_rollout(name, snapshot) for name in pending)
     return list(dict.fromkeys(warning for plan in plans for warning in _list_model_warnings(plan, snapshot)))
+
+
+def list_all_weights_warnings(snapshot: Snapshot) -> list[str]:
+    """For `apply`, also of an unchanged file: those about changed weights that get no new hash seed."""
+    current = snapshot.revisions.current
+    return [warning for name in snapshot.group_layouts for warning in list_weights_warnings(name, current, snapshot)]
 
 
 def _list_model_warnings(plan: RolloutPlan, snapshot: Snapshot) -> Iterator[str]:
@@ -53,8 +61,8 @@ def _list_model_warnings(plan: RolloutPlan, snapshot: Snapshot) -> Iterator[str]
         return
     if plan.has_outage and name in snapshot.router_layout.replicas and (remedy := _describe_remedy(name, snapshot)):
         yield f"to avoid the outage, {remedy}"
-        if allows_hash_seeds(snapshot) and new.hash_seed and needs_new_seed(name, current, snapshot):
-            yield "or run yrnode apply again, which chooses a new PYTHONHASHSEED unless the file or a script names it"
+        if allows_hash_seeds(snapshot) and not new.has_fixed_seed and needs_new_seed(name, current, snapshot):
+            yield "or run yrnode apply again, which chooses a new PYTHONHASHSEED unless bin.vllm names it"
     for other, settings in find_shared_keys(name, snapshot).items():
         yield f"{name} and {other} would share cached blocks although they differ in {', '.join(settings)}"
     if lost := sorted(old.served_names - new.served_names):

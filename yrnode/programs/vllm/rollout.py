@@ -24,6 +24,7 @@ from yrnode.programs.vllm.spec.block_format import (
     get_key_name,
     stores_in_workers,
 )
+from yrnode.programs.vllm.spec.hash_seeds import list_fixed_seed_groups
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
@@ -114,6 +115,7 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
         tolerant_ranks=_list_tolerant_ranks(name, group),
         key_name=get_key_name(group, blocks),
         hash_seed=get_hash_seed(group, blocks),
+        has_fixed_seed=name in list_fixed_seed_groups(cluster),
         stores_in_workers=stores_in_workers(cluster, blocks),
         served_names=frozenset(map(str, served if isinstance(served, tuple) else (served,))),
         start_timeout_s=compute_group_timeout(cluster, name),

@@ -18,6 +18,7 @@ from yrnode.model.layout import BlockFormat
 from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.programs.base.spec.environment import expand_variables
 from yrnode.programs.vllm.spec import block_settings
+from yrnode.programs.vllm.spec.cache_breaker import PLUGIN
 from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, list_connectors
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 
@@ -121,6 +122,9 @@ def _list_harmful_values(flag: str, value: Any) -> Iterator[tuple[str, str]]:
 def _select_variables(cluster: Cluster, group: Group, server: layout.Server) -> dict[str, str]:
     env = merge_rank_env(cluster, group, server.node, server.first_rank)
     env = expand_variables(env, {HASH_SEED_VARIABLE: str(group.hash_seed)})
+    if plugins := env.get("VLLM_PLUGINS"):
+        # yrnode's own plug-in does not change the content of blocks.
+        env["VLLM_PLUGINS"] = ",".join(name for name in plugins.split(",") if name != PLUGIN)
     return {name: value for name, value in env.items() if _is_harmful_variable(name) and name not in group.unset}
 
 

@@ -10,9 +10,10 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from yrnode.config.arguments import list_env_tables
+from yrnode.config.arguments import merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.hash_seeds import assign_hash_seeds
+from yrnode.config.layout import list_distinct_servers
 from yrnode.config.peers import list_peers
 from yrnode.config.programs import read_wrapper
 from yrnode.model.blocks import HASH_SEED_VARIABLE, MAX_HASH_SEED, BlockKind
@@ -20,7 +21,7 @@ from yrnode.model.derived import derive_once
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import hash_block_format
 from yrnode.policy.group.coupling import resolve_coupled_groups
-from yrnode.programs.base.spec.environment import find_program, read_script
+from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.vllm.spec.block_format import compute_block_format, get_key_name
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
 
@@ -33,13 +34,9 @@ class SeedSource:
     groups: Collection[str]
 
 
-def sets_hash_seed(cluster: Cluster, env: Mapping[str, str]) -> bool:
-    """Whether the file or one of its scripts names the variable. `env`: for the search of `bin.vllm`. Blocks."""
-    tables = [table for _, table in list_env_tables(cluster)]
-    unset = [group.unset for group in cluster.groups.values()]
-    scripts = [read_script(script) for script in cluster.env_from]
-    is_named = any(HASH_SEED_VARIABLE in place for place in (*tables, *unset, *scripts))
-    return is_named or overrides_hash_seed(find_program(cluster.bin.vllm, env))
+def has_overriding_program(cluster: Cluster, env: Mapping[str, str]) -> bool:
+    """Whether `bin.vllm` names the variable, which affects all groups. `env`: for its search. Blocks."""
+    return overrides_hash_seed(find_program(cluster.bin.vllm, env))
 
 
 def overrides_hash_seed(program: Sequence[str]) -> bool:
@@ -57,6 +54,9 @@ def choose_hash_seeds(
     sources = [SeedSource(current, current.groups), *running]
     seeds: dict[str, int] = {}
     for names in _list_sharing_sets(new):
+        if names[0] in list_fixed_seed_groups(new):
+            seeds |= _keep_unchanged_seeds(new, names, current)
+            continue
         inherited = (_find_seed_of_same_blocks(new, names, source) for source in sources)
         seed = next((seed for seed in inherited if seed is not None), None)
         if seed is None and _has_new_key_names(new, names, current):
@@ -65,6 +65,34 @@ def choose_hash_seeds(
             seed = _create_seed(revision, names[0])
         seeds |= dict.fromkeys(names, seed)
     return {name: seed for name, seed in seeds.items() if seed}
+
+
+@derive_once
+def list_fixed_seed_groups(cluster: Cluster) -> frozenset[str]:
+    """Return the groups that get no new seed, because the file sets that of a group in their sharing set."""
+    named = {name for name in cluster.groups if _sets_seed(cluster, name)}
+    sets = _list_sharing_sets(cluster) if named else []
+    return frozenset(name for names in sets if named.intersection(names) for name in names)
+
+
+def _sets_seed(cluster: Cluster, name: str) -> bool:
+    group = cluster.groups[name]
+    tables = (merge_rank_env(cluster, group, each.node, each.first_rank) for each in list_distinct_servers(group))
+    return any(HASH_SEED_VARIABLE in place for place in (group.unset, *tables))
+
+
+def _keep_unchanged_seeds(new: Cluster, names: Sequence[str], current: Cluster) -> dict[str, int]:
+    """Return the current seeds of the groups that, like their peers, keep their blocks and set no seed."""
+    kinds = _collect_kinds(new)
+    known = _collect_kinds(current)
+    unchanged = {
+        name
+        for name in names
+        if name in current.groups and kinds.get(name) == known.get(name) and not _sets_seed(new, name)
+    }
+    seeds = {name: current.groups[name].hash_seed for name in unchanged}
+    peers = resolve_coupled_groups(_link_peers(new))
+    return {name: seed for name, seed in seeds.items() if all(seeds.get(peer) == seed for peer in peers[name])}
 
 
 def _create_seed(revision: str, group: str) -> int:
@@ -87,6 +115,14 @@ def _list_sharing_sets(cluster: Cluster) -> list[tuple[str, ...]]:
     """Return the sets of groups that need one seed: those with equal blocks, and their prefill and decode peers."""
     kinds = _collect_kinds(cluster)
     by_kind = group_pairs((kind, name) for name, kind in kinds.items())
+    links = _link_peers(cluster)
+    for name, kind in kinds.items():
+        links[name].append(by_kind[kind][0])
+    linked = resolve_coupled_groups(links)
+    return list(dict.fromkeys(tuple(sorted((name, *linked[name]))) for name in kinds))
+
+
+def _link_peers(cluster: Cluster) -> dict[str, list[str]]:
     by_model = group_pairs((group.model, name) for name, group in cluster.groups.items())
     links = {}
     for name, group in cluster.groups.items():
@@ -94,10 +130,7 @@ def _list_sharing_sets(cluster: Cluster) -> list[tuple[str, ...]]:
         # Behind a router of the user's own, only the role shows that a group has peers.
         if not links[name] and any(connector.role == "kv_consumer" for connector in list_group_connectors(group)):
             links[name] += by_model[group.model]
-        if name in kinds:
-            links[name].append(by_kind[kinds[name]][0])
-    linked = resolve_coupled_groups(links)
-    return list(dict.fromkeys(tuple(sorted((name, *linked[name]))) for name in kinds))
+    return links
 
 
 def _find_seed_of_same_blocks(new: Cluster, names: Sequence[str], source: SeedSource) -> int | None:

@@ -20,6 +20,7 @@ from yrnode.config.peers import find_peer
 from yrnode.config.start_timeouts import compute_group_timeout
 from yrnode.config.vllm_arguments import is_encoder_group, parse_flags, parse_number
 from yrnode.config.yaml import format_key_path
+from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import (
     EnginesParams,
@@ -192,7 +193,7 @@ def build_environment(host: Host, server: Server, name: str, program: tuple[str,
         **build_network_variables(host, server.group),
         **host.engine_env,
         **build_login_variables(find_account(group.user), host.get_working_dir(name)),
-        "PYTHONHASHSEED": str(group.hash_seed),
+        HASH_SEED_VARIABLE: str(group.hash_seed),
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, server.devices)),
         "VLLM_RPC_BASE_PATH": str(host.get_run_dir(name)),
         # Otherwise vLLM's process titles overwrite the environment, which contains yrnode's mark.
