@@ -63,6 +63,17 @@ groups:
             the obstacle, and what to do.
           runbook: docs/runbook.md#yrnodeactionneeded
 
+      - alert: YrnodeWrongAnswers
+        expr: max(yrnode_problems{kind="wrong-answers"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A rank may give wrong answers
+          description: >-
+            Clients may get wrong answers with status 200. Run yrnode status on any node: it shows the rank, the
+            evidence, and the group to restart.
+          runbook: docs/runbook.md#yrnodewronganswers
+
       - alert: YrnodePausedForLong
         expr: max(yrnode_problems{kind="paused"}) > 0
         for: 30m
