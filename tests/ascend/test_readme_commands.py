@@ -16,7 +16,7 @@ from tests.support.etcd import ETCD, find_executable
 from tests.support.images import LIMITS, add_podman, build_image, needs_podman
 from tests.support.node import open_url
 from tests.support.ssh_site import ADDRESS, VENV, SshSite
-from tests.support.waiting import scale
+from tests.support.waiting import scale, wait_until
 
 pytestmark = [
     pytest.mark.ascend,
@@ -71,15 +71,15 @@ def read_external_hits(site, base):
         return float(re.search(r"(?m)^vllm:external_prefix_cache_hits_total\{.*\} (\S+)", page.read().decode())[1])
 
 
-def assert_blocks_are_shared(site, writer, reader, blocks=6):
-    """With a wrong block, the lab responds with X."""
+def shares_blocks(site, writer, reader, blocks=6):
+    """Send a new prompt to both replicas. With a wrong block, the lab responds with X."""
     prompt = {"model": MODEL_NAME, "prompt": create_text(blocks + 0.5), "max_tokens": 4, "temperature": 0}
     before = read_external_hits(site, reader)
     for base in (writer, reader):
         assert request_json(site, "completions", prompt, base)["choices"][0]["text"] == "aaaa"
     hits = read_external_hits(site, reader) - before
     print(f"{reader} has loaded {hits:.0f} tokens of {writer}")
-    assert hits >= blocks * BLOCK_TOKENS
+    return hits >= blocks * BLOCK_TOKENS
 
 
 def test_replicas_share_blocks_and_answer_a_request_with_tools(lab, tmp_path):
@@ -106,8 +106,8 @@ def test_replicas_share_blocks_and_answer_a_request_with_tools(lab, tmp_path):
         answer = request_json(site, "chat/completions", {"model": MODEL_NAME, "max_tokens": 4, **chat})
         assert answer["usage"]["completion_tokens"] == 4
 
-        assert_blocks_are_shared(site, A, B)
-        assert_blocks_are_shared(site, B, A)
+        # vllm-ascend 0.35 saves in the background, so a lookup may precede the save.
+        wait_until(lambda: shares_blocks(site, A, B) and shares_blocks(site, B, A), 60)
         assert "libacl_plugin.so loads" in site.hosts["npu1"].run(
             "yrnode", "check", "--quick", check=False, timeout=300
         )

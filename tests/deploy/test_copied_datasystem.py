@@ -1,4 +1,4 @@
-"""A container whose image has no datasystem gets one, from the first use to the removal."""
+"""A host or container without a datasystem gets one, from the first use to the removal."""
 
 import os
 import sys
@@ -8,9 +8,9 @@ import pytest
 from tests.support.cluster_file import STORE
 from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, LIMITS, add_podman, build_image, needs_podman
-from tests.support.ssh_site import VENV, copy_as_version
+from tests.support.ssh_site import PROGRAMS, VENV, copy_as_version
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_podman]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 COPY = "/usr/lib/yrnode/programs/dscli-"
 OWN = "/opt/own"
 PYTHON = os.path.realpath(sys.executable)
@@ -27,6 +27,7 @@ def assert_only_in_use(host, directory):
     assert [path for path in maps if not path.startswith(directory) or path.endswith("(deleted)")] == []
 
 
+@needs_podman
 def test_the_life_of_a_copy(site, tmp_path):
     host = add_podman(site.add_host())
     (wheel,) = VENV.glob("wheels/openyuanrong*.whl")
@@ -36,15 +37,11 @@ def test_the_life_of_a_copy(site, tmp_path):
     before = take_inventory(host)
     deploy = {"image": IMAGE, "container_options": list(LIMITS), "mounts": [OWN]}
     site.write_file({"deploy": deploy, "groups.on-npu1.ranks.npu1": 2})
-    assert "the datasystem" not in site.deploy()
-
     site.change({"datasystem": {"shared_memory": "256MB"}, "groups.on-npu1.kv_connector": STORE})
     for other in set(VENV.glob("wheels/*.whl")) - {wheel}:
         (tmp_path / other.name).symlink_to(other)
     offline = f"--packages={tmp_path}"
-    with site.unchanged():
-        assert "lacks the locked wheel of openyuanrong-datasystem" in site.deploy(offline, code=1)
-    host.run("podman", "stop", "yrnode")
+    assert "lacks the locked wheel of openyuanrong-datasystem" in site.deploy(offline, code=1)
     assert "copy the datasystem" in site.deploy()
     site.operate("verify")
     assert_only_in_use(host, COPY)
@@ -67,3 +64,19 @@ def test_the_life_of_a_copy(site, tmp_path):
 
     site.deploy("--remove", "--purge")
     assert list_changes(host, before) == set()
+
+
+def test_other_users_can_use_the_given_wheels_on_a_bare_host(site):
+    host = site.add_host()
+    site.write_file(
+        {
+            "datasystem": {"shared_memory": "256MB"},
+            "deploy.programs.dscli": str(VENV / "wheels"),
+            "groups.on-npu1.kv_connector": STORE,
+            "groups.on-npu1.user": "guest",
+            "router.kind": "vllm-router",
+        }
+    )
+    assert site.complete(site.deploy(*PROGRAMS)) == 4
+    assert COPY in host.run("cat", f"/proc/{host.pids()['rank/on-npu1/0']}/environ")
+    assert_only_in_use(host, COPY)
