@@ -32,13 +32,20 @@ RELAY = f"http://{netns.address(1)}:8000"
 BLOCK_TOKENS = 128
 RIGHT, WRONG, FAILED = "right", "wrong", "failed"
 _FILL_CACHE = """
-import sys, uuid
+import contextlib, sys, time, uuid
+from concurrent.futures import ThreadPoolExecutor
 from yr.datasystem import KVClient, WriteMode
-for host in sys.argv[2:]:
-    client = KVClient(host, int(sys.argv[1]))
+
+def fill(host):
+    client = KVClient(host, int(sys.argv[1]), req_timeout_ms=1000)
     client.init()
-    for _ in range(400):
-        client.set(uuid.uuid4().hex, bytes(2 << 20), WriteMode.NONE_L2_CACHE_EVICT)
+    end = time.monotonic() + 8
+    while time.monotonic() < end:
+        # The worker rejects a write for which it cannot evict enough in time.
+        with contextlib.suppress(RuntimeError):
+            client.set(uuid.uuid4().hex, bytes(8 << 20), WriteMode.NONE_L2_CACHE_EVICT)
+
+list(ThreadPoolExecutor().map(fill, sys.argv[2:]))
 """
 
 
@@ -122,7 +129,7 @@ class BlockCluster:
             (self.faults / name).unlink()
 
     def evict_blocks(self):
-        """Write several times as much into each worker as it holds."""
+        """Flood both workers with other data for some seconds."""
         port = str(self.file["datasystem"]["port"])
         words = [*self.nodes["n1"].namespace.prefix, sys.executable, "-c", _FILL_CACHE, port]
         env = {"DATASYSTEM_CLIENT_LOG_DIR": str(self.nodes.dir)}
