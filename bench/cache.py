@@ -102,10 +102,19 @@ def measure_faults(cluster: BlockCluster) -> None:
     measure_pause(cluster, "lost machine", partial(lose_machine, cluster))
 
 
+def measure_healthy_cache(cluster: BlockCluster) -> None:
+    measure_hits(cluster, "cache with room", document_count=12, request_count=50)
+    measure_hits(cluster, "full cache", document_count=50, request_count=200)
+
+
+PARTS = {"hits": (measure_healthy_cache, "256MB"), "faults": (measure_faults, "2GB")}
+"""With the memory of each worker. A tiny cache that is full has pauses of its own, which would hide those of faults."""
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--no-breaker", action="store_true", help="turn the breaker off")
-    parser.add_argument("--no-faults", action="store_true", help="measure only the healthy cache")
+    parser.add_argument("--only", choices=PARTS)
     options = parser.parse_args()
     print(f"vllm-ascend {NEWEST}")
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
@@ -113,13 +122,11 @@ def main() -> None:
         lab = ascend.create_lab(NEWEST, Path(directory))
         # The prompts of this check would change the hits.
         changes = {"datasystem.breaker.enabled": not options.no_breaker, "checks": {"rank.cache": {"period": "30m"}}}
-        with block_cluster(lab, changes) as cluster:
-            measure_hits(cluster, "cache with room", document_count=12, request_count=50)
-            measure_hits(cluster, "full cache", document_count=50, request_count=200)
-            if not options.no_faults:
-                measure_faults(cluster)
-            if not options.no_breaker:
-                print(cluster.read_report("n1"))
+        for measure, memory in [PARTS[options.only]] if options.only else PARTS.values():
+            with block_cluster(lab, {**changes, "datasystem.shared_memory": memory}) as cluster:
+                measure(cluster)
+                if not options.no_breaker:
+                    print(*(cluster.read_report(node) for node in ("n0", "n1")), sep="\n")
 
 
 if __name__ == "__main__":

@@ -43,7 +43,7 @@ def fill(host):
     while time.monotonic() < end:
         # The worker rejects a write for which it cannot evict enough in time.
         with contextlib.suppress(RuntimeError):
-            client.set(uuid.uuid4().hex, bytes(8 << 20), WriteMode.NONE_L2_CACHE_EVICT)
+            client.set(uuid.uuid4().hex, bytes(600 << 10), WriteMode.NONE_L2_CACHE_EVICT)
 
 list(ThreadPoolExecutor().map(fill, sys.argv[2:]))
 """

@@ -51,11 +51,11 @@ class Client:
 
 
 class Worker:
-    def __init__(self, directory, index, *, timeout_s=60, hidden=False, split=False):
+    def __init__(self, directory, index, *, lookup_timeout_s=60, copy_timeout_s=60, hidden=False, split=False):
         self.state = SharedState(directory / f"{FILE_PREFIX}0", 3, index)
         self.gate = SaveGate(self.state, hides_failed_loads=hidden, suspects_all_loads=split)
         self.client = Client()
-        settings = Settings(True, timeout_s, timeout_s, batch_bytes=20, directory=str(directory))
+        settings = Settings(True, lookup_timeout_s, copy_timeout_s, batch_bytes=20, directory=str(directory))
         self.guarded = GuardedClient(self.client, settings, self.state, self.gate)
 
     def begin_step(self, step, processed, *, loads=False, is_saving=False):
@@ -100,6 +100,7 @@ def test_a_healthy_cache_gets_every_call_in_batches(tmp_path):
     buffers = [[5, 5]] * len(KEYS)
     assert worker.guarded.batch_is_exist(["k"] * (MAX_BATCH_KEYS + 1)) == [1] * (MAX_BATCH_KEYS + 1)
     assert worker.load() == worker.guarded.mget_h2d_from_multi_buffers(KEYS, buffers, buffers) == []
+    worker.lookup()
     worker.save()
     worker.guarded.mset_d2h_from_multi_buffers(KEYS, buffers, buffers)
     assert worker.client.calls["load"] == worker.client.calls["save"] == BATCHES * 2
@@ -109,7 +110,12 @@ def test_a_healthy_cache_gets_every_call_in_batches(tmp_path):
 @pytest.mark.parametrize("operation", ["lookup", "load", "save"])
 def test_an_error_keeps_all_workers_from_the_cache_until_a_probe_succeeds(tmp_path, operation):
     failing, other = Worker(tmp_path, 0), Worker(tmp_path, 1)
-    failing.client.faults = {"lookup": UNAVAILABLE, operation: UNAVAILABLE}
+
+    def die(_keys):
+        failing.client.faults["lookup"] = UNAVAILABLE
+        raise UNAVAILABLE
+
+    failing.client.faults[operation] = die
     getattr(failing, operation)()
     wait_until(lambda: failing.client.calls["lookup"].count(PROBE_KEYS) > 3)
     assert (other.lookup(), other.save(), other.load()) == ([False] * len(KEYS), False, KEYS)
@@ -132,8 +138,16 @@ def test_no_probe_enables_a_disabled_cache_and_its_saves_are_reported_as_failed(
         worker.guarded.mset_d2h_from_multi_buffers(["a"], [[0]], [[5]])
 
 
+def test_a_load_does_not_wait_for_a_worker_that_has_died_since_its_lookup(tmp_path):
+    worker = Worker(tmp_path, 0)
+    worker.client.faults["lookup"] = UNAVAILABLE
+    assert worker.load() == KEYS
+    assert not worker.client.calls["load"]
+    worker.recover()
+
+
 def test_a_lookup_that_hangs_is_abandoned(tmp_path):
-    worker = Worker(tmp_path, 0, timeout_s=0.1)
+    worker = Worker(tmp_path, 0, lookup_timeout_s=0.1)
     released = threading.Event()
     worker.client.faults["lookup"] = lambda _: released.wait(scale(60))
     assert worker.lookup() == worker.lookup() == [False] * len(KEYS)
@@ -144,7 +158,7 @@ def test_a_lookup_that_hangs_is_abandoned(tmp_path):
 
 @pytest.mark.parametrize(("missing", "counts"), [([], CallCounts(succeeded=1)), (["a"], CallCounts(failed=1))])
 def test_a_slow_copy_is_awaited_and_fails_only_if_it_is_incomplete(tmp_path, missing, counts):
-    worker = Worker(tmp_path, 0, timeout_s=0.05)
+    worker = Worker(tmp_path, 0, copy_timeout_s=0.05)
     worker.client.faults["load"] = lambda _: time.sleep(0.1) or missing
     assert bool(worker.load()) == bool(missing)
     assert read_state_files(tmp_path).calls["load"] == counts

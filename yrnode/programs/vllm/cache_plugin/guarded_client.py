@@ -75,11 +75,16 @@ class GuardedClient:
         def copy(part: slice) -> None:
             self._client.mset_d2h_from_multi_buffers(keys[part], addresses[part], sizes[part], *args, **kwargs)
 
-        # The callers of this method save without a lookup, which finds a sick worker much sooner than a copy.
-        self.exist(keys)
+        # The callers of this method save without a lookup.
+        self._check_workers(keys)
         if not self._save(keys, list(map(sum, sizes)), copy):
             # Otherwise they would take the blocks for stored, and leave a gap in the prompt.
             raise RuntimeError("the blocks were not saved; `yrnode cache` shows the circuit breaker")
+
+    def _check_workers(self, keys: list[str]) -> None:
+        """Open the breaker if a worker of these keys is sick, which a lookup finds much sooner than a copy."""
+        if keys and not self._state.is_open:
+            self._look_up(keys[:MAX_BATCH_KEYS])
 
     def _look_up(self, keys: list[str]) -> list[bool] | None:
         if self._state.is_open:
@@ -96,6 +101,8 @@ class GuardedClient:
         """Return the keys that were not loaded."""
         # If vLLM computes on the blocks in any case, each of them must get its chance to arrive.
         must_try_all = self._gate.hides_failed_loads
+        if not must_try_all:
+            self._check_workers(keys)
         for part in [slice(0, None)] if must_try_all else split_batches(sizes, self._settings.batch_bytes):
             if self._state.is_open and not must_try_all:
                 self._state.count("load", "skipped")
