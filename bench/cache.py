@@ -108,7 +108,7 @@ def measure_healthy_cache(cluster: BlockCluster) -> None:
 
 
 PARTS = {"hits": (measure_healthy_cache, "256MB"), "faults": (measure_faults, "2GB")}
-"""With the memory of each worker. A tiny cache that is full has pauses of its own, which would hide those of faults."""
+"""With the memory of each worker. A tiny, full cache has pauses of its own, which would hide those of faults."""
 
 
 def main() -> None:

@@ -14,7 +14,7 @@ from tests.support.block_cluster import RIGHT, WRONG, block_cluster, count_resul
 pytestmark = [pytest.mark.ascend, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(3600)]
 DURATION_S = float(os.environ.get("YRNODE_TEST_FAULTS_S", "180"))
 SEED = int(os.environ.get("YRNODE_TEST_FAULTS_SEED", "1"))
-CHANGES = {"groups.b.tensor_parallel": 2, "datasystem.breaker.batch_size": "4MB"}
+CHANGES = {"groups.b.tensor_parallel": 2, "datasystem.shared_memory": "512MB", "datasystem.breaker.batch_size": "4MB"}
 
 
 def fail_loads(cluster, source):
