@@ -1,5 +1,6 @@
 """A failed load of real blocks never causes a wrong response, on this replica or on another one."""
 
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,9 +12,13 @@ pytestmark = [pytest.mark.ascend, pytest.mark.releases(*WITH_STORE), pytest.mark
 
 
 @pytest.fixture(scope="module")
-def cluster(lab):
+def cluster(lab, tmp_path_factory):
     """The replica b has two workers, and the policy that is not safe by itself."""
+    # The datasystem rejects a dot in a key.
+    model = shutil.copytree(lab.get_model(), tmp_path_factory.mktemp("models") / "GLM-5.2")
     changes = {
+        "groups.a.model": model,
+        "groups.b.model": model,
         "datasystem.breaker.batch_size": "4MB",
         "groups.b.tensor_parallel": 2,
         "groups.b.kv_connector.extra": {"kv_load_failure_policy": "recompute"},

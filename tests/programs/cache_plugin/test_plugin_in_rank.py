@@ -32,6 +32,7 @@ class HeteroClient:
         self.timeout_ms = req_timeout_ms
     def exist(self, keys):
         return [True] * len(keys)
+    mget_h2d = mset_d2h = exist
 """,
     BACKEND_MODULE: f"""
 class YuanrongBackend:

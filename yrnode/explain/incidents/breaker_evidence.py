@@ -28,8 +28,8 @@ def add_report(
     loads = new_calls["load"]
     evidence = replace(evidence, failed_operations=failed)
     if report.is_open or any(calls.failed for calls in new_calls.values()):
-        summary = f"failed {' and '.join(f'{name}s' for name in failed)}" if failed else "its circuit breaker is open"
-        error = FeatureError(f"{summary}: {report.last_error}", refutes_hits=loads.failed > 0)
+        text = report.last_error if failed else f"its circuit breaker is open: {report.last_error}"
+        error = FeatureError(text, refutes_hits=loads.failed > 0)
         evidence = add_error(replace(evidence, works=False), error, now, is_early=False)
         # Unlike a log, the counts show that nothing has succeeded between two failures.
         is_repeated = _has_failed_again(evidence) and now - evidence.first_at >= SETTLE_S

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import hashlib
 import importlib
 import inspect
+import re
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -14,6 +16,8 @@ from yrnode.programs.vllm.cache_plugin.patching import wrap_method
 SDK_MODULE = "yr.datasystem.hetero_client"
 LAZY_INIT = "lazy_init"
 """This argument only allows a backend to connect later, so it can be dropped."""
+_VALID_KEY = re.compile(r"[\w!#%()*+:;=@^-]{1,255}", re.ASCII)
+"""In datasystem 0.8. A key begins with the model's name, which often has a dot."""
 
 
 def bridge_backend(module: ModuleType) -> None:
@@ -22,10 +26,32 @@ def bridge_backend(module: ModuleType) -> None:
 
 
 def bridge_client(module: ModuleType) -> None:
-    """Give datasystem 0.8 the methods of 0.9 that vllm-ascend 0.35 calls."""
-    for method in (batch_is_exist, mget_h2d_from_multi_buffers, mset_d2h_from_multi_buffers):
-        if not hasattr(module.HeteroClient, method.__name__):
-            setattr(module.HeteroClient, method.__name__, method)
+    """Give datasystem 0.8 the methods of 0.9 that vllm-ascend 0.35 calls, and let it accept any key."""
+    client = module.HeteroClient
+    methods = (batch_is_exist, mget_h2d_from_multi_buffers, mset_d2h_from_multi_buffers)
+    missing = [method for method in methods if not hasattr(client, method.__name__)]
+    for method in missing:
+        setattr(client, method.__name__, method)
+    # Native methods would not convert their keys, so lookups and copies would disagree.
+    if len(missing) == len(methods):
+        wrap_method(client, "exist", _call_with_valid_keys)
+        wrap_method(client, "mset_d2h", _call_with_valid_keys)
+        wrap_method(client, "mget_h2d", _load_with_valid_keys)
+
+
+def _convert_key(key: str) -> str:
+    return key if _VALID_KEY.fullmatch(key) else hashlib.sha256(key.encode()).hexdigest()
+
+
+def _call_with_valid_keys(call: Callable[..., Any], client: Any, keys: list[str], *args: Any, **kwargs: Any) -> Any:
+    return call(client, list(map(_convert_key, keys)), *args, **kwargs)
+
+
+def _load_with_valid_keys(load: Callable[..., Any], client: Any, keys: list[str], *args: Any, **kwargs: Any) -> Any:
+    """Return the failed keys as the caller has named them, or it would take their blocks for loaded."""
+    converted = list(map(_convert_key, keys))
+    originals = dict(zip(converted, keys, strict=True))
+    return [originals[key] for key in load(client, converted, *args, **kwargs)]
 
 
 def _drop_lazy_init(initialize: Callable[..., None], *args: Any, **kwargs: Any) -> None:
