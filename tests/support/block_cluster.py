@@ -36,6 +36,9 @@ import contextlib, sys, time, uuid
 from concurrent.futures import ThreadPoolExecutor
 from yr.datasystem import KVClient, WriteMode
 
+# The size of a stored block. Smaller objects leave gaps, for which the worker rejects blocks instead of evicting.
+block = bytes(640 * 1024 + 64)
+
 def fill(host):
     client = KVClient(host, int(sys.argv[1]), req_timeout_ms=1000)
     client.init()
@@ -43,7 +46,7 @@ def fill(host):
     while time.monotonic() < end:
         # The worker rejects a write for which it cannot evict enough in time.
         with contextlib.suppress(RuntimeError):
-            client.set(uuid.uuid4().hex, bytes(600 << 10), WriteMode.NONE_L2_CACHE_EVICT)
+            client.set(uuid.uuid4().hex, block, WriteMode.NONE_L2_CACHE_EVICT)
 
 list(ThreadPoolExecutor().map(fill, sys.argv[2:]))
 """
@@ -103,7 +106,8 @@ class BlockCluster:
     def count_hits(self, base, prompt):
         """Return the tokens that the external cache has supplied for a right response."""
         before = self.read_counter(base)
-        assert self.complete(base, prompt).result == RIGHT
+        response = self.complete(base, prompt)
+        assert response.result == RIGHT, response
         return self.read_counter(base) - before
 
     def read_report(self, node):
