@@ -62,10 +62,10 @@ def test_no_response_is_lost_or_wrong(lab, tmp_path):
     first, second = tmp_path / "v1/glm", tmp_path / "v2/glm"
     write_weights(lab, first, 1)
     write_weights(lab, second, 2)
-    with block_cluster(lab, use_model(first)) as cluster:
+    # The blocks of the earlier weights must stay in the cache, or reading them could not fail this test.
+    with block_cluster(lab, use_model(first) | {"datasystem.shared_memory": "2GB"}) as cluster:
         node = cluster.nodes["n0"]
         cluster.wait_until_shared()
-        # The clients keep reading these blocks, so they are the last ones to be evicted.
         documents = [cluster.store(base, blocks=4) for base in (A, B)]
 
         with expect_right_responses(cluster, documents, second):
