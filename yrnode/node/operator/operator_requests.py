@@ -76,8 +76,12 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
     others = [c for c in components if c.name not in impact.components]
     unhealthy = [c for c in components if should_run(c, snapshot) and c.state in _HEALED_STATES]
     other_routers = routers.list_other_serving_routers(snapshot.node_name, snapshot)
-    workers = _list_stopping_workers(request, impact)
-    cache_users = worker_impact.list_affected_groups(groups, snapshot) if workers else []
+    cache_users: list[str] = []
+    cache_notes: list[str] = []
+    if workers := _list_stopping_workers(request, impact):
+        with background.continue_after_error("impact on the cache"):
+            cache_users = worker_impact.list_affected_groups(groups, snapshot)
+            cache_notes = worker_impact.describe_worker_stop(cache_users, workers, snapshot)
     typical_s = None
     if verb.starts:
         with background.continue_after_error("estimate of a start"):
@@ -88,7 +92,7 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
         "components": list(impact.components),
         "untouched": [c.name for c in others if c.spec.group not in impact.coupled_groups],
         "cache_users": [c.name for c in others if c.spec.group in cache_users],
-        "cache_notes": worker_impact.describe_worker_stop(cache_users, workers, snapshot),
+        "cache_notes": cache_notes,
         "coupled_groups": list(impact.coupled_groups),
         "applies_without_components": impacts.applies_without_components(request),
         "groups": groups,
