@@ -57,6 +57,7 @@ datasystem:
   numa: {interleave: 0-7, localalloc: true, cpunodebind: 0, physcpubind: 0-3, preferred: 1, membind: "0,1"}
   cluster_name: ""
   on_worker_restart: group
+  breaker: {enabled: true, lookup_timeout: 2s, copy_timeout: 10s, batch_size: 32MB}
   args:
     rpc_thread_num: 16
     log_async: true

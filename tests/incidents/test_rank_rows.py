@@ -160,7 +160,7 @@ def test_a_lost_transfer(lab: ObservedMachines) -> None:
     lab.expect_recovery()
 
 
-@row("a rank loses its connection to the cache: only requests with cache hits hang", cache=True)
+@row("a rank loses its connection to the cache", cache=True)
 def test_a_lost_connection_to_the_cache(lab: ObservedMachines) -> None:
     prompts = [" ".join(secrets.token_hex(3) for _ in range(200)) for _ in range(3)]
     for prompt in prompts:

@@ -41,6 +41,7 @@ def test_the_ranks_of_the_demo(demo_host: Host) -> None:
         "kv_connector": "AscendStoreConnector",
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"lookup_rpc_port": "1", "backend": "yuanrong"},
+        "kv_load_failure_policy": "fail",
     }
     assert spec.url == "http://127.0.0.1:26652"
     run = demo_host.directories.run_dir / "rank-serve-1"
