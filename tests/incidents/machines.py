@@ -96,7 +96,8 @@ class Settings:
             checks=self.checks,
         )
         if self.cache:
-            file = file.changed(DEFAULT_WORKER_TIMES)
+            # The fake vLLM loads no plug-in, and behind its gate yrnode takes it for a real one.
+            file = file.changed({**DEFAULT_WORKER_TIMES, "datasystem.breaker.enabled": False})
         return file.changed(self.short_times).changed(self.changes)
 
 
