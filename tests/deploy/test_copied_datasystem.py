@@ -42,7 +42,7 @@ def test_the_life_of_a_copy(site, tmp_path):
         (tmp_path / other.name).symlink_to(other)
     offline = f"--packages={tmp_path}"
     assert "lacks the locked wheel of openyuanrong-datasystem" in site.deploy(offline, code=1)
-    assert "copy the datasystem" in site.deploy()
+    assert "copy etcd, keepalived, nft, the datasystem;" in site.deploy()
     site.operate("verify")
     assert_only_in_use(host, COPY)
 
