@@ -75,6 +75,8 @@ class AccessRules(TypedDict):
 
     is_guarded: bool
     groups: dict[str, GroupKeys]
+    prefill_groups: dict[str, GroupKeys]
+    """The keys that the relay sends to prefill. They admit no client. A daemon of 0.4.0 does not send this."""
     has_outdated_router: bool
     """The router sends a key of its own, which a group no longer accepts."""
     health_path: str
@@ -103,6 +105,10 @@ class RelayRoutes(TypedDict, total=False):
 
     backends: list[RelayBackend]
     """The ranks of replicas that may get new requests. Absent while a new daemon cannot know them."""
+    stage_backends: list[RelayBackend]
+    """The same for prefill and decode with `kind: relay`. A relay of 0.4.0 must not take them for replicas."""
+    prefill_groups: dict[str, list[str]]
+    """With `kind: relay`, the groups that may compute the prompts of each decode group."""
     models: dict[str, list[str]]
     """The names that requests may have, for each group that gives answers, also while it does not serve."""
     router_kind: str

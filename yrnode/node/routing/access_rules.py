@@ -32,6 +32,7 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
     return {
         "is_guarded": is_guarded,
         "groups": {name: groups[name] for name in list_roles(cluster)[-1]},
+        "prefill_groups": {name: groups[name] for name in router.prefill_groups},
         "has_outdated_router": sends_own_key and bool(own.api_keys) and not is_accepted,
         "health_path": get_router_health(router).partition("?")[0],
         "further_paths": list(router.paths),

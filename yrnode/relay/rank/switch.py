@@ -14,6 +14,8 @@ from pathlib import Path
 SETTINGS_FILE = "resumption.json"
 OFF_FILE = "resumption.off"
 """Has the reason why the rank serves without resumption."""
+ENDED_PEERS_FILE = "ended-peers"
+"""Lists the URLs of the decode ranks whose earlier processes are all gone."""
 _WORKING_DIR = Path(__file__).absolute().parents[2]
 _WEIGHTS = (".safetensors", ".bin", ".pt", ".gguf")
 _SAMPLE_BYTES = 4096
