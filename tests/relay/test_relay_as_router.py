@@ -49,7 +49,6 @@ def test_the_relay_is_the_only_component_of_the_router():
 @pytest.mark.parametrize(
     ("edits", "text"),
     [
-        (STAGES, "router.kind: relay cannot connect prefill and decode"),
         ({"router.args.port": 9}, "router.args: kind: relay runs no second program"),
         ({"router.env.A": "1"}, "router.env: kind: relay runs no second program"),
         ({"router.health": "/up"}, "router.health: kind: relay runs no second program"),
@@ -124,7 +123,7 @@ def test_the_key_for_its_test_follows_each_group():
     assert [node.state.revisions.get_api_key(name) for name in ("blue", "green", "gone")] == ["new", "old", ""]
 
 
-def test_ranks_of_prefill_and_decode_are_never_in_the_list():
+def test_ranks_of_prefill_and_decode_behind_another_router_are_not_in_the_list():
     backends = list_backends(load(1, STAGES).cluster)
     snapshot = NodeView({}, cluster_synced=True).create_snapshot(0.0)
     assert select_relay_backends(backends, {backend.url: PRESENT for backend in backends}, snapshot) == ()

@@ -409,6 +409,11 @@ def resumes_streams(cluster: Cluster, group: str) -> bool:
     return cluster.router is not None and cluster.router.resumes_streams and group in list_router_groups(cluster)
 
 
+def hands_off(cluster: Cluster, group: str) -> bool:
+    """Whether the group is prefill or decode behind `kind: relay`."""
+    return cluster.router is not None and cluster.router.hands_off and group in list_router_groups(cluster)
+
+
 def get_api_settings(cluster: Cluster, node: str) -> Api:
     """Return the settings of a node's HTTP interface."""
     return cluster.nodes[node].api or cluster.api

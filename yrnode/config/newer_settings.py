@@ -102,6 +102,8 @@ def _list_fourth_version(cluster: Cluster, text: str) -> Iterator[str]:
 def _list_fifth_version(cluster: Cluster, _text: str) -> Iterator[str]:
     if DSCLI in cluster.deploy.programs:
         yield f"deploy.programs.{DSCLI}"
+    if cluster.router is not None and cluster.router.hands_off:
+        yield "router.kind: relay with prefill and decode"
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {

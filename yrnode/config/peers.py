@@ -13,13 +13,13 @@ from yrnode.model.grouping import group_pairs
 
 def find_peer(cluster: Cluster, name: str) -> str | None:
     """Return the group whose sizes Mooncake gets as those of the other role."""
-    return cluster.groups[name].peer or next(iter(_list_routed_peers(cluster, name)), None)
+    return cluster.groups[name].peer or next(iter(list_routed_peers(cluster, name)), None)
 
 
 @derive_once
 def list_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
     """List the decode groups of a prefill group, or the prefill groups of a decode group."""
-    peers = (*_index_named_peers(cluster).get(name, ()), *_list_routed_peers(cluster, name))
+    peers = (*_index_named_peers(cluster).get(name, ()), *list_routed_peers(cluster, name))
     return tuple(dict.fromkeys(filter(cluster.groups.__contains__, peers)))
 
 
@@ -31,7 +31,7 @@ def _index_named_peers(cluster: Cluster) -> dict[str, list[str]]:
 
 
 @derive_once
-def _list_routed_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
+def list_routed_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
     """The router's groups of the other role. Of several models, those with the same one."""
     router = cluster.router
     if router is None or name not in (*router.prefill_groups, *router.decode_groups):
@@ -53,7 +53,7 @@ def find_peer_problems(cluster: Cluster, name: str, group: Group) -> Iterator[Ke
     elif peer is None:
         if group.peer is not None:
             yield path, f"there is no group {other}; {suggest_word(other, cluster.groups)}"
-    elif peer.peer not in (None, name) and name not in _list_routed_peers(cluster, other):
+    elif peer.peer not in (None, name) and name not in list_routed_peers(cluster, other):
         yield path, f"{other} names {peer.peer} as its peer; let the two name each other"
     elif {group.role, peer.role} != {"producer", "consumer"}:
         yield path, f"one of {name} and {other} prefills and one decodes; write role: producer and role: consumer"

@@ -67,8 +67,8 @@ class Router(Model):
         AddedIn(FOURTH_VERSION, "relay"),
     ] = "ascend-proxy"
     """ascend-proxy: the sample proxy of vllm-ascend. layerwise-proxy: its proxy for MooncakeLayerwiseConnector.
-    vllm-router: the router of vLLM. command: the program in `argv`. relay: for replicas; the relay of yrnode chooses
-    the rank itself."""
+    vllm-router: the router of vLLM. command: the program in `argv`. relay: the relay of yrnode chooses the ranks
+    itself, for replicas and for prefill and decode."""
     script: FilePath | None = None
     """For ascend-proxy: load_balance_proxy_server_example.py. For layerwise-proxy:
     load_balance_proxy_layerwise_server_example.py."""
@@ -114,6 +114,11 @@ class Router(Model):
     def is_relay(self) -> bool:
         """Whether the relay is the router itself, with no program behind it."""
         return self.kind == "relay"
+
+    @property
+    def hands_off(self) -> bool:
+        """Whether the relay calls both prefill and decode, through its middleware in their ranks."""
+        return self.is_relay and bool(self.prefill)
 
     @property
     def has_managed_backends(self) -> bool:

@@ -13,6 +13,7 @@ from yrnode.config.yaml import KeyPath, KeyProblem
 from yrnode.model.layout import RELAY
 
 _WRONG_ROLES = {"prefill": "consumer", "decode": "producer"}
+_ROUTING_BY_MODEL = ("vllm-router", "relay")
 
 
 def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
@@ -48,8 +49,6 @@ def _check_address(address: str, nodes: tuple[str, ...], cluster: Cluster) -> It
 def _check_relay_kind(router: Router) -> Iterator[KeyProblem]:
     """Yield the keys that need a program behind the relay."""
     no_program = "kind: relay runs no second program that could use it; remove it"
-    if router.prefill or router.decode:
-        yield ("router", "kind"), "relay cannot connect prefill and decode; write kind: ascend-proxy and relay: true"
     for key, value in (("args", router.args), ("env", router.env), ("health", router.health)):
         if value:
             yield ("router", key), no_program
@@ -164,10 +163,9 @@ def _check_models(router: Router, roles: list[dict[frozenset[str], tuple[str, ..
             elif similar is not None and router.is_sample_proxy:
                 yield name, describe_slash_difference(name, similar)
             elif owners and router.is_sample_proxy:
-                kind = "vllm-router" if router.prefill else "relay"
-                yield name, f"{differ}, and {router.kind} serves one model; write the same, or kind: {kind}"
+                yield name, f"{differ}, and {router.kind} serves one model; write the same, or kind: relay"
             elif router.kind == "vllm-router" and len(served) > 1:
                 yield name, f"{name} has several served names, and vllm-router routes each model by one; keep one"
-            elif router.kind == "vllm-router" and any(served not in other_role for other_role in roles):
+            elif router.kind in _ROUTING_BY_MODEL and any(served not in other_role for other_role in roles):
                 yield name, f"no group of the other role serves {min(served)}; correct served-model-name, or add one"
             owners |= dict.fromkeys(served, name)

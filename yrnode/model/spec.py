@@ -180,6 +180,8 @@ class ComponentSpec:
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
     resumption: Mapping[str, str] = field(default_factory=dict)
     """For a rank behind a relay: the settings of the part that runs inside vLLM."""
+    hands_off: bool = False
+    """It is a prefill or decode rank behind `kind: relay`, and cannot serve without that part."""
     cache_plugin: Mapping[str, Any] = field(default_factory=dict)
     """For a rank that uses the datasystem: the settings of the plug-in with the circuit breaker."""
     is_relay: bool = False

@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.peers import list_routed_peers
 from yrnode.config.routed_groups import list_roles
 from yrnode.config.router import Router
 from yrnode.config.served_models import list_request_names
 from yrnode.model.derived import derive_once
-from yrnode.model.routing import Backend
-from yrnode.relay.messages import RelayRoutes
+from yrnode.model.routing import Backend, Role
+from yrnode.relay.messages import RelayBackend, RelayRoutes
 
 VLLM_ROUTER_TIMEOUT_S = 1800
 """The default of its flag `--request-timeout-secs`."""
 
 
-def build_routes(cluster: Cluster, backends: Iterable[Backend] | None) -> RelayRoutes:
+def build_routes(cluster: Cluster, backends: Collection[Backend] | None) -> RelayRoutes:
     """`cluster`: with the revisions that run. `backends`: see `NodeView.relay_backends`."""
+    routes = _describe_groups(cluster)
     if backends is None:
-        return _describe_groups(cluster)
-    return {**_describe_groups(cluster), "backends": [{"url": b.url, "group": b.group} for b in backends]}
+        return routes
+    routes = {**routes, "backends": _describe_backends(backends, Role.REGULAR)}
+    if cluster.router is not None and cluster.router.hands_off:
+        routes["stage_backends"] = _describe_backends(backends, Role.PREFILL, Role.DECODE)
+    return routes
+
+
+def _describe_backends(backends: Collection[Backend], *roles: Role) -> list[RelayBackend]:
+    return [{"url": backend.url, "group": backend.group} for backend in backends if backend.role in roles]
 
 
 @derive_once
@@ -28,13 +37,16 @@ def _describe_groups(cluster: Cluster) -> RelayRoutes:
     if cluster.router is None:
         return {}
     *earlier_stages, answering = list_roles(cluster)
-    return {
+    routes: RelayRoutes = {
         "models": {name: list_request_names(cluster, cluster.groups[name]) for name in answering},
         "router_kind": cluster.router.kind,
         "router_timeout_s": _read_timeout_s(cluster.router),
         "has_stages": bool(earlier_stages),
         "has_custom_router": cluster.router.kind == "command" or cluster.router.validates_keys,
     }
+    if cluster.router.hands_off:
+        routes["prefill_groups"] = {name: list(list_routed_peers(cluster, name)) for name in answering}
+    return routes
 
 
 def _read_timeout_s(router: Router) -> float:

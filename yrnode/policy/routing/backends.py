@@ -229,18 +229,19 @@ def plan_changes(
 def select_relay_backends(
     backends: Iterable[Backend], desired: Mapping[str, DesiredBackend], snapshot: Snapshot
 ) -> tuple[Backend, ...] | None:
-    """Return the ranks of replicas that may get new requests, by the same rules as `plan_changes`.
+    """Return the ranks to which the relay itself may send requests, by the same rules as `plan_changes`.
 
     None if a new daemon has neither saved backends nor etcd. A running relay then keeps those that it has.
     """
-    replicas = [b for b in backends if b.role is Role.REGULAR and not snapshot.router_layout.encoders]
-    wanted = {b for b in replicas if _is_wanted(b.url, desired[b.url].state, snapshot.known_backends)}
+    layout = snapshot.router_layout
+    direct = [b for b in backends if layout.is_relay or (b.role is Role.REGULAR and not layout.encoders)]
+    wanted = {b for b in direct if _is_wanted(b.url, desired[b.url].state, snapshot.known_backends)}
     if not wanted and snapshot.relay_backends is None and not snapshot.cluster_synced:
         return None
     routed = {backend.group for backend in wanted}
     previous = set(snapshot.relay_backends or ())
-    kept = {b for b in replicas if b in previous and not _is_dispensable(desired[b.url], routed)}
-    return tuple(backend for backend in replicas if backend in wanted or backend in kept)
+    kept = {b for b in direct if b in previous and not _is_dispensable(desired[b.url], routed)}
+    return tuple(backend for backend in direct if backend in wanted or backend in kept)
 
 
 def _is_dispensable(desired: DesiredBackend, routed: Collection[str]) -> bool:

@@ -61,6 +61,9 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         settings[f"services.{key}"] = dump_for_digest(service) | {"needed_by": [], "part_of": name}
     if layout.resumes_streams(cluster, name):
         settings["router.relay"] = True
+    if layout.hands_off(cluster, name):
+        # Ranks that have started for another router may lack the hook, and have not proved it.
+        settings["handoff through the relay"] = True
     if group.hash_seed:
         settings[f"hash seed of {name}"] = group.hash_seed
     breaker = cluster.datasystem.breaker

@@ -134,10 +134,11 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         url=layout.get_server_url(cluster, head),
         account=find_account(group.user),
         stack_dir=stack_dir,
+        hands_off=layout.hands_off(cluster, server.group),
         earlier_commands=tuple(_build_earlier_commands(host, server, group, program, file_args)),
     )
     if layout.resumes_streams(cluster, server.group):
-        spec = add_resumption(spec, group.model, args)
+        spec = add_resumption(spec, group.model, args, run_dir)
     if uses_datasystem(format_arguments(args)):
         spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir)
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))

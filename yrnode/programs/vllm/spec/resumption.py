@@ -33,9 +33,14 @@ _FOLDER = "python"
 _ENDED_BY_ITSELF = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT)
 
 
-def add_resumption(spec: ComponentSpec, model: str, args: Mapping[str, Any]) -> ComponentSpec:
+def add_resumption(spec: ComponentSpec, model: str, args: Mapping[str, Any], run_dir: Path) -> ComponentSpec:
     path = os.pathsep.join(filter(None, (spec.env.get("PYTHONPATH"), str(spec.working_dir / _FOLDER))))
-    settings = {"group": spec.group or "", "model": model, "revision": str(args.get("revision", ""))}
+    settings = {
+        "group": spec.group or "",
+        "model": model,
+        "revision": str(args.get("revision", "")),
+        "run_dir": str(run_dir),
+    }
     return replace(spec, env={**spec.env, "PYTHONPATH": path}, resumption=settings)
 
 
@@ -44,7 +49,8 @@ def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, .
     if not spec.resumption:
         return ()
     directory = spec.working_dir
-    is_off = _stays_off(directory, fault)
+    # The handoff needs the package even then. The off file still keeps it from resuming streams.
+    is_off = _stays_off(directory, fault) and not spec.hands_off
     for api in marks.APIS:
         (directory / switch.name_off_file(api)).unlink(missing_ok=True)
     files = build_package_files(rank, PACKAGE, None if is_off else "grammar")
