@@ -36,6 +36,7 @@ class Balancer:
             models=state.get("models", self.table.models),
             router_kind=state.get("router_kind", self.table.router_kind),
             has_stages=state.get("has_stages", self.table.has_stages),
+            has_prefill=state.get("has_prefill", self.table.has_prefill),
             has_custom_router=state.get("has_custom_router", self.table.has_custom_router),
         )
 

@@ -88,9 +88,13 @@ class RelayDelivery:
                 return await self._client.end_with(error)
 
     def _choose_target(self) -> Target | None:
-        return self._context.balancer.choose(
-            self._client.demand, self._client.access, self._backoff.failed_targets, self._kept_target
-        )
+        balancer = self._context.balancer
+        demand = self._client.demand
+        target = balancer.choose(demand, self._client.access, self._backoff.failed_targets, self._kept_target)
+        if target is balancer.router and self._context.updates.lacks_stage(demand.model):
+            # The router would prefill each attempt, whose blocks then stay held until the connector's timeout.
+            return None
+        return target
 
     async def _send(self, attempt: RelayAttempt) -> web.StreamResponse | AttemptOutcome:
         if not self._permit.is_held:

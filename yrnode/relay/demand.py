@@ -26,11 +26,35 @@ class Demand:
     """The hash of the conversation's beginning."""
     fits_vllm_router: bool = True
     """False for a body that vLLM accepts, and that vllm-router rejects with status 422."""
+    prompts: int = 1
 
 
 def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) -> Demand:
     """`fields`: the parsed body. It is empty if the body is no JSON object."""
-    return Demand(method, path, _read_model(fields, body), hash_conversation(fields), _fits_vllm_router(path, fields))
+    return Demand(
+        method,
+        path,
+        _read_model(fields, body),
+        hash_conversation(fields),
+        _fits_vllm_router(path, fields),
+        _count_prompts(fields),
+    )
+
+
+def _count_prompts(fields: Mapping[str, Any]) -> int:
+    """A completion may have texts, lists of tokens and embeddings. A batch of chats has lists of messages."""
+    of_completion = _count_items(fields.get("prompt")) + _count_items(fields.get("prompt_embeds"))
+    return max(of_completion, _count_items(fields.get("messages")))
+
+
+def _count_items(field: object) -> int:
+    """A list of tokens or of messages is a single prompt."""
+    match field:
+        case None | []:
+            return 0
+        case [str() | list(), *others]:
+            return 1 + len(others)
+    return 1
 
 
 def _read_model(fields: Mapping[str, Any], body: bytes) -> str:

@@ -133,6 +133,10 @@ class RelayClusterState(RelayRoutes):
     """Every request should get an answer."""
     has_fault: bool
     """The router or a group in it has a fault. A daemon of 0.3.0 does not send this."""
+    has_prefill: bool
+    """The router has prefill and decode groups. A daemon of 0.4.0 sends neither this nor the next key."""
+    lacking_stage: list[str]
+    """The groups of each model whose prefill or decode is known to be down."""
     has_substitute: bool
     """The router of another node serves."""
     refused: list[str]

@@ -29,6 +29,7 @@ class RouteTable:
     router_kind: str = ""
     has_stages: bool = False
     """A request needs several groups, such as prefill and decode."""
+    has_prefill: bool = False
     has_custom_router: bool = False
     """The router may have its own paths, models or keys, so it gets every request."""
 

@@ -1,6 +1,7 @@
 """Refuse the requests that a router cannot carry through both prefill and decode.
 
 vllm-router gives such a request to any rank as an ordinary prompt, and the decode ranks of some models die of that.
+Every router passes one handoff for a request, so decode would use the KV blocks of its first prompt for all others.
 """
 
 from __future__ import annotations
@@ -20,8 +21,13 @@ _WITHOUT_ENGINE = ("/count_tokens", "/tokenize", "/detokenize", "/render")
 
 
 def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]) -> None:
-    """Raise RelayError if vllm-router could skip a stage. `groups`: those that may answer the request."""
-    if table.router_kind != "vllm-router" or not _needs_both_stages(table, demand):
+    """Raise RelayError if a prompt could skip a stage. `groups`: those that may answer the request."""
+    if not _needs_both_stages(table, demand):
+        return
+    if table.has_prefill and demand.prompts > 1:
+        reason = f"the request has {demand.prompts} prompts, but the router carries only one from prefill to decode"
+        raise RelayError(400, _CODE, f"{reason}; send one request for each prompt")
+    if table.router_kind != "vllm-router":
         return
     require_carried_path(table, demand)
     # The router has only the first name of each group, and neither an alias nor an adapter.

@@ -57,6 +57,13 @@ class StateUpdates:
         state = self.state
         return state is not None and not set(list_model_groups(state, model)) <= set(state["groups"])
 
+    def lacks_stage(self, model: str) -> bool:
+        """Return whether prefill or decode is known to be down for this model, or for all if it has no known name."""
+        state = self.state
+        if state is None or not (lacking := state.get("lacking_stage")):
+            return False
+        return all(group in lacking for group in list_model_groups(state, model) or state.get("models", {}))
+
     def may_keep_model(self, group: str) -> bool:
         """Return whether the group serves, or is away because of a fault. A planned stop may bring other weights."""
         state = self.state

@@ -10,12 +10,12 @@ from yrnode.model.incident import DeadlyRequest
 from yrnode.model.known_errors import PROCESS_DIED, is_victim
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.routing import BackendStatus
+from yrnode.model.routing import BackendStatus, Desired
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components.routers import list_other_serving_routers, list_present_routers
 from yrnode.policy.routing.backends import find_fault
-from yrnode.policy.routing.route import list_routes
+from yrnode.policy.routing.route import is_ready, list_routes
 from yrnode.relay.messages import RelayClusterState, RemovalCause, RemovedBackend
 
 _MAY_BE_RAISED = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT, Reason.HUNG)
@@ -30,6 +30,8 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
         "groups": groups,
         "is_complete": layout.can_serve_with(groups) and not has_fault,
         "has_fault": bool(has_fault),
+        "has_prefill": bool(layout.decode),
+        "lacking_stage": list(_list_groups_lacking_stage(snapshot)),
         "has_substitute": bool(list_other_serving_routers(snapshot.node_name, snapshot)),
         "refused": [request.fingerprint for request in list_deadly_requests(snapshot)],
     }
@@ -37,6 +39,28 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
 
 def list_deadly_requests(snapshot: Snapshot) -> list[DeadlyRequest]:
     return [request for node in list_present_routers(snapshot).values() for request in node.health.deadly_requests]
+
+
+def _list_groups_lacking_stage(snapshot: Snapshot) -> Iterator[str]:
+    layout = snapshot.router_layout
+    if not layout.decode:
+        return
+    for groups in layout.models or (layout.groups,):
+        remaining = {name for name in groups if name not in layout.encoders and not _is_down(name, snapshot)}
+        has_decode = remaining.intersection(layout.decode)
+        has_prefill = remaining.difference(layout.decode)
+        if not (has_prefill and has_decode):
+            yield from groups
+
+
+def _is_down(name: str, snapshot: Snapshot) -> bool:
+    """Whether the router is known to have no working rank of the group. A doubt must not hold up any request."""
+    backends = _list_backends(name, snapshot)
+    if snapshot.router is None or not backends:
+        return snapshot.cluster_synced and snapshot.records_restored and not is_ready(name, snapshot)
+    if not snapshot.router.error:
+        backends = [status for status in backends if status.listed]
+    return all(status.desired.state is Desired.ABSENT and not status.desired.substitutes for status in backends)
 
 
 def _list_removals(snapshot: Snapshot) -> Iterator[tuple[str, RemovedBackend]]:

@@ -12,7 +12,7 @@ from contextlib import aclosing
 from contextvars import ContextVar
 from typing import Any
 
-from yrnode.relay.rank import grammar, switch
+from yrnode.relay.rank import grammar, preemption, switch
 from yrnode.relay.rank.journal import StreamJournal
 
 _TURNED_OFF = "resumption has failed on this rank"
@@ -25,11 +25,13 @@ class Replay:
         self.journal = journal
         self._engine = engine
         self._outputs: list[Any] = []
+        self._stop_strings: list[str] = []
 
     def extend_request(self, request: Any) -> Any:
         """Return the request for the engine, or set the journal's refusal."""
         journal = self.journal
         tokens = journal.earlier_tokens
+        self._stop_strings = getattr(request.sampling_params, "stop", None) or []
         if journal.is_marked:
             journal.set_prompt(request.prompt_token_ids)
         if tokens and not journal.refusal and not self._fits(request):
@@ -96,8 +98,8 @@ class Replay:
         if journal.earlier_tokens:
             _limit_cache_counts(output)
         for step in output.outputs:
-            # The sample proxy would continue a preempted request with another prompt.
-            is_preempted = journal.is_marked and step.stop_reason == "recomputed"
+            # vLLM reports a preemption like a stop string of the client.
+            is_preempted = step.stop_reason == preemption.STOP_REASON and step.stop_reason not in self._stop_strings
             journal.add_step(step.token_ids, "abort" if is_preempted else step.finish_reason)
 
 
