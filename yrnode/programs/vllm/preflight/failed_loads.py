@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from yrnode.config.connector_kinds import Connector, ConnectorKind, list_connectors
 from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_command_line, parse_flags
 from yrnode.model.spec import ComponentSpec
@@ -17,7 +18,6 @@ from yrnode.model.versions import FIRST_VERSION, is_before
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.preflight import model_files
 from yrnode.programs.vllm.spec.config_file import find_file_args
-from yrnode.programs.vllm.spec.connector_kinds import Connector, ConnectorKind, list_connectors
 
 NAME = "failed cache loads"
 _REPORTS_FAILURES = "0.23.0"

@@ -10,6 +10,7 @@ from typing import Any
 from yrnode.config import layout
 from yrnode.config.arguments import merge_rank_args, merge_rank_env
 from yrnode.config.cluster import Cluster
+from yrnode.config.connector_kinds import ConnectorKind, list_connectors
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_flags
@@ -19,7 +20,6 @@ from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.programs.base.spec.environment import expand_variables
 from yrnode.programs.vllm.spec import block_settings
 from yrnode.programs.vllm.spec.cache_breaker import PLUGIN
-from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, list_connectors
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 
 _STORE = "ascend_store"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from yrnode.config.connector_kinds import Connector, ConnectorKind, list_connectors
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_command_line
 from yrnode.model.feature import Feature
-from yrnode.programs.vllm.spec.connector_kinds import Connector, ConnectorKind, list_connectors
 
 KV_TRANSFER_FLAG = "--kv-transfer-config"
 

@@ -12,6 +12,7 @@ from typing import Any
 from yrnode.config import layout, ports
 from yrnode.config.arguments import format_arguments, merge_rank_args, merge_rank_env
 from yrnode.config.cluster import CheckSettings, Cluster
+from yrnode.config.connector_kinds import describe_unknown
 from yrnode.config.fields import to_json
 from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import CONFIG_FLAG, Group
@@ -53,7 +54,6 @@ from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
 from yrnode.programs.vllm.spec.api_key import move_api_key
 from yrnode.programs.vllm.spec.cache_breaker import add_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_datasystem, uses_external_cache
-from yrnode.programs.vllm.spec.connector_kinds import describe_unknown
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks

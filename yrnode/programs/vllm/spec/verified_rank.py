@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.connector_kinds import ConnectorKind, describe_unknown
 from yrnode.model.check_params import PromptParams
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.vllm.client.verification import BlockSharing, RankToVerify
 from yrnode.programs.vllm.spec.block_format import compute_block_format, stores_in_workers
-from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, describe_unknown
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors, list_prefill_backends
 from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank_to_verify
 

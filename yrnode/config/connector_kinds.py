@@ -10,7 +10,7 @@ from typing import Any
 
 class ConnectorKind(Enum):
     HANDSHAKE = auto()
-    """Decode fetches the blocks that prefill names in its answer (`client/handshake.py`)."""
+    """Decode fetches the blocks that prefill names in its answer (`programs/vllm/client/handshake.py`)."""
     TRANSFER = auto()
     """It copies blocks from prefill to decode in another way, which needs a router between the two."""
     STORE = auto()
