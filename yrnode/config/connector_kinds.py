@@ -38,6 +38,7 @@ _NAMES = {
 KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
 _LAYERWISE_OPTION = ("MooncakeConnectorV2", "MooncakePullConnector", "MooncakeSFACompatibleConnector")
 """With `use_layerwise`, prefill pushes the blocks."""
+_ALWAYS_LAYERWISE = ("MooncakeLayerwiseConnector", "MooncakePushConnector", "SfaRemoteD2HConnector")
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,10 @@ class Connector:
         if self.name in _LAYERWISE_OPTION and self.extra.get("use_layerwise"):
             return ConnectorKind.TRANSFER
         return KINDS.get(self.name, ConnectorKind.UNKNOWN)
+
+    @property
+    def needs_layerwise_proxy(self) -> bool:
+        return self.kind is ConnectorKind.TRANSFER and self.name in (*_LAYERWISE_OPTION, *_ALWAYS_LAYERWISE)
 
     @property
     def only_transfers(self) -> bool:

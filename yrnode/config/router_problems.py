@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
+from yrnode.config.handoff_problems import find_handoff_problem
 from yrnode.config.relay import Relay
 from yrnode.config.routed_groups import list_roles
 from yrnode.config.router import Router
@@ -28,9 +29,11 @@ def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProble
         yield ("router", "guard" if router.guard else "paths"), "only a relay guards the entry; add relay: true"
     places = _locate_groups(router)
     problems = [*_check_names(cluster, places), *_check_roles(cluster, router), *_check_program(router)]
-    yield from problems
     if not problems and len(places) > 1:
-        yield from _check_groups(cluster, router, places)
+        problems += _check_groups(cluster, router, places)
+    if not problems and router.hands_off and (misfit := find_handoff_problem(cluster, router)):
+        problems.append(misfit)
+    yield from problems
 
 
 def _check_address(address: str, nodes: tuple[str, ...], cluster: Cluster) -> Iterator[KeyProblem]:

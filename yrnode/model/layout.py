@@ -75,6 +75,10 @@ class GroupLayout:
     """The seed of its block hashes. Empty if the cluster file replaces the one that yrnode has chosen."""
     has_fixed_seed: bool = False
     """Whether the cluster file sets the seed for it or a group with which it shares blocks."""
+    weights: BlockFormat = field(default_factory=dict)
+    """The part of `transfer_format` that identifies its weights, and the values that they give the blocks."""
+    hands_off: bool = False
+    """Its ranks are started as prefill or decode for `kind: relay`."""
 
     @cached_property
     def block_kind(self) -> BlockKind:
@@ -116,6 +120,11 @@ class RouterLayout:
     is_relay: bool = False
     """`router.kind` is `relay`."""
     has_tls: bool = False
+
+    @property
+    def hands_off(self) -> bool:
+        """Whether the relay calls both prefill and decode."""
+        return self.is_relay and bool(self.decode)
 
     @cached_property
     def replicas(self) -> tuple[str, ...]:

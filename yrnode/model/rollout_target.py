@@ -9,6 +9,9 @@ from enum import Enum, auto
 from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import ConfigChange, RolloutState
 
+HANDOFF_SETTING = "handoff through the relay"
+"""A derived setting of `kind: relay` and of its prefill and decode groups. Stored digests have this text."""
+
 
 class StatePlace(Enum):
     """Where a target's `RolloutState` is kept."""
@@ -74,8 +77,16 @@ class TargetStatus:
     @property
     def order(self) -> int:
         """Its place in a rollout. A relay is removed before the part of it that is in the ranks."""
-        ends_relay = any((change.key, change.new_value) == ("router.relay", None) for change in self.changes)
-        return (Tier.SERVICE if ends_relay and self.tier is Tier.ROUTER else self.tier).order
+        ends_relay = self.tier is Tier.ROUTER and self._removes("router.relay")
+        return (Tier.SERVICE if ends_relay or self.passes_stages_on else self.tier).order
+
+    @property
+    def passes_stages_on(self) -> bool:
+        """Whether it is a relay that another kind of router replaces between prefill and decode."""
+        return self.tier is Tier.ROUTER and self._removes(HANDOFF_SETTING) and not self._removes("router.prefill")
+
+    def _removes(self, key: str) -> bool:
+        return any((change.key, change.new_value) == (key, None) for change in self.changes)
 
     @property
     def label(self) -> str:

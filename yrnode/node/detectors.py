@@ -14,6 +14,7 @@ from yrnode.model.snapshot import NodeProblem, Snapshot
 from yrnode.model.text import shorten_names
 from yrnode.node.problems import FoundProblems, report_problems
 from yrnode.node.state import NodeState
+from yrnode.policy.routing.stage_pairs import list_unpaired_groups
 from yrnode.policy.withheld_restarts import find_withheld_restarts
 from yrnode.setbacks import list_setbacks
 from yrnode.telemetry.events import EventLog
@@ -55,12 +56,23 @@ def detect_busy_router(snapshot: Snapshot) -> FoundProblems:
     return {ROUTER: Cause(Reason.ROUTER_BUSY, message, detail)}
 
 
+def detect_unpaired_stages(snapshot: Snapshot) -> FoundProblems:
+    """The problem names the router, so that the rollout which fixes it does not wait for the router."""
+    unpaired = list_unpaired_groups(snapshot) if ROUTER in snapshot.components else []
+    if not unpaired:
+        return {}
+    message = f"sends no requests to {shorten_names(unpaired)} until yrnode rollout ends"
+    detail = "prefill and decode run revisions with different weights, or one for another kind of router"
+    return {ROUTER: Cause(Reason.DEGRADED, message, detail, ROUTER)}
+
+
 DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "resources": detect_low_resources,
     "setbacks": detect_setbacks,
     "withheld restarts": detect_withheld_restarts,
     "foreign backends": detect_foreign_backends,
     "busy router": detect_busy_router,
+    "stages": detect_unpaired_stages,
     "features": detect_failing_features,
     "circuit breakers": detect_missing_breakers,
     "cache loads": detect_hidden_failures,

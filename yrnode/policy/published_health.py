@@ -26,6 +26,7 @@ from yrnode.policy.revisions.withdrawal import is_serving
 from yrnode.policy.routing import ladder
 from yrnode.policy.routing.backends import find_failed_replicas
 from yrnode.policy.routing.route import find_route
+from yrnode.policy.routing.stage_pairs import list_unpaired_groups
 
 MAX_PUBLISHED_PROBLEMS = 5
 BLOCKED_AFTER_S = 2.0
@@ -242,5 +243,6 @@ def _awaits_first_test(router: ComponentView, snapshot: Snapshot) -> bool:
 
 def _list_served_groups(status: RouterStatus, snapshot: Snapshot) -> tuple[str, ...]:
     served = {backend.backend.group for backend in status.backends.values() if backend.serving}
+    served.difference_update(list_unpaired_groups(snapshot))
     # The backends of a custom router are not known.
     return tuple(group for group in snapshot.router_layout.groups if group in served or not status.backends)

@@ -58,6 +58,7 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.revisions.validation import RevisionValidator
+from yrnode.node.routing import ended_peers
 from yrnode.node.routing.relay_link import RelayLink
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
@@ -182,6 +183,7 @@ def build_node(
     fault_injector = FaultInjector(state, events, lambda name: runners[name].instance)
     stack.callback(fault_injector.cancel)
     _start_system_details(node)
+    _start_ended_peers(node)
 
     clock = ClockMonitor(state, events)
     restore_node(state, node.persisted_state, runners, events)
@@ -418,6 +420,14 @@ def _start_system_details(node: _Node) -> None:
         background.start_periodic_task("system counters", details.sample, SAMPLE_PERIOD_S),
         background.start_task("system findings", details.report_findings),
         background.start_task("resources", partial(monitor_resources, node.state, control_group)),
+    )
+
+
+def _start_ended_peers(node: _Node) -> None:
+    peers = ended_peers.EndedPeers(node.state, node.get_running_cluster)
+    period_s = ended_peers.PERIOD_S
+    node.add_tasks(
+        background.start_periodic_task("ended peers", peers.update_files, period_s, is_needed=peers.list_ranks)
     )
 
 

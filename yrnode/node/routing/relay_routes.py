@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.peers import list_routed_peers
 from yrnode.config.routed_groups import list_roles
 from yrnode.config.router import Router
 from yrnode.config.served_models import list_request_names
@@ -37,16 +36,13 @@ def _describe_groups(cluster: Cluster) -> RelayRoutes:
     if cluster.router is None:
         return {}
     *earlier_stages, answering = list_roles(cluster)
-    routes: RelayRoutes = {
+    return {
         "models": {name: list_request_names(cluster, cluster.groups[name]) for name in answering},
         "router_kind": cluster.router.kind,
         "router_timeout_s": _read_timeout_s(cluster.router),
         "has_stages": bool(earlier_stages),
         "has_custom_router": cluster.router.kind == "command" or cluster.router.validates_keys,
     }
-    if cluster.router.hands_off:
-        routes["prefill_groups"] = {name: list(list_routed_peers(cluster, name)) for name in answering}
-    return routes
 
 
 def _read_timeout_s(router: Router) -> float:

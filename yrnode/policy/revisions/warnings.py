@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from yrnode.model.layout import ROUTER
+from yrnode.model.layout import ROUTER, GroupLayout
 from yrnode.model.revision import name_revision
 from yrnode.model.rollout_target import TargetStatus
 from yrnode.model.snapshot import Snapshot
@@ -23,6 +23,7 @@ from yrnode.policy.revisions.joined_groups import (
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_order import find_failed_twin
 from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout
+from yrnode.policy.routing.stage_pairs import are_two_versions
 
 
 def list_warnings(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
@@ -65,8 +66,20 @@ def _list_model_warnings(plan: RolloutPlan, snapshot: Snapshot) -> Iterator[str]
             yield "or run yrnode apply again, which chooses a new PYTHONHASHSEED unless bin.vllm names it"
     for other, settings in find_shared_keys(name, snapshot).items():
         yield f"{name} and {other} would share cached blocks although they differ in {', '.join(settings)}"
+    if peer := _find_unchanged_peer(name, old, new, snapshot):
+        yield f"{name} gets another model, and its peer {peer} does not; with different weights, responses are wrong"
     if lost := sorted(old.served_names - new.served_names):
         yield f"requests for the model {lost[0]} will fail; to keep that name, write it in served-model-name"
+
+
+def _find_unchanged_peer(name: str, old: GroupLayout, new: GroupLayout, snapshot: Snapshot) -> str:
+    """Return a group of the other role that keeps the model which this one leaves, and still works with it."""
+    layouts = snapshot.revisions.rendered[snapshot.revisions.current].layouts
+    model = old.weights.get("model")
+    if model == new.weights.get("model"):
+        return ""
+    keeping = (peer for peer in new.peers if layouts[peer].weights.get("model") == model)
+    return next((peer for peer in keeping if not (new.hands_off and are_two_versions(name, peer, layouts))), "")
 
 
 def _describe_remedy(name: str, snapshot: Snapshot) -> str:

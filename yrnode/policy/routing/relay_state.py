@@ -16,6 +16,7 @@ from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components.routers import list_other_serving_routers, list_present_routers
 from yrnode.policy.routing.backends import find_fault
 from yrnode.policy.routing.route import is_ready, list_routes
+from yrnode.policy.routing.stage_pairs import pair_stages
 from yrnode.relay.messages import RelayClusterState, RemovalCause, RemovedBackend
 
 _MAY_BE_RAISED = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT, Reason.HUNG)
@@ -25,7 +26,7 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
     layout = snapshot.router_layout
     groups = [name for route in list_routes(snapshot) for name in route.groups]
     has_fault = snapshot.ladder.failing_since or any(find_fault(name, snapshot) for name in groups)
-    return {
+    state: RelayClusterState = {
         "departures": dict(_list_removals(snapshot)),
         "groups": groups,
         "is_complete": layout.can_serve_with(groups) and not has_fault,
@@ -35,6 +36,9 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
         "has_substitute": bool(list_other_serving_routers(snapshot.node_name, snapshot)),
         "refused": [request.fingerprint for request in list_deadly_requests(snapshot)],
     }
+    if layout.hands_off:
+        state["prefill_groups"] = pair_stages(snapshot)
+    return state
 
 
 def list_deadly_requests(snapshot: Snapshot) -> list[DeadlyRequest]:

@@ -15,6 +15,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components import routers
 from yrnode.policy.ranks.rank_faults import list_rank_faults
+from yrnode.policy.routing.stage_pairs import pair_stages
 
 
 def find_route(snapshot: Snapshot) -> RequestRoute | None:
@@ -36,6 +37,7 @@ def list_routes(snapshot: Snapshot) -> list[RequestRoute]:
     layout = snapshot.router_layout
     models = [layout.select_groups(names) for names in layout.models] or [layout]
     routed = {name for name in layout.groups if _is_routed(name, snapshot)}
+    routed -= {decode for decode, prefill in pair_stages(snapshot).items() if routed.isdisjoint(prefill)}
     serving = (model for model in models if model.can_serve_with(routed))
     return [_create_route(tuple(name for name in model.groups if name in routed), snapshot) for model in serving]
 

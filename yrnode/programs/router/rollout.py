@@ -17,7 +17,7 @@ from yrnode.config.router import Router
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import RELAY_DIGEST, name_process_digest
-from yrnode.model.rollout_target import RolloutTarget, StatePlace
+from yrnode.model.rollout_target import HANDOFF_SETTING, RolloutTarget, StatePlace
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
 
 _ROUTED = ("router.groups", "router.prefill", "router.decode", "models behind the router")
@@ -47,6 +47,9 @@ def _add_relay(settings: TargetSettings, router: Router | None) -> TargetSetting
     if router.tls:
         # Only the daemon reads the files, so other names need no restart.
         own["relay"] = {**own["relay"], "tls": True}
+    if router.hands_off:
+        # A relay that an earlier version has started for replicas cannot call both stages.
+        own[HANDOFF_SETTING] = True
     if router.is_relay:
         # It gets all other settings from the daemon while it runs.
         return replace(settings, live_keys=(), parts={name_process_digest(ROUTER): own})
@@ -91,6 +94,7 @@ def _describe_keepalived(cluster: Cluster, router: Router) -> dict[str, TargetSe
 def _select_router(cluster: Cluster, router: Router) -> Settings:
     groups = {name: cluster.groups[name] for name in layout.list_router_groups(cluster)}
     programs: dict[str, Settings] = {
+        "relay": {HANDOFF_SETTING: True} if router.hands_off else {},
         "ascend-proxy": {"bin.python": cluster.bin.python},
         "layerwise-proxy": {"bin.python": cluster.bin.python, "backends of the router": _list_backends(cluster)},
         "vllm-router": {"bin.vllm_router": cluster.bin.vllm_router, **_select_gateway(cluster, router)},

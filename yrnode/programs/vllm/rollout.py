@@ -14,7 +14,7 @@ from yrnode.config.start_timeouts import compute_group_timeout
 from yrnode.model.flag_check import FlagCheck
 from yrnode.model.layout import GroupLayout, name_service
 from yrnode.model.lifecycle import Tier
-from yrnode.model.rollout_target import RolloutTarget, StatePlace
+from yrnode.model.rollout_target import HANDOFF_SETTING, RolloutTarget, StatePlace
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
 from yrnode.programs.vllm.spec.block_format import (
@@ -22,6 +22,7 @@ from yrnode.programs.vllm.spec.block_format import (
     compute_transfer_format,
     get_hash_seed,
     get_key_name,
+    select_weights,
     stores_in_workers,
 )
 from yrnode.programs.vllm.spec.hash_seeds import list_fixed_seed_groups
@@ -63,7 +64,7 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         settings["router.relay"] = True
     if layout.hands_off(cluster, name):
         # Ranks that have started for another router may lack the hook, and have not proved it.
-        settings["handoff through the relay"] = True
+        settings[HANDOFF_SETTING] = True
     if group.hash_seed:
         settings[f"hash seed of {name}"] = group.hash_seed
     breaker = cluster.datasystem.breaker
@@ -108,13 +109,16 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
     blocks = compute_block_format(cluster, group)
     served = merge_rank_args(group, nodes[0], 0).get("served-model-name") or group.model
     peers = list_peers(cluster, name)
+    transfer = compute_transfer_format(cluster, group) if peers else {}
     return GroupLayout(
         nodes,
         rank_count=layout.get_data_parallel_size(group),
         resources={node: _list_resources(cluster, name, node) for node in nodes},
         block_format=blocks,
         peers=peers,
-        transfer_format=compute_transfer_format(cluster, group) if peers else {},
+        transfer_format=transfer,
+        weights=select_weights(transfer),
+        hands_off=layout.hands_off(cluster, name),
         tolerant_ranks=_list_tolerant_ranks(name, group),
         key_name=get_key_name(group, blocks),
         hash_seed=get_hash_seed(group, blocks),

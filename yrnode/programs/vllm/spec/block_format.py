@@ -25,6 +25,8 @@ from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 _STORE = "ascend_store"
 _CONSUMER_WRITES = ("consumer_is_to_put", "save_decode_cache")
 _FAKE_VLLM_PREFIX = "fake-"
+_OF_WEIGHTS = ("model", "revision", "hf-overrides", "quantization", "dtype", "kv-cache-dtype", HASH_SEED_VARIABLE)
+"""Weights that were overwritten at their path differ only in the seed."""
 
 
 def compute_block_format(cluster: Cluster, group: Group) -> BlockFormat:
@@ -44,6 +46,11 @@ def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
         own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": names}
         nodes.append(own | _select_harmful_settings(cluster, group, server, flags, ()))
     return _merge_nodes(nodes)
+
+
+def select_weights(transfer_format: BlockFormat) -> BlockFormat:
+    """Prefill and decode differ in most other settings by design."""
+    return {name: values for name, values in transfer_format.items() if name.partition(".")[0] in _OF_WEIGHTS}
 
 
 def _merge_nodes(nodes: Sequence[Mapping[str, str]]) -> BlockFormat:

@@ -1,0 +1,53 @@
+"""Find the prefill and decode groups that `kind: relay` cannot connect."""
+
+from collections.abc import Iterator
+
+from yrnode.config.arguments import merge_rank_args
+from yrnode.config.cluster import Cluster
+from yrnode.config.connector_kinds import Connector, ConnectorKind, list_connectors
+from yrnode.config.group import Group
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.layout import list_distinct_servers
+from yrnode.config.peers import list_routed_peers
+from yrnode.config.router import Router
+from yrnode.config.served_models import list_request_names
+from yrnode.config.vllm_arguments import parse_flags
+from yrnode.config.yaml import KeyProblem
+from yrnode.relay.messages import ANY_MODEL
+
+
+def find_handoff_problem(cluster: Cluster, router: Router) -> KeyProblem | None:
+    """Return only the first one, because all groups usually have the same."""
+    return next(_check_connectors(cluster, router), None) or next(_check_names(cluster, router), None)
+
+
+def _check_connectors(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
+    for name in (*router.prefill_groups, *router.decode_groups):
+        for connector in _list_written_connectors(cluster.groups[name]):
+            if connector.kind is ConnectorKind.TRANSFER:
+                yield ("router", "kind"), _describe_refusal(name, connector)
+
+
+def _describe_refusal(group: str, connector: Connector) -> str:
+    problem = f"relay cannot connect {connector.name} of {group}"
+    if connector.needs_layerwise_proxy:
+        return f"{problem}, which pushes blocks layer by layer; write kind: layerwise-proxy and its script"
+    return f"{problem}, which has a protocol of its own; write kind: command, with that connector's proxy as argv"
+
+
+def _list_written_connectors(group: Group) -> Iterator[Connector]:
+    if mooncake := group.kv_connector.mooncake:
+        yield Connector(mooncake.connector, f"kv_{group.role}", mooncake.extra)
+    for server in list_distinct_servers(group):
+        flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
+        yield from list_connectors(flags.get(KV_TRANSFER_KEY))
+
+
+def _check_names(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
+    """Both stages get the client's body, so both must know the model that it names."""
+    for decode in router.decode_groups:
+        prefill = list_routed_peers(cluster, decode)[0]
+        own, theirs = (set(list_request_names(cluster, cluster.groups[name])) for name in (decode, prefill))
+        if ANY_MODEL not in own | theirs and own.isdisjoint(theirs):
+            text = f"{decode} and {prefill} differ in served-model-name; write the same in the args of both groups"
+            yield ("router", "decode"), text

@@ -1,0 +1,65 @@
+"""Decide which prefill groups may compute the prompts of a decode group behind `kind: relay`.
+
+Decode cannot recognize the blocks of other weights, and would give wrong responses from them. But the two roles may
+name the same weights by different paths, so groups that differ are paired if one revision has them side by side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from yrnode.model.derived import derive_once
+from yrnode.model.layout import GroupLayout
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.operator_requests import get_group_record
+
+
+@derive_once
+def pair_stages(snapshot: Snapshot) -> dict[str, list[str]]:
+    """Return the prefill groups of each decode group. It is empty unless the relay connects them."""
+    router = snapshot.router_layout
+    pairs = {}
+    for decode in router.decode if router.is_relay else ():
+        model = next((groups for groups in router.models if decode in groups), router.groups)
+        pairs[decode] = [name for name in model if name not in router.decode and may_pair(name, decode, snapshot)]
+    return pairs
+
+
+def list_unpaired_groups(snapshot: Snapshot) -> list[str]:
+    """Return the decode groups that can get no request before a rollout."""
+    return [decode for decode, prefill in pair_stages(snapshot).items() if not prefill]
+
+
+def may_pair(one: str, other: str, snapshot: Snapshot) -> bool:
+    """Whether the relay may connect these groups of different roles, with the revisions that they run."""
+    revisions = snapshot.revisions
+    running = {name: _get_running_revision(name, snapshot) for name in (one, other)}
+    if not all(running.values()):
+        # A new daemon without etcd knows only its own groups, and must not end a service that works.
+        running = dict.fromkeys(running, revisions.router_revision or revisions.current)
+    first, second = (revisions.get_layout(running[name], name) for name in (one, other))
+    if first is None or second is None or not (first.hands_off and second.hands_off):
+        return False
+    if first.weights == second.weights:
+        return True
+    files = (revisions.rendered[revision].layouts for revision in (*running.values(), revisions.current))
+    return any(_declares_pair(layouts, {one: first, other: second}) for layouts in files)
+
+
+def _get_running_revision(name: str, snapshot: Snapshot) -> str:
+    record = get_group_record(name, snapshot)
+    return record.rollout.revision if record else ""
+
+
+def _declares_pair(layouts: Mapping[str, GroupLayout], pair: Mapping[str, GroupLayout]) -> bool:
+    """Whether a revision has the two as peers, each with the weights that it runs."""
+    if any(name not in layouts or layouts[name].weights != running.weights for name, running in pair.items()):
+        return False
+    one, other = pair
+    return other in layouts[one].peer_set and not are_two_versions(one, other, layouts)
+
+
+def are_two_versions(one: str, other: str, layouts: Mapping[str, GroupLayout]) -> bool:
+    """Whether each of two groups that differ has a peer with its own weights, as in a blue-green deployment."""
+    both = layouts[one], layouts[other]
+    return all(any(layouts[peer].weights == own.weights for peer in own.peers) for own in both)
