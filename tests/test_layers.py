@@ -245,8 +245,10 @@ def test_a_class_name_is_used_once() -> None:
     assert {name: modules for name, modules in places.items() if len(modules) > 1} == {}
 
 
-@pytest.mark.parametrize("folder", ["relay/rank", "programs/vllm/cache_plugin"])
-def test_a_part_in_a_rank_needs_only_the_standard_library(folder) -> None:
+@pytest.mark.parametrize(
+    ("folder", "of_vllm"), [("relay/rank", {"aiohttp", "msgspec", "zmq"}), ("programs/vllm/cache_plugin", set())]
+)
+def test_a_part_in_a_rank_needs_only_what_every_vllm_has(folder, of_vllm) -> None:
     names = {name for source in read_sources(ROOT / folder).values() for _, name in imports(source)}
     others = {name.partition(".")[0] for name in names if not name.startswith(f"yrnode.{folder.replace('/', '.')}")}
-    assert others <= sys.stdlib_module_names
+    assert others <= sys.stdlib_module_names | of_vllm

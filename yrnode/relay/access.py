@@ -44,11 +44,16 @@ class Access:
         """Return the client's headers with the credentials for this group, or for the router for an empty name."""
         headers = _omit(headers, NODE_HEADER)
         if key := self._choose_key(group, model):
-            return [*_omit(headers, "authorization", "x-api-key"), ("Authorization", f"Bearer {key}")]
+            return _replace_key(headers, key)
         if self.offered_keys and all(name.lower() != "authorization" for name, _ in headers):
             # The ranks may have a key that yrnode does not know, and they ignore x-api-key.
             return [*headers, ("Authorization", f"Bearer {self.offered_keys[0]}")]
         return headers
+
+    def authorize_prefill(self, decode_headers: Headers, prefill_group: str, decode_group: str) -> Headers:
+        """Prefill may have a key of its own. It is sent for every client that may use decode."""
+        accepted = self.ring.list_keys([prefill_group]) if self._opens(decode_group) else []
+        return _replace_key(decode_headers, min(accepted[0])) if accepted else decode_headers
 
     def _choose_key(self, group: str, model: str) -> str | None:
         accepted = self.ring.list_keys(self._select_groups(group, model))
@@ -69,6 +74,10 @@ class Access:
             return False
         # A rollout may have added the group while the request has waited.
         return group in self.groups or group in self.ring.find_groups(self.offered_keys)
+
+
+def _replace_key(headers: Headers, key: str) -> Headers:
+    return [*_omit(headers, "authorization", "x-api-key"), ("Authorization", f"Bearer {key}")]
 
 
 def _omit(headers: Headers, *names: str) -> Headers:

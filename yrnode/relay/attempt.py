@@ -19,12 +19,20 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.event_stream import EventStreamReader
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.messages import RemovedBackend
-from yrnode.relay.outcome import ERRORS, AttemptOutcome, classify_error, is_generation_error, is_retriable
+from yrnode.relay.outcome import (
+    ERRORS,
+    AttemptOutcome,
+    classify_error,
+    classify_interruption,
+    is_generation_error,
+    is_retriable,
+)
+from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.stages import require_carried_path
 from yrnode.relay.state_updates import SILENT_CAUSES
-from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, open_upstream
+from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 
 MAX_HELD_BYTES = 16 << 20
 """A longer answer is passed on before its end, and is then not requested again."""
@@ -38,7 +46,6 @@ class RelayAttempt:
     def __init__(
         self, context: RelayContext, client: RelayClient, target: Target | None, on_progress: Callable[[], None]
     ) -> None:
-        self.target = target
         self.began_at = time.monotonic()
         self.state = context.updates.state
         """The cluster state at the beginning."""
@@ -50,6 +57,11 @@ class RelayAttempt:
         self._client = client
         self._on_progress = on_progress
         self._is_replay = client.writes > 0
+        self._upstream = Upstream(context, client, target) if target else None
+
+    @property
+    def target(self) -> Target | None:
+        return self._upstream.target if self._upstream else None
 
     @property
     def is_direct(self) -> bool:
@@ -79,17 +91,18 @@ class RelayAttempt:
 
     async def run(self) -> web.StreamResponse | AttemptOutcome:
         """Return the complete response for the client, or how the attempt has failed."""
-        if self.target is None:
+        upstream = self._upstream
+        if upstream is None:
             return AttemptOutcome.UNAVAILABLE
-        exchange = asyncio.create_task(self._exchange(self.target))
+        exchange = asyncio.create_task(self._exchange(upstream))
 
         def leave_group(removal: RemovedBackend) -> None:
-            if self._should_leave(removal):
+            if not upstream.leave_unused_decode(removal["group"]) and self._should_leave(removal):
                 exchange.cancel()
 
         self._context.updates.on_silence.add(leave_group)
         try:
-            with self._context.balancer.count_load(self.target):
+            with upstream.count_load():
                 result = await self._await_exchange(exchange)
         finally:
             exchange.cancel()
@@ -122,12 +135,12 @@ class RelayAttempt:
             idle_checks = 0 if client.writes > writes or waits_for_client else idle_checks + 1
         return AttemptOutcome.IDLE_TIMEOUT
 
-    async def _exchange(self, target: Target) -> web.StreamResponse | AttemptOutcome:
+    async def _exchange(self, upstream: Upstream) -> web.StreamResponse | AttemptOutcome:
         try:
-            async with open_upstream(self._context.http, self._client, target, "accept-encoding") as upstream:
-                if self.stream.accepts(upstream):
-                    return await self._read_stream(upstream)
-                return await self._read_answer(upstream)
+            async with upstream.open("accept-encoding") as response:
+                if self.stream.accepts(response):
+                    return await self._read_stream(response)
+                return await self._read_answer(response)
         except CONNECT_ERRORS:
             return AttemptOutcome.UNAVAILABLE
         except TRANSFER_ERRORS:
@@ -137,6 +150,8 @@ class RelayAttempt:
         if await self.stream.copy(upstream):
             self._record_progress()
             return self._client.response
+        if self.stream.interruption:
+            return classify_interruption(self.stream.interruption)
         if self.stream.is_replay_ignored or self.stream.refusal:
             return AttemptOutcome.REPLAY_REJECTED
         if self.stream.error is not None:
@@ -146,11 +161,13 @@ class RelayAttempt:
     async def _read_answer(self, upstream: aiohttp.ClientResponse) -> web.StreamResponse | AttemptOutcome:
         client = self._client
         status = upstream.status
+        if INTERRUPTION_HEADER in upstream.headers:
+            return classify_interruption(upstream.headers[INTERRUPTION_HEADER])
         if status == HTTPStatus.UNAUTHORIZED and self._is_key_changing:
             return AttemptOutcome.UNAVAILABLE
         if self._is_replay and not is_retriable(status):
             return AttemptOutcome.REPLAY_REJECTED
-        if status == HTTPStatus.NOT_FOUND and not self._context.balancer.table.has_custom_router:
+        if status == HTTPStatus.NOT_FOUND and not (self.is_direct or self._context.balancer.table.has_custom_router):
             require_carried_path(self._context.balancer.table, client.demand)
         body = await self._hold_body(upstream)
         answer = web.Response(status=status, headers=copy_headers(upstream.headers), body=body)
@@ -200,4 +217,5 @@ class RelayAttempt:
 
     @property
     def _is_key_changing(self) -> bool:
-        return self._client.access.is_key_changing(self.group, self._client.demand.model)
+        group = self._upstream.chosen.group if self._upstream and self.is_direct else self.group
+        return self._client.access.is_key_changing(group, self._client.demand.model)

@@ -35,7 +35,8 @@ class RequestBackoff:
 
     def is_open(self, target: Target | None, now: float) -> bool:
         """Return whether the time of the target's `Retry-After` is over."""
-        return now >= self._closed_until.get(target, now)
+        ranks = (target, target.prefill) if target and target.prefill else (target,)
+        return all(now >= self._closed_until.get(rank, now) for rank in ranks)
 
 
 def parse_retry_after(header: str) -> float:

@@ -1,4 +1,4 @@
-"""Choose the target of each attempt, and count the open requests of the ranks."""
+"""Choose the target of each attempt, and count the loads of the ranks."""
 
 from __future__ import annotations
 
@@ -6,14 +6,22 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 
 from yrnode.relay.access import Access
 from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError
 from yrnode.relay.messages import RelayClusterState, RelaySettings
-from yrnode.relay.rank_choice import Target, choose_rank
-from yrnode.relay.routes import RouteTable, can_router_deliver, list_model_names, may_bypass_router, select_groups
-from yrnode.relay.stages import require_both_stages
+from yrnode.relay.rank_choice import MIN_PREFILL_MARGIN, Target, choose_least_loaded, choose_rank
+from yrnode.relay.routes import (
+    RouteTable,
+    can_router_deliver,
+    list_model_names,
+    may_bypass_router,
+    read_ranks,
+    select_groups,
+)
+from yrnode.relay.stages import may_reach_engine, require_both_stages
 
 MAX_QUOTED_LENGTH = 200
 
@@ -26,13 +34,15 @@ class Balancer:
         self.router = Target(settings.router_url) if settings.router_url else None
         """None with `router.kind: relay`."""
         self._loads: Counter[Target] = Counter()
+        """The open requests of each rank. For a prefill rank, it is the bytes of their bodies."""
 
     def update(self, state: RelayClusterState) -> None:
-        ranks = self.table.ranks
+        ranks, prefill_ranks = self.table.ranks, self.table.prefill_ranks
         if "backends" in state:
-            ranks = [Target(backend["url"], backend["group"]) for backend in state["backends"]]
+            ranks, prefill_ranks = read_ranks(state)
         self.table = RouteTable(
             ranks=ranks,
+            prefill_ranks=prefill_ranks,
             models=state.get("models", self.table.models),
             router_kind=state.get("router_kind", self.table.router_kind),
             has_stages=state.get("has_stages", self.table.has_stages),
@@ -58,17 +68,32 @@ class Balancer:
         if self.router and can_router_deliver(table, demand, groups) and access.suits_router(demand.model):
             return self.router
         ranks = [rank for rank in table.ranks if rank.group in groups]
-        if kept in ranks:
-            return kept
-        return choose_rank(demand.conversation or os.urandom(8), ranks, self._loads, failed) if ranks else None
+        return self._choose_ranks(demand, ranks, failed, kept) if ranks else None
+
+    def _choose_ranks(
+        self, demand: Demand, ranks: Sequence[Target], failed: Sequence[Target], kept: Target | None
+    ) -> Target:
+        conversation = demand.conversation or os.urandom(8)
+        choose = choose_least_loaded if self.table.prefill_ranks else choose_rank
+        rank = choose(conversation, _prefer(kept, ranks), self._loads, failed)
+        if rank.group not in self.table.prefill_ranks or not may_reach_engine(demand):
+            return rank
+        candidates = _prefer(kept, self.table.prefill_ranks[rank.group])
+        # Another rank has to compute the whole prompt, which pays only if a longer queue is ahead of it.
+        margin = max(demand.size, MIN_PREFILL_MARGIN)
+        return replace(rank, prefill=choose_rank(conversation, candidates, self._loads, failed, margin))
 
     @contextmanager
-    def count_load(self, target: Target) -> Iterator[None]:
-        self._loads[target] += 1
+    def count_load(self, target: Target, amount: int = 1) -> Iterator[None]:
+        self._loads[target] += amount
         try:
             yield
         finally:
-            self._loads[target] -= 1
+            self._loads[target] -= amount
+
+
+def _prefer(kept: Target | None, ranks: Sequence[Target]) -> Sequence[Target]:
+    return [rank for rank in ranks if rank == kept] or ranks
 
 
 def _explain_refusal(table: RouteTable, demand: Demand, access: Access) -> RelayError:

@@ -173,6 +173,9 @@ class RelayDelivery:
 
     async def _await_backoff(self, attempt: RelayAttempt, failed_at: float) -> None:
         """Wait for the end of the backoff, or for a new cluster state, which may bring a rank back."""
+        if attempt.target and attempt.target.prefill and attempt.has_generation_error:
+            # Decode reports a failed transfer, but the fault may be at its other end.
+            self._backoff.record_failure(attempt.target.prefill, 0.0, failed_at)
         due_at = self._backoff.record_failure(attempt.target, attempt.retry_after_s, failed_at)
         await self._wait.wait_for(self._context.updates.wait_for_change(due_at - time.monotonic()))
 

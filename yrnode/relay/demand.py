@@ -27,6 +27,8 @@ class Demand:
     fits_vllm_router: bool = True
     """False for a body that vLLM accepts, and that vllm-router rejects with status 422."""
     prompts: int = 1
+    size: int = 0
+    """The bytes of the body, which stand for the length of the prompt."""
 
 
 def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) -> Demand:
@@ -38,6 +40,7 @@ def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) 
         hash_conversation(fields),
         _fits_vllm_router(path, fields),
         _count_prompts(fields),
+        len(body),
     )
 
 

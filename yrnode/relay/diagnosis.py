@@ -14,7 +14,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.event_stream import PROOF_EVENTS
 from yrnode.relay.failure_cause import AttemptFailure, ClusterHealth
 from yrnode.relay.messages import BlockedRequest, RemovalCause, RemovedBackend
-from yrnode.relay.outcome import TIMEOUTS, AttemptOutcome
+from yrnode.relay.outcome import INTERRUPTIONS, TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
 from yrnode.relay.request_log import get_request_id
@@ -119,6 +119,8 @@ class AttemptDiagnosis:
     @property
     def _expects_sign(self) -> bool:
         if self._outcome in _NOT_TAKEN or self._outcome is AttemptOutcome.IDLE_TIMEOUT or self._may_be_failed_load:
+            return False
+        if self._outcome in INTERRUPTIONS.values():
             return False
         if self._health is ClusterHealth.UNKNOWN:
             return self._outcome is AttemptOutcome.RANK_ERROR

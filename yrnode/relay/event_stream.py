@@ -34,6 +34,8 @@ class EventStreamReader:
         """Why the rank cannot continue the stream, such as other weights."""
         self.has_generation_error = False
         """The engine has ended the request with an error. An error event may follow, but need not."""
+        self.interruption = ""
+        """Why the rank has ended the attempt, as a value of `Interruption`."""
         self._client = client
         self._earlier_events = client.events
         self._on_proof = on_proof
@@ -92,7 +94,7 @@ class EventStreamReader:
 
     @property
     def _has_failed(self) -> bool:
-        return self.error is not None or self.is_replay_ignored or bool(self.refusal)
+        return self.error is not None or self.is_replay_ignored or bool(self.refusal or self.interruption)
 
     @property
     def _is_steady(self) -> bool:
@@ -112,7 +114,7 @@ class EventStreamReader:
                 safe = len(self._held)
             elif block.startswith(marks.CLOSING_EVENTS):
                 self._read_closing_event(block)
-            elif block.startswith(b":") and self._client.api:
+            elif block.startswith(b":" if self._client.api else marks.PREFIX):
                 self._read_comment(block)
             elif block and not self.has_generation_error:
                 self._held.append(block)
@@ -144,6 +146,8 @@ class EventStreamReader:
         text = argument.decode(errors="replace")
         if word == marks.REFUSE:
             self.refusal = text
+        elif word == marks.INTERRUPT:
+            self.interruption = text
         elif word == marks.FAIL:
             self.has_generation_error = True
         elif word == marks.END:

@@ -29,7 +29,7 @@ class FailureCause(Enum):
     TIMEOUT = auto()  # the answer takes longer than it may
     FAILED_LOAD = auto()  # the engine works, but probably could not load the KV blocks of this request
     BAD_REQUEST = auto()  # the rank works, but not for this request
-    INCOMPATIBLE_RANK = auto()  # the rank cannot continue this stream, but another one may
+    INCOMPATIBLE_RANK = auto()  # the rank cannot continue this stream or take this handoff, but another one may
     POSSIBLE_FAULT = auto()  # the cluster is not known to serve, which may explain the failure
     UNEXPLAINED = auto()  # there is no sign of a fault
 
@@ -54,12 +54,19 @@ class AttemptFailure:
     """The engine has ended only this request, and too few attempts have ended so to suspect another cause."""
 
 
+_EVIDENT_CAUSES = {
+    AttemptOutcome.UNAVAILABLE: FailureCause.OUTAGE,
+    AttemptOutcome.BUSY: FailureCause.OVERLOAD,
+    AttemptOutcome.PREEMPTED: FailureCause.OVERLOAD,
+    AttemptOutcome.HANDOFF_EXPIRED: FailureCause.INTERRUPTION,
+    AttemptOutcome.HANDOFF_MISMATCH: FailureCause.INCOMPATIBLE_RANK,
+}
+
+
 def find_failure_cause(failure: AttemptFailure) -> FailureCause:
     outcome = failure.outcome
-    if outcome is AttemptOutcome.UNAVAILABLE:
-        return FailureCause.OUTAGE
-    if outcome is AttemptOutcome.BUSY:
-        return FailureCause.OVERLOAD
+    if outcome in _EVIDENT_CAUSES:
+        return _EVIDENT_CAUSES[outcome]
     if failure.may_be_failed_load:
         return FailureCause.FAILED_LOAD
     if failure.removal is not None:

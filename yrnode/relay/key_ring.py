@@ -25,15 +25,20 @@ CHANGE_WINDOW_S = 10.0
 class KeyRing:
     def __init__(self) -> None:
         self.groups: Mapping[str, GroupKeys] = {}
+        """The groups that give answers. Only their keys admit clients."""
+        self._with_prefill: Mapping[str, GroupKeys] = {}
         self.has_outdated_router = False
         self._changed_at = -math.inf
 
     def update(self, rules: AccessRules) -> None:
-        groups = {name: _keep_running_keys(self.groups.get(name, new), new) for name, new in rules["groups"].items()}
-        has_new_keys = any(self.groups.get(name, new)["keys"] != new["keys"] for name, new in groups.items())
+        known = self._with_prefill
+        reported = rules.get("prefill_groups", {}) | rules["groups"]
+        groups = {name: _keep_running_keys(known.get(name, new), new) for name, new in reported.items()}
+        has_new_keys = any(known.get(name, new)["keys"] != new["keys"] for name, new in groups.items())
         if has_new_keys or self.has_outdated_router != rules["has_outdated_router"]:
             self._changed_at = time.monotonic()
-        self.groups = groups
+        self._with_prefill = groups
+        self.groups = {name: groups[name] for name in rules["groups"]}
         self.has_outdated_router = rules["has_outdated_router"]
 
     @property
@@ -51,7 +56,7 @@ class KeyRing:
 
     def list_keys(self, groups: Iterable[str]) -> list[set[str]]:
         """List the accepted keys of each group that needs one."""
-        accepted = (self.groups[name]["keys"] for name in groups)
+        accepted = (self._with_prefill[name]["keys"] for name in groups if name in self._with_prefill)
         return [set(keys) for keys in accepted if NO_KEY not in keys]
 
 

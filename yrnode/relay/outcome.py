@@ -7,6 +7,7 @@ from enum import Enum
 from http import HTTPStatus
 
 from yrnode.relay.rank import marks
+from yrnode.relay.rank.handoffs import Interruption
 
 _ENGINE_DEAD_MESSAGES = (
     b"EngineCore encountered an issue",
@@ -26,6 +27,9 @@ class AttemptOutcome(Enum):
     RANK_ERROR = "the rank answered with an error"
     ROUTER_ERROR = "the router answered with an error"
     REPLAY_REJECTED = "the rank did not continue the stream"
+    PREEMPTED = "the decode rank ran out of KV cache"
+    HANDOFF_EXPIRED = "prefill did not hold the KV blocks until decode had fetched them"
+    HANDOFF_MISMATCH = "prefill and decode made different prompts of the request; compare their chat templates"
     ROUTER_TIMEOUT = "the answer outlasted the router's timeout; raise router.args.request-timeout-secs"
     GATEWAY_TIMEOUT = "the answer outlasted a timeout between the relay and the rank"
     IDLE_TIMEOUT = "the rank sent no event within the timeout router.relay.max_wait"
@@ -33,6 +37,17 @@ class AttemptOutcome(Enum):
 
 ERRORS = frozenset({AttemptOutcome.RANK_ERROR, AttemptOutcome.ROUTER_ERROR})
 TIMEOUTS = frozenset({AttemptOutcome.ROUTER_TIMEOUT, AttemptOutcome.GATEWAY_TIMEOUT, AttemptOutcome.IDLE_TIMEOUT})
+INTERRUPTIONS = {
+    Interruption.PREEMPTED.value: AttemptOutcome.PREEMPTED,
+    Interruption.EXPIRED.value: AttemptOutcome.HANDOFF_EXPIRED,
+    Interruption.NO_HANDOFF.value: AttemptOutcome.HANDOFF_MISMATCH,
+}
+"""The rank itself names the cause of these, so they need no diagnosis."""
+
+
+def classify_interruption(reason: str) -> AttemptOutcome:
+    """A rank of a later release may have further reasons."""
+    return INTERRUPTIONS.get(reason, AttemptOutcome.RESET)
 
 
 def is_retriable(status: int) -> bool:

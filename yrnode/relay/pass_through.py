@@ -13,7 +13,7 @@ from yrnode.relay.messages import NO_ROUTER
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.request_log import is_test_request
-from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, open_upstream
+from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 
 
 async def pass_through(context: RelayContext, client: RelayClient) -> web.StreamResponse:
@@ -31,25 +31,28 @@ async def pass_through(context: RelayContext, client: RelayClient) -> web.Stream
 async def _send_to_reachable_target(context: RelayContext, client: RelayClient) -> None:
     balancer = context.balancer
     unreachable: list[Target] = []
-    while (target := balancer.choose(client.demand, client.access, unreachable)) and target not in unreachable:
+    while target := balancer.choose(client.demand, client.access, unreachable):
+        if target in unreachable or target.prefill in unreachable:
+            break
+        upstream = Upstream(context, client, target)
         try:
-            with balancer.count_load(target):
-                return await _copy_answer(context, client, target)
+            with upstream.count_load():
+                return await _copy_answer(context, client, upstream)
         except CONNECT_ERRORS:
-            unreachable.append(target)
+            unreachable.append(upstream.target)
         except TRANSFER_ERRORS:
             raise RelayError(502, "no_answer", f"the {'rank' if target.group else 'router'} gave no answer") from None
     is_router = target is not None and not target.group
     raise RelayError(503, NO_ROUTER, "the router does not run" if is_router else "no rank is available")
 
 
-async def _copy_answer(context: RelayContext, client: RelayClient, target: Target) -> None:
+async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Upstream) -> None:
     sent_at = time.monotonic()
-    async with open_upstream(context.http, client, target) as upstream:
-        if upstream.status == 200 and client.is_inference and is_test_request(client.request):
-            context.answers.record_answer(list_possible_ranks(target, "", context.updates.state), sent_at)
-        client.take_headers(upstream.status, upstream.headers)
-        client.response.content_length = upstream.content_length
+    async with upstream.open() as response:
+        if response.status == 200 and client.is_inference and is_test_request(client.request):
+            context.answers.record_answer(list_possible_ranks(upstream.target, "", context.updates.state), sent_at)
+        client.take_headers(response.status, response.headers)
+        client.response.content_length = response.content_length
         await client.response.prepare(client.request)
-        async for data in upstream.content.iter_any():
+        async for data in response.content.iter_any():
             await client.write(data)

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 LOAD_FACTOR = 1.25
 LOAD_MARGIN = 4
 """With few requests, a large ratio between two ranks is chance, and costs less than computing a prompt again."""
+MIN_PREFILL_MARGIN = 32_000
+"""The bytes of a body whose prompt takes about one step."""
 
 
 @dataclass(frozen=True)
@@ -21,17 +23,30 @@ class Target:
 
     url: str
     group: str = ""
+    prefill: Target | None = field(default=None, compare=False)
+    """The rank that computes the prompt, if this is a decode rank."""
 
 
 def choose_rank(
-    conversation: bytes, ranks: Sequence[Target], loads: Mapping[Target, int], failed: Sequence[Target] = ()
+    conversation: bytes,
+    ranks: Sequence[Target],
+    loads: Mapping[Target, int],
+    failed: Sequence[Target] = (),
+    margin: int = LOAD_MARGIN,
 ) -> Target:
-    """Return the conversation's first rank that has not clearly more open requests than the others.
+    """Return the conversation's first rank that has not clearly more load than the others.
 
     `failed`: the targets of the request's earlier attempts, oldest first.
     """
     candidates = _avoid_failed(ranks, failed)
-    return max(_avoid_overloaded(candidates, loads), key=lambda rank: _score_rank(conversation, rank))
+    return max(_avoid_overloaded(candidates, loads, margin), key=lambda rank: _score_rank(conversation, rank))
+
+
+def choose_least_loaded(
+    conversation: bytes, ranks: Sequence[Target], loads: Mapping[Target, int], failed: Sequence[Target] = ()
+) -> Target:
+    """Among equals, it is the conversation's first rank, which may still have a part of its blocks."""
+    return max(_avoid_failed(ranks, failed), key=lambda rank: (-loads.get(rank, 0), _score_rank(conversation, rank)))
 
 
 def _avoid_failed(ranks: Sequence[Target], failed: Sequence[Target]) -> list[Target]:
@@ -43,7 +58,7 @@ def _avoid_failed(ranks: Sequence[Target], failed: Sequence[Target]) -> list[Tar
     return [rank for rank, last_failure in last_failures.items() if last_failure == earliest]
 
 
-def _avoid_overloaded(ranks: list[Target], loads: Mapping[Target, int]) -> list[Target]:
+def _avoid_overloaded(ranks: list[Target], loads: Mapping[Target, int], margin: int) -> list[Target]:
     """Keep the ranks within the bound. The one with the least load always is."""
     if len(ranks) == 1:
         return ranks
@@ -51,7 +66,7 @@ def _avoid_overloaded(ranks: list[Target], loads: Mapping[Target, int]) -> list[
 
     def is_within_bound(load: int) -> bool:
         mean_of_others = (total - load) / (len(ranks) - 1)
-        return load <= LOAD_FACTOR * mean_of_others + LOAD_MARGIN
+        return load <= LOAD_FACTOR * mean_of_others + margin
 
     return [rank for rank in ranks if is_within_bound(loads.get(rank, 0))]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.relay.demand import Demand
-from yrnode.relay.messages import ANY_MODEL
+from yrnode.relay.messages import ANY_MODEL, RelayRoutes
 from yrnode.relay.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
 
@@ -23,7 +23,9 @@ class RouteTable:
     """The ranks and the router behind the relay, as the daemon has reported them last."""
 
     ranks: Sequence[Target] = ()
-    """The ranks of replicas that may get new requests."""
+    """The ranks that give answers and may get new requests."""
+    prefill_ranks: Mapping[str, Sequence[Target]] = field(default_factory=dict)
+    """With `kind: relay`, the ranks that compute the prompts of each decode group."""
     models: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The names that each group serves, also while it is away. Empty before the daemon's first report."""
     router_kind: str = ""
@@ -32,6 +34,17 @@ class RouteTable:
     has_prefill: bool = False
     has_custom_router: bool = False
     """The router may have its own paths, models or keys, so it gets every request."""
+
+
+def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:
+    """Return `ranks` and `prefill_ranks` of a table. A decode rank counts only while it has a prefill rank."""
+    replicas = [Target(backend["url"], backend["group"]) for backend in routes["backends"]]
+    staged = [Target(backend["url"], backend["group"]) for backend in routes.get("stage_backends", ())]
+    prefill_ranks = {
+        decode: [rank for rank in staged if rank.group in groups]
+        for decode, groups in routes.get("prefill_groups", {}).items()
+    }
+    return replicas + [rank for rank in staged if prefill_ranks.get(rank.group)], prefill_ranks
 
 
 def select_groups(table: RouteTable, demand: Demand, may_use: Callable[[str], bool]) -> list[str]:

@@ -47,6 +47,11 @@ def require_carried_path(table: RouteTable, demand: Demand) -> None:
         raise RelayError(400, _CODE, f"{reason}; use {' or '.join(_CARRIED_PATHS)}, or serve the model with replicas")
 
 
+def may_reach_engine(demand: Demand) -> bool:
+    """With `kind: relay`, an unknown path passes prefill too, so decode never gets an ordinary prompt."""
+    return demand.method == "POST" and not demand.path.endswith(_WITHOUT_ENGINE)
+
+
 def _needs_both_stages(table: RouteTable, demand: Demand) -> bool:
     if not table.has_stages or demand.method != "POST":
         return False

@@ -1,30 +1,75 @@
-"""Open the request of a client at a rank or at the router."""
+"""Open the request of a client at the router, at a rank, or at a pair of prefill and decode ranks."""
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
+import time
+from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 
 import aiohttp
 from yarl import URL
 
 from yrnode.relay.client import RelayClient
+from yrnode.relay.context import RelayContext
+from yrnode.relay.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.headers import build_request_headers
+from yrnode.relay.rank import handoffs
 from yrnode.relay.rank_choice import Target
 
-CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError)
+CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
 """After these errors the target has not received the request. The relay's session has a timeout only to connect."""
 TRANSFER_ERRORS = (aiohttp.ClientError, ConnectionError)
 
 
-def open_upstream(
-    http: aiohttp.ClientSession, client: RelayClient, target: Target, *without_headers: str
-) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-    request = client.request
-    headers = build_request_headers(request, *without_headers)
-    return http.request(
-        request.method,
-        URL(target.url + request.rel_url.raw_path_qs, encoded=True),
-        headers=client.access.authorize(headers, target.group, client.demand.model),
-        data=client.build_body() or None,
-        allow_redirects=False,
-    )
+class Upstream:
+    """The connections of one attempt."""
+
+    def __init__(self, context: RelayContext, client: RelayClient, chosen: Target) -> None:
+        self.chosen = chosen
+        self._context = context
+        self._client = client
+        self._call: HandoffCall | None = None
+        self._prefill_load = ExitStack()
+        self._began_at = time.monotonic()
+
+    @property
+    def target(self) -> Target:
+        """The one that has the request now. So a failure is diagnosed in the same way at each stage."""
+        if self.chosen.prefill and self._call and self._call.stage is handoffs.HandoffStage.PREFILL:
+            return self.chosen.prefill
+        return self.chosen
+
+    @contextmanager
+    def count_load(self) -> Iterator[None]:
+        balancer = self._context.balancer
+        with balancer.count_load(self.chosen), self._prefill_load:
+            if self.chosen.prefill:
+                self._prefill_load.enter_context(balancer.count_load(self.chosen.prefill, self._client.demand.size))
+            yield
+
+    def open(self, *without_headers: str) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        client = self._client
+        chosen = self.chosen
+        path = client.request.rel_url.raw_path_qs
+        headers = build_request_headers(client.request, *handoffs.REQUEST_HEADERS, *without_headers)
+        headers = client.access.authorize(headers, chosen.group, client.demand.model)
+        if chosen.prefill is None:
+            return self._context.http.request(
+                client.request.method,
+                URL(chosen.url + path, encoded=True),
+                headers=headers,
+                data=client.build_body() or None,
+                allow_redirects=False,
+            )
+        prefill_headers = client.access.authorize_prefill(headers, chosen.prefill.group, chosen.group)
+        prefill = StageRank(chosen.prefill.url, prefill_headers)
+        self._call = HandoffCall(self._context.http, prefill, StageRank(chosen.url, headers), path)
+        return self._call.open(client.build_body(), lambda: self._record_handoff(prefill.url))
+
+    def leave_unused_decode(self, removed_group: str) -> bool:
+        """End the attempt if its decode rank is removed before it has the request. Return whether that is so."""
+        return removed_group == self.chosen.group and self._call is not None and self._call.give_up_decode()
+
+    def _record_handoff(self, prefill_url: str) -> None:
+        self._prefill_load.close()
+        self._context.answers.record_answer([prefill_url], self._began_at)

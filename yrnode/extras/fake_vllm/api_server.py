@@ -11,12 +11,14 @@ import signal
 import socket
 import ssl
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from importlib.util import find_spec
 
 from aiohttp import web
 from prometheus_client import Counter
 
 from yrnode.extras.fake_vllm.completions import BadRequest, Completions
+from yrnode.extras.fake_vllm.exchanges import EXCHANGE, RESUMPTION, FakeExchanges, Handler
 from yrnode.extras.fake_vllm.faults import Faults
 from yrnode.extras.fake_vllm.frontend import EngineDeadError, Frontend
 from yrnode.extras.fake_vllm.link import Link, Message
@@ -27,8 +29,7 @@ from yrnode.extras.fake_vllm.process_titles import write_access_line, write_log_
 from yrnode.extras.fake_vllm.replies import build_error_body
 from yrnode.extras.fake_vllm.transfers import Transfers
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-UNCOUNTED_ROUTES = ("/metrics", "/health", "/load", "/ping", "/version")
+UNCOUNTED_ROUTES = ("/metrics", "/health", "/load", "/ping", "/version", "/yrnode/")
 FAULT_TOLERANCE_PATH = "/v1/fault_tolerance" if HAS_SCALE_DOWN else "/fault_tolerance"
 INSTRUCTIONS = ("retry", "scale_down") if HAS_SCALE_DOWN else ("retry",)
 
@@ -60,6 +61,10 @@ class VllmApiServer:
             routes["/v1/messages"] = completions.create_message
             routes["/v1/messages/count_tokens"] = completions.count_tokens
             routes["/v1/responses"] = completions.create_response
+        routes = {path: self._count_requests(handler) for path, handler in routes.items()}
+        # The package of an earlier yrnode has no exchanges.
+        if self._options.middleware.startswith(RESUMPTION) and find_spec(f"{RESUMPTION}.exchange"):
+            FakeExchanges(self._options, self._frontend, self._transfers).attach(self._app, routes)
         for prefix in {"", self._options.root_path}:
             add_get(f"{prefix}/health", self._get_health)
             if RELEASE >= (0, 35):
@@ -71,7 +76,7 @@ class VllmApiServer:
             add_get(f"{prefix}/metrics", self._get_metrics)
             add_get(f"{prefix}/v1/models", self._get_models)
             for path, handler in routes.items():
-                add_post(f"{prefix}{path}", self._count_requests(handler))
+                add_post(f"{prefix}{path}", handler)
             if os.environ.get("VLLM_SERVER_DEV_MODE") == "1":
                 add_post(f"{prefix}/sleep", self._set_sleep_level)
                 add_post(f"{prefix}/wake_up", self._set_sleep_level)
@@ -91,8 +96,9 @@ class VllmApiServer:
         finally:
             route = "none" if status == 404 and request.match_info.http_exception else request.path
             route = route.removeprefix(self._options.root_path)
+            method = "POST" if EXCHANGE in request else request.method
             if not route.startswith(UNCOUNTED_ROUTES):
-                self._http_requests.labels(route, request.method, f"{status // 100}xx").inc()
+                self._http_requests.labels(route, method, f"{status // 100}xx").inc()
 
     @web.middleware
     async def _guard_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:

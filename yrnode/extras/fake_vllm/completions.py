@@ -11,6 +11,7 @@ from typing import Any
 
 from aiohttp import web
 
+from yrnode.extras.fake_vllm.exchanges import CLIENT_BODY, EXCHANGE, RESUMPTION
 from yrnode.extras.fake_vllm.frontend import Frontend, PendingRequest
 from yrnode.extras.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
 from yrnode.extras.fake_vllm.replies import (
@@ -25,7 +26,6 @@ from yrnode.extras.fake_vllm.text_model import continue_text, split_tokens
 from yrnode.extras.fake_vllm.transfers import Transfers, has_mooncake, is_fatal
 
 DEFAULT_MAX_TOKENS = 16
-RESUMPTION = "yrnode_resumption"
 CRASH_MARK = "[fake:crash]"
 STUCK_MARK = "[fake:stuck]"
 """A request with this text in its prompt makes no progress."""
@@ -127,10 +127,17 @@ class Completions:
         request_id = reply.request_id
         is_chat = form is not TextReply
         rank = request.headers.get("X-data-parallel-rank", "")
-        transfer = (body.get("kv_transfer_params") if has_mooncake(self._options) else None) or {}
         prompt = json.dumps(body.get("messages" if is_chat else "prompt"))
         if ERROR_MARK in prompt:
             raise BadRequest(f"cannot process {ERROR_MARK}", "InternalServerError", 500)
+        if exchange := request.get(EXCHANGE):
+            changes = exchange.add_sequence(request_id, tokens)
+            body["kv_transfer_params"] = changes.params or body.get("kv_transfer_params")
+            if changes.is_prompt_only:
+                body["stream"] = False
+                max_tokens = 1
+                earlier = []
+        transfer = (body.get("kv_transfer_params") if has_mooncake(self._options) else None) or {}
         message = {
             "id": request_id,
             "tokens": tokens,
@@ -180,6 +187,8 @@ class Completions:
         texts = list(earlier)
 
         async def send_events(*events: bytes) -> None:
+            if EXCHANGE in request and request[EXCHANGE].interruption:
+                return
             for event in events:
                 await response.write(journal.mark(event) if journal else event)
 
@@ -206,13 +215,14 @@ class Completions:
             if journal:
                 journal.is_finished = True
             await send_events(*reply.format_failure(str(error)))
-        await response.write_eof()
+        if EXCHANGE not in request:
+            await response.write_eof()
         return response
 
 
 async def read_body(options: VllmOptions, request: web.Request) -> dict[str, Any]:
     try:
-        body = json.loads(await request.read())
+        body = json.loads(request.get(CLIENT_BODY) or await request.read())
     except ValueError as error:
         raise BadRequest(f"JSON decode error: {error}") from None
     if not isinstance(body, dict):

@@ -200,6 +200,8 @@ class EngineCore:
         elif message["op"] == "free":
             self._scheduler.free_held_blocks(message["id"])
             self._publish([])
+        elif message["op"] == "describe":
+            self._send_to_frontend({"op": "described", "requests": self._scheduler.describe(message["ids"])})
         elif message["op"] == "sleep":
             self._set_sleep(message["is_asleep"])
         elif message["op"] == "instruction" and self._fault_tolerance:
@@ -224,6 +226,7 @@ class EngineCore:
             self._publish([])
 
     def _end_transfer(self, request_id: str, is_copied: bool) -> None:
+        self._scheduler.fetching.discard(request_id)
         if is_copied or (self._options.kv_transfer_config or {}).get("kv_load_failure_policy") == "recompute":
             self._scheduler.end_transfer(request_id, is_copied)
         else:
@@ -261,7 +264,9 @@ class EngineCore:
             self._publish([[r.id, "!" if effect == "garbage" else text, reason] for r, text, reason in outputs])
 
     def _publish(self, outputs: list[list[str | None]]) -> None:
-        self._send_to_frontend({"op": "outputs", "outputs": outputs, "stats": self._scheduler.build_stats()})
+        scheduler = self._scheduler
+        held = {key: len(scheduler.held[key][0].tokens) for key, _, _ in outputs if key in scheduler.held}
+        self._send_to_frontend({"op": "outputs", "outputs": outputs, "held": held, "stats": scheduler.build_stats()})
 
     def _send_to_frontend(self, message: Message) -> None:
         if self._frontend:

@@ -24,7 +24,8 @@ It ends when its file is removed, which a start of the rank does unless it is `l
   engine        `garbage`: each token is "!"
   scheduler     `leak`: the KV cache is full, and no request begins; `lose`: new requests are forgotten;
                 `wrong-blocks`: a prompt with a cache hit gets nonsense
-  transfer      on a decode rank: `raise`; `hang`; `stale`: it fails for each prefill engine that is new to the rank
+  transfer      on a decode rank: `raise`; `hang`; `sleep S`: each one takes S seconds;
+                `stale`: it fails for each prefill engine that is new to the rank
 """
 
 from __future__ import annotations

@@ -50,6 +50,7 @@ class EngineConnection:
     request_count: int = 0
     probe: asyncio.Future[None] | None = None
     sleep_calls: deque[asyncio.Future[bool]] = field(default_factory=deque)
+    describe_calls: deque[asyncio.Future[Message]] = field(default_factory=deque)
     pending_requests: dict[str, PendingRequest] = field(default_factory=dict)
     status_entry: Message = field(default_factory=lambda: {"status": "healthy"})
     """Its entry in the status of fault tolerance."""
@@ -67,6 +68,8 @@ class Frontend:
         self.engines: list[EngineConnection] = []
         self.is_dead = False
         self.is_stopping = False
+        self.on_output: Callable[[str, str, int], None] | None = None
+        """Gets the ID and the text, also of an aborted request, and the length of its prompt if that is now held."""
         self._options = options
         self._on_engine_death = on_engine_death
         self._tasks: list[asyncio.Task[None]] = []
@@ -95,6 +98,8 @@ class Frontend:
                     engine.probe = None
                 elif message["op"] == "sleep_state":
                     engine.sleep_calls.popleft().set_result(message["is_asleep"])
+                elif message["op"] == "described":
+                    engine.describe_calls.popleft().set_result(message["requests"])
                 elif message["op"] == "status":
                     engine.status_entry = message["entry"]
                 elif message["op"] == "instruction_failed":
@@ -111,6 +116,8 @@ class Frontend:
         generated_tokens = 0
         errors = 0
         for request_id, text, reason in message["outputs"]:
+            if self.on_output:
+                self.on_output(request_id, text, message["held"].get(request_id, 0))
             pending = engine.pending_requests.get(request_id)
             if pending is None:
                 continue
@@ -150,6 +157,14 @@ class Frontend:
             engine.send({"op": "sleep", "is_asleep": is_asleep})
         await asyncio.wait(calls)
         return calls[0].result()
+
+    async def describe_requests(self, request_ids: list[str]) -> Message:
+        calls: list[asyncio.Future[Message]] = [asyncio.get_running_loop().create_future() for _ in self.engines]
+        for engine, call in zip(self.engines, calls, strict=True):
+            engine.describe_calls.append(call)
+            engine.send({"op": "describe", "ids": request_ids})
+        await asyncio.wait(calls)
+        return {request_id: state for call in calls for request_id, state in call.result().items()}
 
     def submit_request(self, message: Message, rank: int | None) -> PendingRequest:
         """Send a request to the engine of a rank, counted from this server's first one, or to the least loaded one.

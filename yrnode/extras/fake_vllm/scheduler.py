@@ -80,6 +80,8 @@ class Scheduler:
     blocks_to_save: list[str] = field(default_factory=list)
     deferred: list[EngineRequest] = field(default_factory=list)
     """Requests that wait for a transfer."""
+    fetching: set[str] = field(default_factory=set)
+    """The IDs of the running transfers, which an abort does not end."""
     held: dict[str, tuple[EngineRequest, float]] = field(default_factory=dict)
     """Finished requests that keep their blocks, each with its deadline."""
     is_asleep: bool = False
@@ -98,6 +100,19 @@ class Scheduler:
         fields = {name: value for name, value in message.items() if name not in ("op", "crash")}
         request = EngineRequest(**fields, hashes=hashes, seed=seed)
         (self.deferred if request.awaits_transfer else self.waiting).append(request)
+        if request.awaits_transfer:
+            self.fetching.add(request.id)
+
+    def describe(self, request_ids: list[str]) -> dict[str, tuple[str, int]]:
+        """Return the phase and the computed tokens of the known requests, as yrnode's plug-in does in vLLM."""
+        states = dict.fromkeys((*self.held, *self.fetching), ("ended", 0))
+        for request in self.waiting:
+            states[request.id] = "queued", len(request.tokens) * request.is_transferred
+        for request in self.deferred:
+            states[request.id] = "receiving", len(request.tokens)
+        for request in self.running:
+            states[request.id] = "receiving" if request.waits_for_cache else "running", request.computed
+        return {request_id: states[request_id] for request_id in request_ids if request_id in states}
 
     def end_transfer(self, request_id: str, is_copied: bool) -> None:
         """Let a request go on. Without the copy, it computes its whole prompt."""

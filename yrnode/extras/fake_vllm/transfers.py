@@ -27,6 +27,7 @@ class Transfers:
         self._frontend = frontend
         self._host = os.environ.get("VLLM_HOST_IP", options.host)
         self._known_engines: set[str] = set()
+        self._held: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self) -> None:
@@ -37,12 +38,17 @@ class Transfers:
         with contextlib.suppress(OSError, ValueError), contextlib.closing(writer):
             engine_id, request_id = json.loads(await reader.readline())
             if engine_id == _get_engine_id():
-                for engine in self._frontend.engines:
-                    engine.send({"op": "free", "id": request_id})
-                writer.write(b"done\n")
+                writer.write(b"done\n" if request_id in self._held else b"freed\n")
+                self.free_blocks(request_id)
+
+    def free_blocks(self, request_id: str) -> None:
+        self._held.discard(request_id)
+        for engine in self._frontend.engines:
+            engine.send({"op": "free", "id": request_id})
 
     def describe_blocks(self, request_id: str, prompt_tokens: int) -> dict[str, Any]:
         """`kv_transfer_params` of an answer: where a decode rank finds the blocks."""
+        self._held.add(request_id)
         return {
             "do_remote_prefill": True,
             "do_remote_decode": False,
@@ -63,6 +69,8 @@ class Transfers:
         faults = Faults(self._options.fake_faults, engine.metrics.rank)
         while (effect := faults.read("transfer").effect) == "hang":  # noqa: ASYNC110  a file has no event
             await asyncio.sleep(10 * POLL_PERIOD_S)
+        if (fault := faults.read("transfer")).effect == "sleep":
+            await asyncio.sleep(float(fault.argument))
         remote = str(place.get("remote_engine_id"))
         is_stale = effect == "stale" and remote not in self._known_engines
         # The prefill rank also frees the blocks of a copy that fails.
@@ -80,9 +88,13 @@ async def _request_blocks(place: Mapping[str, Any]) -> bool:
         reader, writer = await asyncio.open_connection(place["remote_host"], place["remote_port"])
         with contextlib.closing(writer):
             writer.write(json.dumps([place["remote_engine_id"], place["remote_request_id"]]).encode() + b"\n")
-            return await reader.readline() == b"done\n"
+            reply = await reader.readline()
     except (OSError, KeyError):
         return False
+    if reply == b"freed\n":
+        # A real connector would copy whatever the blocks now contain.
+        write_log_record("WARNING", f"The blocks of {place['remote_request_id']} were freed during their transfer")
+    return bool(reply)
 
 
 def _get_engine_id() -> str:

@@ -8,6 +8,7 @@ A request has a ticket in `vllm_xargs`: a JSON list of VERSION and the step mark
     : yr1 end             the answer is complete. It precedes the last event, after which a proxy may stop
     : yr1 refuse REASON   the stream cannot continue
     : yr1 fail            the engine has ended this request with an error, whatever the following events say
+    : yr1 interrupt WHY   the rank has ended this attempt, and the relay should begin another one
 
 A rank rejects the tickets of another VERSION, so marks are only extended in ways that earlier releases ignore.
 """
@@ -25,6 +26,7 @@ PLAIN = b"plain"
 END = b"end"
 REFUSE = b"refuse"
 FAIL = b"fail"
+INTERRUPT = b"interrupt"
 DONE = b"data: [DONE]"
 MESSAGE_STOP = b"event: message_stop\n"
 EVENTS = (b"data:", b"event:")

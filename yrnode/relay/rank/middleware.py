@@ -1,43 +1,47 @@
-"""The `--middleware` of vLLM's API server. It changes nothing for a request without a ticket."""
+"""The `--middleware` of vLLM's API server. It changes nothing for a request that is not a relay's."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import Any
 
-from yrnode.relay.rank import marks, switch
+from yrnode.relay.rank import asgi, marks, switch
+from yrnode.relay.rank.asgi import Application, Message, Receive, Send
+from yrnode.relay.rank.exchange_layer import ExchangeLayer
 from yrnode.relay.rank.journal import StreamJournal, take_ticket
+from yrnode.relay.rank.preemption import withhold_preempted
 from yrnode.relay.rank.replay import CURRENT, Replay, hook_engine
 
-Message = dict[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
+
+class Resumption(ExchangeLayer):
+    """Both layers. Only the inner one can be switched off."""
+
+    def __init__(self, app: Application) -> None:
+        super().__init__(_ReplayLayer(app))
 
 
-class Resumption:
-    def __init__(self, app: Callable[[Message, Receive, Send], Awaitable[None]]) -> None:
+class _ReplayLayer:
+    def __init__(self, app: Application) -> None:
         self._app = app
         self._engine: Any = None
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         replay = None
-        received = []
         if scope.get("method") == "POST" and scope["path"].endswith(marks.APIS):
-            received.append(await _read_body(receive))
-            replay = self._create_replay(scope, received[0])
-
-        async def receive_again() -> Message:
-            return received.pop() if received else await receive()
+            request = await asgi.read_body(receive)
+            receive = asgi.put_back(request, receive)
+            send = withhold_preempted(send, request["body"])
+            replay = self._create_replay(scope, request)
 
         # The next request of a connection may inherit the context of this one.
         CURRENT.set(replay)
         if replay is None:
-            await self._app(scope, receive_again, send)
+            await self._app(scope, receive, send)
             return
         answer = _MarkedAnswer(send, replay.journal)
         try:
-            await self._app(scope, receive_again, answer.send)
+            await self._app(scope, receive, answer.send)
         except Exception:
             if not (answer.is_stream and (replay.journal.refusal or replay.journal.has_generation_error)):
                 raise
@@ -52,7 +56,7 @@ class Resumption:
             body = json.loads(message["body"])
         except (ValueError, RecursionError):
             return None
-        if self._engine is None:
+        if self._engine is None and not switch.is_off():
             with switch.turning_off_at_errors():
                 switch.read_identity()
                 hook_engine(scope["app"].state.engine_client)
@@ -60,14 +64,6 @@ class Resumption:
         journal = take_ticket(body, marks.find_api(scope["path"]))
         message["body"] = json.dumps(body).encode()
         return Replay(self._engine, journal) if journal and self._engine is not None else None
-
-
-async def _read_body(receive: Receive) -> Message:
-    """Return it as one message, or the one that the client has left."""
-    messages = [await receive()]
-    while messages[-1].get("more_body"):
-        messages.append(await receive())
-    return {**messages[-1], "body": b"".join(message.get("body", b"") for message in messages)}
 
 
 class _MarkedAnswer:
@@ -86,7 +82,7 @@ class _MarkedAnswer:
         return self._send(message)
 
     async def _begin(self, message: Message) -> None:
-        self.is_stream = any(value.startswith(b"text/event-stream") for _, value in message["headers"])
+        self.is_stream = asgi.begins_event_stream(message)
         # vLLM reports half an answer as a success when it stops.
         await self._send({**message, "status": 503} if self._journal.is_aborted else message)
         if self.is_stream:

@@ -6,18 +6,16 @@ This reads only what the proxy would read. So it needs no hook in the engine, an
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 from yrnode.relay.rank import marks
+from yrnode.relay.rank.asgi import Message, Send, begins_event_stream
 
 STOP_REASON = "recomputed"
 """With this reason, the recompute scheduler of a full decode rank returns a request to the router."""
 _PREEMPTED = re.compile(rb'"stop_reason": ?"%s"' % STOP_REASON.encode())
-_Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 
-def withhold_preempted(send: _Send, request_body: bytes) -> _Send:
+def withhold_preempted(send: Send, request_body: bytes) -> Send:
     """Wrap `send` if the request has come from a relay and through prefill."""
     if marks.TICKET.encode() in request_body and b'"do_remote_prefill"' in request_body:
         return _WatchedResponse(send).send
@@ -27,13 +25,13 @@ def withhold_preempted(send: _Send, request_body: bytes) -> _Send:
 class _WatchedResponse:
     """After a preemption, a stream ends without its last events, and any other response gets status 503."""
 
-    def __init__(self, send: _Send) -> None:
+    def __init__(self, send: Send) -> None:
         self._send = send
-        self._held_start: dict[str, Any] | None = None
+        self._held_start: Message | None = None
         self._is_preempted = False
 
-    async def send(self, message: dict[str, Any]) -> None:
-        if message["type"] == "http.response.start" and not _begins_stream(message):
+    async def send(self, message: Message) -> None:
+        if message["type"] == "http.response.start" and not begins_event_stream(message):
             self._held_start = message
             return
         if _PREEMPTED.search(message.get("body", b"")):
@@ -42,7 +40,3 @@ class _WatchedResponse:
             self._held_start = None
             await self._send({**start, "status": 503, "headers": []} if self._is_preempted else start)
         await self._send({**message, "body": b""} if self._is_preempted else message)
-
-
-def _begins_stream(start: dict[str, Any]) -> bool:
-    return any(value.startswith(b"text/event-stream") for _, value in start["headers"])

@@ -14,6 +14,7 @@ from typing import Any
 
 from yrnode.relay.rank import grammar, preemption, switch
 from yrnode.relay.rank.journal import StreamJournal
+from yrnode.relay.rank.vllm_engine import CACHE_COUNTS, remove_stop_conditions
 
 _TURNED_OFF = "resumption has failed on this rank"
 
@@ -46,8 +47,7 @@ class Replay:
         # vLLM 0.18 exits if more tokens come from its cache than the prompt has.
         state.prompt_len += len(tokens)
         if not journal.is_marked:
-            # A prefill that ends with a stop token transfers nothing, and a grammar may allow no other one.
-            params._eos_token_id, params.stop_token_ids, params.structured_outputs = None, [], None
+            remove_stop_conditions(params)
             return request
         params.max_tokens -= len(tokens)
         params.min_tokens = max(0, params.min_tokens - len(tokens))
@@ -106,7 +106,7 @@ class Replay:
 def _limit_cache_counts(output: Any) -> None:
     """The engine counts the earlier tokens as a part of the prompt, but the client does not."""
     left = len(output.prompt_token_ids)
-    for name in ("num_cached_tokens", "num_cache_creation_tokens"):
+    for name in CACHE_COUNTS:
         if count := getattr(output, name, None):
             setattr(output, name, min(count, left))
             left -= min(count, left)

@@ -30,11 +30,21 @@ def is_off(api: str = "") -> bool:
     return os.access(f"{_WORKING_DIR}/{name_off_file(api)}", os.F_OK)
 
 
-def turn_off(error: Exception) -> None:
+def list_ended_peers(written_after: float) -> list[str]:
+    """An earlier file is about earlier processes. Raises OSError."""
+    with (_WORKING_DIR / ENDED_PEERS_FILE).open() as file:
+        return file.read().split() if os.fstat(file.fileno()).st_mtime > written_after else []
+
+
+def describe_error(error: Exception) -> str:
     """The message of the error is left out, because it may quote a request."""
     place = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{type(error).__name__} in {Path(place.filename).name}:{place.lineno}"
+
+
+def turn_off(error: Exception) -> None:
     with contextlib.suppress(OSError):
-        (_WORKING_DIR / OFF_FILE).write_text(f"{type(error).__name__} in {Path(place.filename).name}:{place.lineno}")
+        (_WORKING_DIR / OFF_FILE).write_text(describe_error(error))
 
 
 @contextlib.contextmanager
@@ -47,9 +57,14 @@ def turning_off_at_errors() -> Iterator[None]:
 
 
 @cache
+def read_settings() -> dict[str, str]:
+    return dict(json.loads((_WORKING_DIR / SETTINGS_FILE).read_text()))
+
+
+@cache
 def read_identity() -> tuple[str, int]:
     """Return the rank's group, and a checksum of its weights."""
-    settings = json.loads((_WORKING_DIR / SETTINGS_FILE).read_text())
+    settings = read_settings()
     return settings["group"], sample_weights(settings["model"], settings["revision"])
 
 

@@ -53,7 +53,7 @@ def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, .
     is_off = _stays_off(directory, fault) and not spec.hands_off
     for api in marks.APIS:
         (directory / switch.name_off_file(api)).unlink(missing_ok=True)
-    files = build_package_files(rank, PACKAGE, None if is_off else "grammar")
+    files = build_package_files(rank, PACKAGE, None if is_off else "plugin")
     write_rank_file(directory / switch.SETTINGS_FILE, json.dumps(spec.resumption))
     with use_rights_of(spec.account):
         write_package_files(directory / _FOLDER, files, replaces_all=is_off)

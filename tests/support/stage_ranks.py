@@ -1,0 +1,205 @@
+"""Ranks with the real middleware, in front of a stand-in for vLLM whose scheduler the test controls."""
+
+import asyncio
+import contextlib
+import importlib
+import json
+import sys
+import uuid
+from types import SimpleNamespace
+
+from aiohttp import web
+
+from yrnode.programs.vllm.spec.rank_packages import build_package_files, write_package_files
+from yrnode.relay import rank as rank_package
+
+CACHED_TOKENS = 3
+
+
+class ScheduledRequest(SimpleNamespace):
+    def move(self, status, computed=0):
+        self.status = SimpleNamespace(name=status)
+        self.num_computed_tokens = computed
+
+    def is_finished(self):
+        return self.status.name.startswith("FINISHED")
+
+
+class RequestState:
+    def __init__(self):
+        self.num_cached_tokens = 0
+        self.result = asyncio.get_running_loop().create_future()
+
+    def make_request_output(self, text):
+        return {"text": text, "cached": self.num_cached_tokens}
+
+
+class StageRank:
+    """Prefill's blocks are the text of the prompt, and decode answers with the blocks that it was given."""
+
+    def __init__(self, directory, group):
+        self.group = group
+        self.directory = directory
+        self.is_paused = False
+        """New sequences stay in the queue."""
+        self.template = ""
+        self.key = ""
+        self.submitted = []
+        self.released = []
+        self.requests = {}
+        self._states = {}
+        self.package = _import_copy(directory)
+        self.package.exchange.MIN_POLL_PERIOD_S = 0.02
+        self.package.connectors.release_blocks = self._release
+        self.package.plugin.reaches_engines = lambda _: True
+        self.client = self._create_client()
+        self.middleware = self.package.middleware.Resumption(self._serve_api)
+        self.questions = 0
+        """How often the middleware has asked the scheduler."""
+
+    def _create_client(self):
+        return SimpleNamespace(
+            engine_core=SimpleNamespace(add_request_async=self._add, core_engines=[0], _call_utility_async=self._ask),
+            output_processor=SimpleNamespace(request_states=self._states, process_outputs=self._process),
+            abort=self._abort,
+            vllm_config=SimpleNamespace(
+                kv_transfer_config=SimpleNamespace(kv_connector_extra_config={}),
+                cache_config=SimpleNamespace(block_size=10, num_gpu_blocks=100),
+                parallel_config=SimpleNamespace(decode_context_parallel_size=1, prefill_context_parallel_size=1),
+            ),
+        )
+
+    def list_claims(self):
+        return list(self.directory.glob("claim-*"))
+
+    def finish(self, request, stop_reason=None):
+        given = request.sampling_params.extra_args.get("kv_transfer_params", {})
+        params = None
+        if given.get("do_remote_decode"):
+            request.move("FINISHED_LENGTH_CAPPED")
+            self.requests[request.request_id] = request
+            blocks = request.prompt_token_ids
+            params = {"do_remote_prefill": True, "remote_block_ids": blocks, "remote_request_id": request.request_id}
+        else:
+            self.requests.pop(request.request_id, None)
+        output = SimpleNamespace(
+            request_id=request.request_id,
+            new_token_ids=given.get("remote_block_ids", b"?"),
+            finish_reason=0,
+            stop_reason=stop_reason,
+            kv_transfer_params=params,
+            prefill_stats=SimpleNamespace(num_cached_tokens=CACHED_TOKENS if params else 1000),
+        )
+        self.client.output_processor.process_outputs([output])
+
+    async def _add(self, request):
+        request.move("WAITING")
+        self.requests[request.request_id] = request
+        self.submitted.append(request)
+        if not self.is_paused:
+            self.finish(request)
+
+    def _process(self, outputs):
+        for output in outputs:
+            if state := self._states.pop(output.request_id, None):
+                state.num_cached_tokens = output.prefill_stats.num_cached_tokens
+                state.result.set_result(state.make_request_output(bytes(output.new_token_ids).decode()))
+
+    async def _abort(self, request_ids, internal):
+        for request_id in request_ids:
+            self._states.pop(request_id).result.set_result({"text": "aborted"})
+            request = self.requests.pop(request_id, None)
+            if request and request.status.name == "WAITING_FOR_REMOTE_KVS":
+                request.move("FINISHED_ABORTED")
+                self.requests[request_id] = request
+
+    async def _ask(self, method, request_ids, engine):
+        self.questions += 1
+        scheduler = SimpleNamespace(requests=self.requests, finished_recving_kv_req_ids=set())
+        return self.package.plugin.describe_sequences(SimpleNamespace(scheduler=scheduler), request_ids)
+
+    def _release(self, params):
+        self.released.append(params["remote_request_id"])
+        del self.requests[params["remote_request_id"]]
+
+    async def _serve_api(self, scope, receive, send):
+        asgi = self.package.asgi
+        if scope["method"] != "POST":
+            return await asgi.send_error(send, 405, "wrong method")
+        body = json.loads((await asgi.read_body(receive))["body"])
+        if self.key and asgi.read_header(scope, "authorization") != f"Bearer {self.key}":
+            return await asgi.send_error(send, 401, "wrong key")
+        if "prompt" not in body:
+            return await asgi.send_error(send, 400, "the rank's own text")
+        if not body.get("stream"):
+            answer = json.dumps({"choices": await self._generate(body)}).encode()
+            return await asgi.send_response(send, 200, {"content-type": "application/json"}, answer)
+        headers = [(b"content-type", b"text/event-stream")]
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        event = json.dumps({"choices": await self._generate(body)})
+        return await send({"type": "http.response.body", "body": f"data: {event}\n\ndata: [DONE]\n\n".encode()})
+
+    async def _generate(self, body):
+        sampling = SimpleNamespace(extra_args={}, max_tokens=9)
+        results = []
+        for prompt in (body["prompt"] if isinstance(body["prompt"], list) else [body["prompt"]]) * body.get("n", 1):
+            tokens = list((self.template + prompt).encode())
+            request = ScheduledRequest(request_id=uuid.uuid4().hex, prompt_token_ids=tokens, sampling_params=sampling)
+            state = self._states[request.request_id] = RequestState()
+            results.append(state.result)
+            await self.client.engine_core.add_request_async(request)
+        return await asyncio.shield(asyncio.gather(*results))
+
+    async def _handle(self, request):
+        """Play uvicorn."""
+        response = web.StreamResponse()
+
+        async def receive():
+            if "Expect" in request.headers:
+                request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            return {"type": "http.request", "body": await request.read()}
+
+        async def send(message):
+            if "status" in message:
+                response.set_status(message["status"])
+                response.headers.update((name.decode(), value.decode()) for name, value in message["headers"])
+                await response.prepare(request)
+            await response.write(message.get("body", b""))
+
+        headers = [(name.lower(), value) for name, value in request.raw_headers]
+        app = SimpleNamespace(state=SimpleNamespace(engine_client=self.client))
+        scope = {"method": request.method, "path": request.path, "headers": headers, "app": app}
+        await (self.middleware or self._serve_api)(scope, receive, send)
+        return response
+
+    async def start(self):
+        self._runner = web.ServerRunner(web.Server(self._handle, handler_cancellation=True), shutdown_timeout=0.01)
+        await self._runner.setup()
+        await web.TCPSite(self._runner, "127.0.0.1", 0).start()
+        self.url = f"http://127.0.0.1:{self._runner.addresses[0][1]}"
+
+    async def stop(self):
+        await self._runner.cleanup()
+
+
+def _import_copy(directory):
+    name = f"rank_{uuid.uuid4().hex}"
+    write_package_files(directory / "python", build_package_files(rank_package, name, None))
+    settings = {"group": "", "model": "m", "revision": "", "run_dir": str(directory)}
+    (directory / "resumption.json").write_text(json.dumps(settings))
+    sys.path.append(str(directory / "python"))
+    try:
+        importlib.import_module(f"{name}.middleware")
+    finally:
+        sys.path.pop()
+    return sys.modules[name]
+
+
+@contextlib.asynccontextmanager
+async def running_ranks(directory, *groups):
+    async with contextlib.AsyncExitStack() as stack:
+        ranks = [StageRank(directory / group, group) for group in groups]
+        for rank in ranks:
+            await rank.start()
+            stack.push_async_callback(rank.stop)
+        yield ranks

@@ -1,0 +1,94 @@
+"""The decode stage of a request: give each sequence its handoff, and claim the blocks while they may be read."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import time
+from collections.abc import Sequence
+
+from yrnode.relay.rank import claims
+from yrnode.relay.rank.claims import ClaimState
+from yrnode.relay.rank.engine import RankEngine, SequencePhase, SequenceState
+from yrnode.relay.rank.exchange import Exchange, SequenceChanges, pause_since
+from yrnode.relay.rank.handoffs import Handoff, Interruption, hash_prompt
+
+_NOT_BEGUN = SequenceState(SequencePhase.QUEUED, computed_tokens=0)
+
+
+class DecodeExchange(Exchange):
+    """It begins before prefill gets the request. So without its claim, no transfer runs or will begin."""
+
+    def __init__(self, engine: RankEngine, handoff_id: str, prefill_url: str) -> None:
+        super().__init__(engine)
+        self._handoff_id = handoff_id
+        self._prefill_url = prefill_url
+        self._unused: list[Handoff] = []
+        self._cache_counts: dict[str, dict[str, int]] = {}
+        self._valid_s = math.inf
+        self._has_handoffs = asyncio.Event()
+        claims.add_claim(handoff_id)
+
+    def take_handoffs(self, body: bytes) -> bytes:
+        """Return the client's body, which follows them."""
+        line, _, body = body.partition(b"\n")
+        self._unused = json.loads(line)
+        for handoff in self._unused:
+            # With several choices, the later sequences have found the first one in the cache.
+            self._cache_counts.setdefault(handoff["prompt"], handoff["cache_counts"])
+            if not handoff["is_renewed"]:
+                self._valid_s = min(self._valid_s, handoff["valid_s"])
+        self._has_handoffs.set()
+        return body
+
+    def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
+        prompt = hash_prompt(tokens)
+        handoff = next((handoff for handoff in self._unused if handoff["prompt"] == prompt), None)
+        if handoff is None or self.age_s >= handoff["valid_s"]:
+            self.interrupt(Interruption.EXPIRED if handoff else Interruption.NO_HANDOFF)
+            raise RuntimeError("the sequence has no valid handoff from prefill")
+        self._unused.remove(handoff)
+        return SequenceChanges(handoff["params"], cache_counts=self._cache_counts[prompt])
+
+    async def watch(self) -> None:
+        """Decode does not notice if prefill has reused the blocks, so the attempt must end before it reads them."""
+        await self._has_handoffs.wait()
+        timeout_s = None if self._valid_s == math.inf else self._valid_s - self.age_s
+        try:
+            await asyncio.wait_for(self._watch_transfers(), timeout_s)
+        except asyncio.TimeoutError:
+            if self.awaited_ids:
+                self.interrupt(Interruption.EXPIRED)
+
+    async def _watch_transfers(self) -> None:
+        """Return when all blocks have arrived, or prefill has lost some, as in a restart."""
+        began_at = time.monotonic()
+        was_reachable = False
+        while not self.interruption:
+            await pause_since(began_at)
+            if self._unused:
+                continue
+            if not self.awaited_ids:
+                return
+            claim = await claims.fetch_claim(self._prefill_url, self._handoff_id)
+            was_reachable |= claim is ClaimState.HELD
+            if claim is ClaimState.FREE or (claim is ClaimState.UNREACHABLE and was_reachable):
+                states = await self._engine.describe(list(self.awaited_ids)) or {}
+                if _NOT_BEGUN in states.values():
+                    self.interrupt(Interruption.EXPIRED)
+                elif states and all(state.phase is not SequencePhase.RECEIVING for state in states.values()):
+                    return
+
+    async def settle(self) -> None:
+        """The scheduler keeps an aborted sequence until its transfer has ended on all workers."""
+        began_at = time.monotonic()
+        while self.awaited_ids:
+            states = await self._engine.describe(list(self.awaited_ids))
+            if states is None:
+                # The claim stays, so the connector's timeout applies.
+                return
+            if all(state.phase is SequencePhase.RUNNING for state in states.values()):
+                break
+            await pause_since(began_at)
+        claims.remove_claim(self._handoff_id)

@@ -1,0 +1,45 @@
+"""What an exchange needs from the engines of its server. vLLM and the fake vLLM each implement it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, Protocol
+
+
+class SequencePhase(Enum):
+    QUEUED = "queued"
+    RECEIVING = "receiving"  # a connector loads its blocks
+    RUNNING = "running"
+    ENDED = "ended"  # it has finished or is aborted, but a connector still uses its blocks
+
+
+@dataclass(frozen=True)
+class SequenceState:
+    phase: SequencePhase
+    computed_tokens: int
+
+
+@dataclass(frozen=True)
+class BlockLease:
+    """How long a connector keeps the blocks of a prompt that no decode rank fetches."""
+
+    duration_s: float
+    is_renewed: bool = False
+
+
+class RankEngine(Protocol):
+    async def describe(self, request_ids: list[str]) -> dict[str, SequenceState] | None:
+        """Return the states of those that a scheduler knows. None if an engine is dead or lacks the plug-in."""
+
+    async def abort(self, request_ids: list[str]) -> None:
+        """End those that have not finished. A transfer that has begun goes on."""
+
+    async def release(self, params: Mapping[str, Any]) -> None:
+        """Free the blocks of a prompt that this rank has computed."""
+
+    def read_lease(self, params: Mapping[str, Any]) -> BlockLease: ...
+
+    def can_hold(self, prompt_lengths: list[int]) -> bool:
+        """Return whether these prompts fit into the KV cache together."""

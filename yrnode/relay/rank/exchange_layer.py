@@ -1,0 +1,135 @@
+"""The outer layer of the middleware: it runs vLLM's application within an exchange, and answers for the claims."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+from yrnode.relay.rank import asgi, claims, handoffs, marks, switch
+from yrnode.relay.rank.asgi import Application, Message, Receive, Send
+from yrnode.relay.rank.decode import DecodeExchange
+from yrnode.relay.rank.exchange import Exchange
+from yrnode.relay.rank.handoffs import HandoffStage
+from yrnode.relay.rank.prefill import PrefillExchange
+from yrnode.relay.rank.vllm_engine import CURRENT_EXCHANGE, HookedEngine
+
+_UNSUPPORTED_FIELDS = ("use_beam_search", "background")
+"""With these, decode would make sequences that prefill cannot compute beforehand, or after the request's end."""
+
+
+class ExchangeLayer:
+    def __init__(self, app: Application) -> None:
+        self._app = app
+        self._engine: HookedEngine | None = None
+        self._defect = ""
+        """Why the hook does not fit this vLLM."""
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        # The next request of a connection may inherit the context of this one.
+        CURRENT_EXCHANGE.set(None)
+        method = scope.get("method")
+        if method in ("POST", handoffs.METHOD):
+            self._hook_engine(scope)
+        if method == "GET" and claims.PATH in scope["path"]:
+            state = claims.read_claim(scope["path"].rpartition("/")[2])
+            await asgi.send_response(send, 200, {"content-type": "text/plain"}, state.value.encode())
+        elif method == handoffs.METHOD and asgi.read_header(scope, handoffs.STAGE_HEADER):
+            await self._serve_stage(scope, receive, send)
+        else:
+            await self._app(scope, receive, send)
+
+    def _hook_engine(self, scope: Message) -> None:
+        if self._engine is None and not self._defect:
+            try:
+                self._engine = HookedEngine(scope["app"].state.engine_client)
+            except Exception as e:
+                self._defect = switch.describe_error(e)
+
+    async def _serve_stage(self, scope: Message, receive: Receive, send: Send) -> None:
+        if self._engine is None:
+            await asgi.send_error(send, 500, f"the handoff does not work with this vLLM: {self._defect}")
+            return
+        stage, handoff_id, peer_url = (asgi.read_header(scope, name) for name in handoffs.REQUEST_HEADERS)
+        kind = PrefillExchange if HandoffStage(stage) is HandoffStage.PREFILL else DecodeExchange
+        exchange: PrefillExchange | DecodeExchange = kind(self._engine, handoff_id, peer_url)
+        CURRENT_EXCHANGE.set(exchange)
+        scope["method"] = "POST"
+        with exchange:
+            # The first read makes the server send 100 Continue.
+            request = await asgi.read_body(receive)
+            if request["type"] == "http.disconnect":
+                return
+            receive = asgi.put_back(request, receive)
+            if isinstance(exchange, DecodeExchange):
+                request["body"] = exchange.take_handoffs(request["body"])
+                await self._run_interruptibly(exchange, scope, receive, send)
+            elif refusal := _prepare_prefill(request):
+                await asgi.send_error(send, 400, refusal)
+            else:
+                await self._run_prefill(exchange, scope, receive, send)
+
+    async def _run_prefill(self, exchange: PrefillExchange, scope: Message, receive: Receive, send: Send) -> None:
+        """Answer with the handoffs, or with vLLM's own answer to a request that has none."""
+        answer: list[Message] = []
+
+        async def keep(message: Message) -> None:
+            answer.append(message)
+
+        try:
+            await self._app(scope, receive, keep)
+        except Exception:
+            # A parser of tool calls may fail on the single token.
+            if not (exchange.is_complete or exchange.interruption or exchange.refusal):
+                raise
+        needs_decode = bool(exchange.request_ids) or scope["path"].endswith(marks.APIS)
+        if exchange.interruption:
+            await _send_interruption(send, exchange.interruption)
+        elif exchange.refusal:
+            await asgi.send_error(send, 400, exchange.refusal)
+        elif exchange.is_complete:
+            await asgi.send_response(send, 200, {"content-type": handoffs.CONTENT_TYPE}, exchange.hand_over())
+        elif needs_decode and answer and answer[0]["status"] == 200:
+            await asgi.send_error(send, 500, "the prefill rank has no handoff for a sequence")
+        else:
+            for message in answer:
+                await send(message)
+
+    async def _run_interruptibly(self, exchange: Exchange, scope: Message, receive: Receive, send: Send) -> None:
+        """vLLM reports an aborted answer as a success, so nothing of it is sent after an interruption."""
+        start: Message | None = None
+
+        async def send_until_interrupted(message: Message) -> None:
+            nonlocal start
+            if not exchange.interruption:
+                start = start or message
+                await send(message)
+
+        try:
+            await self._app(scope, receive, send_until_interrupted)
+        except Exception:
+            if not exchange.interruption:
+                raise
+        if exchange.interruption and start is None:
+            await _send_interruption(send, exchange.interruption)
+        elif exchange.interruption and start and asgi.begins_event_stream(start):
+            mark = marks.format_mark(marks.INTERRUPT, exchange.interruption.value.encode())
+            await send({"type": "http.response.body", "body": mark})
+
+
+def _prepare_prefill(request: Message) -> str:
+    """Turn off the stream, so that every error has its status. Return why the request is refused, if it is."""
+    fields: Any = None
+    with contextlib.suppress(ValueError, RecursionError):
+        fields = json.loads(request["body"])
+    if not isinstance(fields, dict):
+        return ""
+    if fields.get("stream"):
+        fields.pop("stream_options", None)
+        request["body"] = json.dumps({**fields, "stream": False}).encode()
+    name = next(filter(fields.get, _UNSUPPORTED_FIELDS), "")
+    return name and f"{name} does not work with separate prefill and decode; remove it"
+
+
+async def _send_interruption(send: Send, reason: handoffs.Interruption) -> None:
+    await asgi.send_response(send, 503, {handoffs.INTERRUPTION_HEADER: reason.value}, b"")

@@ -1,0 +1,56 @@
+"""What a relay, a prefill rank and a decode rank send each other for one request.
+
+    relay -> decode    the headers                      100 Continue, when decode has recorded its claim
+    relay -> prefill   the headers and the body         one line of JSON, with a `Handoff` for each sequence
+    relay -> decode    that line, and then the body     the answer
+
+Relays and ranks outlive upgrades, so keys and reasons may only be added.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from array import array
+from collections.abc import Sequence
+from enum import Enum
+from typing import Any, TypedDict
+
+METHOD = "PATCH"
+"""A rank without this package rejects it with status 405, and so cannot take the body for an ordinary prompt."""
+STAGE_HEADER = "x-yrnode-stage"
+ID_HEADER = "x-yrnode-handoff"
+PEER_HEADER = "x-yrnode-peer"
+"""The URL of the rank for the other stage."""
+REQUEST_HEADERS = (STAGE_HEADER, ID_HEADER, PEER_HEADER)
+INTERRUPTION_HEADER = "x-yrnode-interruption"
+CONTENT_TYPE = "application/x-yrnode-handoffs"
+
+
+class HandoffStage(Enum):
+    PREFILL = "prefill"
+    DECODE = "decode"
+
+
+class Interruption(Enum):
+    """Why a rank has ended an attempt, which the relay should begin again."""
+
+    PREEMPTED = "preempted"  # decode is short of memory
+    EXPIRED = "expired"  # prefill no longer holds the blocks, or soon will not
+    NO_HANDOFF = "no-handoff"  # the two ranks have made different prompts of the body
+
+
+class Handoff(TypedDict):
+    prompt: str
+    """The checksum of the prompt's tokens."""
+    params: dict[str, Any]
+    """The connector's `kv_transfer_params`."""
+    cache_counts: dict[str, int]
+    """The counts for `usage`. Decode's own ones would have every transferred token as cached."""
+    valid_s: float
+    """Until the connector frees the blocks, counted from the arrival of the request. So no clocks are compared."""
+    is_renewed: bool
+    """Decode's connector extends that time while the sequence waits in its scheduler."""
+
+
+def hash_prompt(tokens: Sequence[int]) -> str:
+    return hashlib.blake2b(array("q", tokens), digest_size=16).hexdigest()

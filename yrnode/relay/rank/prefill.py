@@ -1,0 +1,98 @@
+"""The prefill stage of a request: compute its prompts, and own their blocks until they are freed."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+
+from yrnode.relay.rank import claims
+from yrnode.relay.rank.claims import ClaimState
+from yrnode.relay.rank.engine import RankEngine
+from yrnode.relay.rank.exchange import Exchange, SequenceChanges, SequenceOutput, pause_since
+from yrnode.relay.rank.handoffs import Handoff, hash_prompt
+
+USABLE_LEASE = 0.9
+"""The rest of the connector's timeout is left for an abort to reach decode's scheduler."""
+_TOO_LARGE = "the sequences of this request do not fit into prefill's KV cache together; send them separately"
+
+
+class PrefillExchange(Exchange):
+    """Without `decode_url`, as in a test of this rank alone, nobody fetches the blocks."""
+
+    def __init__(self, engine: RankEngine, handoff_id: str, decode_url: str) -> None:
+        super().__init__(engine)
+        self.refusal = ""
+        """Why no prefill rank can take the request."""
+        self._handoff_id = handoff_id
+        self._decode_url = decode_url
+        self._prompts: dict[str, str] = {}
+        self._prompt_lengths: list[int] = []
+        self._handoffs: dict[str, Handoff] = {}
+        self._is_handed_over = False
+        claims.add_claim(handoff_id)
+
+    def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
+        self._prompt_lengths.append(len(tokens))
+        if self.refusal or (self._prompts and not self._engine.can_hold(self._prompt_lengths)):
+            # The last prompts would wait for the blocks of the first ones, and block the queue.
+            self.refusal = _TOO_LARGE
+            raise ValueError(self.refusal)
+        self._prompts[request_id] = hash_prompt(tokens)
+        return SequenceChanges({"do_remote_decode": True, "do_remote_prefill": False}, is_prompt_only=True)
+
+    def record_output(self, request_id: str, output: SequenceOutput) -> None:
+        """It also comes after the end of the request, if the engine has finished just before the abort."""
+        super().record_output(request_id, output)
+        if output.params and output.params.get("do_remote_prefill") and output.params.get("remote_block_ids"):
+            lease = self._engine.read_lease(output.params)
+            self._handoffs[request_id] = Handoff(
+                prompt=self._prompts[request_id],
+                params=output.params,
+                cache_counts=output.cache_counts,
+                valid_s=self.age_s + USABLE_LEASE * lease.duration_s,
+                is_renewed=lease.is_renewed,
+            )
+
+    @property
+    def is_complete(self) -> bool:
+        return bool(self._handoffs) and len(self._handoffs) == len(self._prompt_lengths)
+
+    def hand_over(self) -> bytes:
+        """Return the answer for the relay. From now on, decode may read the blocks."""
+        self._is_handed_over = True
+        return json.dumps([self._handoffs[request_id] for request_id in self.request_ids]).encode() + b"\n"
+
+    async def settle(self) -> None:
+        try:
+            for request_id in await self._wait_for_abandoned():
+                await self._engine.release(self._handoffs[request_id]["params"])
+        finally:
+            claims.remove_claim(self._handoff_id)
+
+    async def _wait_for_abandoned(self) -> list[str]:
+        """Return the sequences whose blocks decode will not free. Usually the connector has freed all of them."""
+        began_at = time.monotonic()
+        is_abandoned = False
+        while self.request_ids:
+            await pause_since(began_at)
+            states = await self._engine.describe(self.request_ids)
+            if states is None:
+                # It is unknown whether the connector has freed them, so its timeout applies.
+                if all(self.age_s > handoff["valid_s"] for handoff in self._handoffs.values()):
+                    break
+            elif not states or is_abandoned:
+                return [request_id for request_id in states if request_id in self._handoffs]
+            else:
+                # The release waits for one more round, because decode's own may be on the way.
+                is_abandoned = not await self._may_decode_read()
+        return []
+
+    async def _may_decode_read(self) -> bool:
+        if not (self._is_handed_over and self._decode_url):
+            return False
+        claim = await claims.fetch_claim(self._decode_url, self._handoff_id)
+        if claim is ClaimState.UNREACHABLE:
+            # The workers of a dead API server may still run, and a firewall also refuses connections.
+            return not claims.has_peer_ended(self._decode_url, self._handoff_id)
+        return claim is not ClaimState.FREE

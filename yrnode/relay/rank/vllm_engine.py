@@ -1,0 +1,142 @@
+"""Connect the exchanges to vLLM's engine client, below its APIs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import logging
+import math
+from collections.abc import Mapping
+from contextvars import ContextVar
+from typing import Any
+
+from yrnode.relay.rank import connectors, plugin, preemption
+from yrnode.relay.rank.engine import BlockLease, SequencePhase, SequenceState
+from yrnode.relay.rank.exchange import BY_REQUEST_ID, Exchange, SequenceChanges, SequenceOutput
+
+log = logging.getLogger("vllm.yrnode")
+
+CURRENT_EXCHANGE: ContextVar[Exchange | None] = ContextVar("exchange", default=None)
+CACHE_COUNTS = ("num_cached_tokens", "num_cache_creation_tokens")
+
+
+class HookedEngine:
+    """The `RankEngine` of vLLM. Create it before the hook of replays, so that it sees the extended prompts."""
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+        self._submit = client.engine_core.add_request_async
+        self._process = client.output_processor.process_outputs
+        client.engine_core.add_request_async = self._submit_sequence
+        client.output_processor.process_outputs = self._process_outputs
+
+    async def describe(self, request_ids: list[str]) -> dict[str, SequenceState] | None:
+        core = self._client.engine_core
+        try:
+            if not plugin.reaches_engines(self._client.vllm_config):
+                return None
+            # The public call returns only the first engine's result.
+            calls = [
+                core._call_utility_async(plugin.DESCRIBE_METHOD, request_ids, engine=engine)
+                for engine in core.core_engines
+            ]
+            # Some releases fail on the reply to a cancelled call.
+            replies = await asyncio.shield(asyncio.gather(*calls))
+        except Exception:
+            return None
+        return {
+            request_id: SequenceState(SequencePhase(phase), computed_tokens)
+            for reply in replies
+            for request_id, (phase, computed_tokens) in reply.items()
+        }
+
+    async def abort(self, request_ids: list[str]) -> None:
+        # A dead engine has no requests.
+        with contextlib.suppress(Exception):
+            if unfinished := [each for each in request_ids if each in self._client.output_processor.request_states]:
+                await self._client.abort(unfinished, internal=True)
+
+    async def release(self, params: Mapping[str, Any]) -> None:
+        await asyncio.to_thread(connectors.release_blocks, params)
+
+    def read_lease(self, params: Mapping[str, Any]) -> BlockLease:
+        return connectors.read_lease(params, self._client.vllm_config.kv_transfer_config.kv_connector_extra_config)
+
+    def can_hold(self, prompt_lengths: list[int]) -> bool:
+        config = self._client.vllm_config
+        parallel = config.parallel_config
+        shards = parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size
+        blocks: int = sum(math.ceil(length / (config.cache_config.block_size * shards)) for length in prompt_lengths)
+        return blocks < (config.cache_config.num_gpu_blocks or math.inf)
+
+    async def _submit_sequence(self, request: Any, *args: Any, **kwargs: Any) -> Any:
+        exchange = CURRENT_EXCHANGE.get()
+        if exchange and request.sampling_params and not getattr(request, "abort_immediately", False):
+            try:
+                state = self._client.output_processor.request_states[request.request_id]
+                changes = exchange.add_sequence(request.request_id, request.prompt_token_ids or ())
+                request = _change_request(request, changes)
+                _replace_cache_counts(state, changes.cache_counts)
+            except Exception:
+                await self.abort([request.request_id])
+                raise
+        return await self._submit(request, *args, **kwargs)
+
+    def _process_outputs(self, outputs: list[Any], *args: Any, **kwargs: Any) -> Any:
+        try:
+            for output in outputs if BY_REQUEST_ID else ():
+                exchange = BY_REQUEST_ID.get(output.request_id)
+                if exchange and (exchange.awaited_ids or output.finish_reason is not None):
+                    exchange.record_output(output.request_id, _read_output(output))
+        except Exception as e:
+            # An exception here would end the server.
+            log.warning("yrnode: cannot read the outputs of this vLLM: %s", type(e).__name__)
+        return self._process(outputs, *args, **kwargs)
+
+
+def _change_request(request: Any, changes: SequenceChanges) -> Any:
+    if changes.params is None:
+        return request
+    # The sequences of one request may share their parameters.
+    request = copy.copy(request)
+    request.sampling_params = sampling = copy.copy(request.sampling_params)
+    sampling.extra_args = {**(sampling.extra_args or {}), "kv_transfer_params": changes.params}
+    if changes.is_prompt_only:
+        sampling.max_tokens = 1
+        sampling.min_tokens = 0
+        remove_stop_conditions(sampling)
+    return request
+
+
+def remove_stop_conditions(sampling: Any) -> None:
+    """A prefill that ends with a stop token keeps no blocks, and a grammar may allow no other token."""
+    sampling._eos_token_id = None
+    sampling.stop_token_ids = []
+    sampling.structured_outputs = None
+
+
+def _replace_cache_counts(state: Any, counts: Mapping[str, int]) -> None:
+    """vLLM sets its own counts just before it makes the first output. Its metrics keep them."""
+
+    def make_first_output(*args: Any, **kwargs: Any) -> Any:
+        del state.make_request_output
+        for owner in (state, getattr(state, "parent_req", None)):
+            for name in CACHE_COUNTS:
+                if name in counts and hasattr(owner, name):
+                    setattr(owner, name, counts[name])
+        return state.make_request_output(*args, **kwargs)
+
+    if counts:
+        state.make_request_output = make_first_output
+
+
+def _read_output(output: Any) -> SequenceOutput:
+    # Before 0.23, the output itself has the counts.
+    stats = getattr(output, "prefill_stats", output)
+    return SequenceOutput(
+        has_tokens=bool(output.new_token_ids),
+        is_preempted=output.stop_reason == preemption.STOP_REASON,
+        params=output.kv_transfer_params,
+        cache_counts={name: getattr(stats, name) for name in CACHE_COUNTS if hasattr(stats, name)},
+    )
