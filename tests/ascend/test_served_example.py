@@ -50,7 +50,8 @@ def reduce_example(lab, model):
     file["etcd"]["nodes"] = ["p0"]
     file["bin"] = {"vllm": str(lab.vllm)}
     file["checks"] = {"rank.progress": {"stall_timeout": "60s"}}
-    file["router"]["script"] = str(lab.proxy)
+    file["router"]["nodes"] = ["p0"]
+    del file["router"]["address"]
     for name, ranks in (("prefill", {"p0": 1}), ("decode", {"d0": 2})):
         file["groups"][name] |= {"ranks": ranks, "tensor_parallel": 1, "model": str(model)}
         assert file["groups"][name]["kv_connector"]["mooncake"]["connector"] == CONNECTOR

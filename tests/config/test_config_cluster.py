@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ValidationError
 
+from tests.support.examples import load_with_proxy
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import load_cluster, parse_cluster_file
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
@@ -221,6 +222,15 @@ def test_every_example_is_valid_and_short(file: Path) -> None:
     assert tuple(map(str, load_cluster(file).env_from)) == (() if "demo" in file.name else CANN_SCRIPTS)
     rows = [line.strip() for line in file.read_text().splitlines()]
     assert len([row for row in rows if row and not row.startswith("#")]) < 60
+
+
+@pytest.mark.parametrize("file", sorted(EXAMPLES.glob("*-pd-*.yaml")), ids=lambda file: file.name)
+def test_prefill_and_decode_have_the_relay_and_the_proxy_in_a_comment(file: Path) -> None:
+    router = load_cluster(file).router
+    assert router is not None
+    assert (router.kind, router.script, len(router.nodes)) == ("relay", None, 3)
+    proxy = load_with_proxy(file, relay=True).router
+    assert (proxy.kind, proxy.relay is not None) == ("ascend-proxy", True)
 
 
 def test_the_list_of_examples() -> None:

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.examples import load_with_proxy
 from tests.support.rendering import compute_group_digest
 from yrnode.config import hccl, layout
 from yrnode.config.cluster import Cluster
@@ -28,7 +29,7 @@ def group(**values: object) -> Group:
 
 @pytest.fixture(scope="module")
 def pair() -> Cluster:
-    return load_cluster(EXAMPLES / "glm5-w8a8-a2-pd-8node.yaml")
+    return load_with_proxy(EXAMPLES / "glm5-w8a8-a2-pd-8node.yaml")
 
 
 def test_ranks_are_numbered_in_the_order_of_the_file(pair: Cluster) -> None:

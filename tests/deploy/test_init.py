@@ -16,18 +16,13 @@ from yrnode.config.layout import list_node_devices
 from yrnode.config.load import load_cluster
 from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.extras.deploy.draft import advise_flags, name_nodes
+from yrnode.extras.deploy.example_file import fill_example
 from yrnode.extras.deploy.host_names import expand_hosts
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.on_host.survey import Survey
-from yrnode.extras.deploy.recommendation import (
-    Choices,
-    choose_addresses,
-    fill_example,
-    name_model,
-    write_recommendation,
-)
+from yrnode.extras.deploy.pools import form_pools
+from yrnode.extras.deploy.recommendation import Choices, choose_addresses, name_model, write_recommendation
 from yrnode.extras.deploy.serve_line import list_named_paths, read_serve_line
-from yrnode.extras.deploy.shape import choose_shape
 from yrnode.model.errors import UsageError
 from yrnode.shipped import SHIPPED
 
@@ -40,9 +35,10 @@ MODEL = "/models/a b: #'\"$(c)\\1"
 
 def recommend(count, host=HOST, no_cache="", words="", **flags):
     nodes = {f"h{n}": {"address": f"10.0.0.{n + 1}"} for n in range(count)}
-    choices = Choices("prod", MODEL, line=read_serve_line(shlex.split(words)), **flags)
-    shape = choose_shape([host] * (count - len(choices.spares)), choices.line)
-    return parse_for_host(write_recommendation(nodes, dict.fromkeys(nodes, host), choices, shape, no_cache))
+    choices = Choices("prod", MODEL, lines=[read_serve_line(shlex.split(words))], **flags)
+    surveys = dict.fromkeys(nodes, host)
+    pools = form_pools(surveys, choices.lines, (), choices.spares)
+    return parse_for_host(write_recommendation(nodes, surveys, choices, pools, no_cache))
 
 
 @pytest.mark.parametrize(
@@ -164,11 +160,13 @@ def test_a_model_that_does_not_fit():
 
 @pytest.mark.parametrize("file", sorted((ROOT / "config").glob("[gp]*.yaml")), ids=lambda file: file.stem)
 def test_an_example_gets_the_hosts(file):
-    nodes = [{"address": f"10.9.0.{n + 1}", "ssh": f"a@h{n}"} for n in range(len(load_cluster(file).nodes))]
+    nodes = {
+        name: {"address": f"10.9.0.{n + 1}", "ssh": f"a@h{n}"} for n, name in enumerate(load_cluster(file).nodes)
+    }
     text = fill_example(file.read_text(), nodes, HOST, Choices("prod", MODEL, deploy={"image": "serving:1"}))
     cluster = parse_for_host(text)
     assert cluster.deploy.image == "serving:1"
-    assert [node.model_dump(exclude_defaults=True) for node in cluster.nodes.values()] == nodes
+    assert [node.model_dump(exclude_defaults=True) for node in cluster.nodes.values()] == list(nodes.values())
     assert {group.model for group in cluster.groups.values()} == {MODEL}
     assert "10.0.0." not in text
 

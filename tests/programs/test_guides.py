@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from tests.support.examples import load_with_proxy
 from tests.support.guides import DEPLOYMENTS, JSON_FLAGS, SHELL, leaves
 from yrnode.cli.main import main
 from yrnode.config.cluster import Programs
@@ -184,8 +185,9 @@ def matches_process(patterns: str, process: str) -> bool:
 
 @functools.cache
 def ours(deployment: str) -> dict[str, tuple[ComponentSpec, dict[str, str]]]:
-    """The spec and the placeholder values of each `node:component`."""
-    cluster = load_cluster(SHIPPED / f"{deployment}.yaml").model_copy(update={"bin": BIN})
+    """The spec and the placeholder values of each `node:component`, with the guide's router."""
+    load = load_with_proxy if deployment in EIGHT else load_cluster
+    cluster = load(SHIPPED / f"{deployment}.yaml").model_copy(update={"bin": BIN})
     hosts = ["127.0.0.1", "localhost", "::1", *(node.address for node in cluster.nodes.values())]
     found = {}
     scheme = "https" if len(cluster.nodes) > 1 else "http"

@@ -22,12 +22,14 @@ from yrnode.cli.table import print_json
 from yrnode.config.fields import NAME_PATTERN
 from yrnode.config.notify import Receiver
 from yrnode.extras.deploy.draft import Draft, draft_file, name_nodes
+from yrnode.extras.deploy.example_file import reject_misfits
 from yrnode.extras.deploy.fleet import connect_all, run_on_all
 from yrnode.extras.deploy.host_names import expand_hosts
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.recommendation import Choices, name_model
-from yrnode.extras.deploy.serve_line import ServeLine, list_named_paths, read_serve_line
+from yrnode.extras.deploy.role_lines import read_role_lines
+from yrnode.extras.deploy.serve_line import PAIR_ADVICE, ServeLine, list_named_paths, read_serve_line, split_lines
 from yrnode.model.errors import UsageError
 from yrnode.model.text import shorten_names
 from yrnode.shipped import find_shipped
@@ -52,6 +54,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=ipaddress.IPv4Address,
         metavar="IP",
         help="an unused address for clients, in the hosts' subnet",
+    )
+    add(
+        "--prefill",
+        nargs="+",
+        action="extend",
+        metavar="HOSTS",
+        help="hosts that prefill, while the others decode; give the vllm serve lines of both roles, each after --",
     )
     add("--spare", nargs="+", action="extend", metavar="HOSTS", help="hosts that only wait to replace a lost one")
     add(
@@ -95,17 +104,24 @@ def run(args: argparse.Namespace) -> int:
     args.image = args.image or ""
     hosts = [""] if args.hosts is None else expand_hosts(*args.hosts)
     spares = [] if args.spare is None else expand_hosts(*args.spare)
+    prefill = _read_prefill_hosts(args, hosts, spares)
     if set(hosts) <= set(spares):
         raise UsageError("--spare has all hosts; leave at least one out")
-    targets = list(dict.fromkeys(hosts + spares))
+    targets = list(dict.fromkeys(hosts + prefill + spares))
     if args.address and len(targets) == 1:
         raise UsageError("--address moves between hosts, and there is only one; remove it")
-    example = _read_example(args, len(targets)) if args.example else ""
-    names = (
-        list(parse_for_host(example).nodes) if example else name_nodes([t or socket.gethostname() for t in targets])
-    )
-    nodes = dict(zip(targets, names, strict=True))
-    choices = _read_choices(args, file, [nodes[target] for target in spares])
+    active = [target for target in targets if target not in spares]
+    example = _read_example(args.example, len(active)) if args.example else ""
+    if example:
+        nodes = dict(zip(active, parse_for_host(example).nodes, strict=True))
+        nodes |= {target: f"spare{n + 1}" for n, target in enumerate(spares)}
+    else:
+        nodes = dict(zip(targets, name_nodes([t or socket.gethostname() for t in targets]), strict=True))
+    choices = _read_choices(args, file, [nodes[t] for t in spares], [nodes[t] for t in prefill])
+    if example:
+        reject_misfits(parse_for_host(example), choices)
+    if set(prefill) == set(active):
+        _reject_shared_npus(*choices.lines)
     draft = _draft_on_hosts(args, nodes, choices, example)
     # A flag of vLLM may be a secret.
     with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as stream:
@@ -145,29 +161,59 @@ def _draft_on_hosts(args: argparse.Namespace, nodes: dict[str, str], choices: Ch
 
 def _choose_mounts(machines: Sequence[StagedMachine], choices: Choices) -> list[str]:
     """Choose those for the paths in vLLM's flags. A path that no host has may be in the image."""
-    paths = [path for path in list_named_paths(choices.line) if not Path(path).is_relative_to(choices.model)]
+    named = [path for line in choices.lines for path in list_named_paths(line)]
+    paths = [path for path in named if not Path(path).is_relative_to(choices.model)]
     existing = run_on_all(machines if paths else [], lambda machine: machine.host.list_existing(*paths))
     return sorted({path for found in existing.values() for path in found})
 
 
-def _read_example(args: argparse.Namespace, hosts: int) -> str:
-    name = Path(args.example).name.removesuffix(".yaml")
+def _read_prefill_hosts(args: argparse.Namespace, hosts: Sequence[str], spares: Sequence[str]) -> list[str]:
+    """--hosts may have all hosts, or only those of decode. Anything in between is probably a typo."""
+    if args.prefill is None:
+        return []
+    if args.example:
+        raise UsageError("an example has its own roles, and its first hosts prefill; remove --prefill or --example")
+    if args.hosts is None:
+        raise UsageError("--prefill needs --hosts, with the hosts that decode")
+    if args.tensor_parallel or args.data_parallel:
+        raise UsageError("with --prefill, each role has its own parallel sizes; write them into its vllm serve line")
+    prefill = list(dict.fromkeys(expand_hosts(*args.prefill)))
+    if both := [host for host in prefill if host in spares]:
+        raise UsageError(f"--prefill and --spare both have {shorten_names(both)}; a spare has no role")
+    further = [host for host in prefill if host not in hosts]
+    if further and further != prefill:
+        raise UsageError(f"--prefill has {shorten_names(further)}, which --hosts lacks; write the same names in both")
+    return prefill
+
+
+def _reject_shared_npus(prefill: ServeLine, decode: ServeLine) -> None:
+    if not prefill.devices or not decode.devices or set(prefill.devices) & set(decode.devices):
+        advice = "leave some for decode, or give each line its own NPUs with ASCEND_RT_VISIBLE_DEVICES"
+        raise UsageError(f"--prefill has all hosts; {advice}")
+
+
+def _read_example(written: str, hosts: int) -> str:
+    name = Path(written).name.removesuffix(".yaml")
     if name not in _list_examples():
-        raise UsageError(f"--example {args.example}: write one of {', '.join(_list_examples())}")
-    if args.spare or args.notify or args.tensor_parallel or args.data_parallel or args.extra:
-        raise UsageError("--example takes no spares, receivers, sizes or flags of vLLM; write them into its file")
+        raise UsageError(f"--example {written}: write one of {', '.join(_list_examples())}")
     text = (find_shipped("config") / f"{name}.yaml").read_text()
     cluster = parse_for_host(text)
     if len(cluster.nodes) != hosts:
         raise UsageError(f"--example {name} has the nodes {', '.join(cluster.nodes)}; name one host for each")
-    if args.address and not (cluster.router and cluster.router.address):
-        raise UsageError(f"--example {name} has no routers that share an address; remove --address")
     return text
 
 
-def _read_line(args: argparse.Namespace) -> ServeLine:
-    """Read the arguments after `--`, and complete them with the options."""
-    line = read_serve_line(args.extra)
+def _read_lines(args: argparse.Namespace) -> list[ServeLine]:
+    """Read the arguments after `--`."""
+    if args.prefill:
+        return [_complete_line(args, line) for line in read_role_lines(args.extra)]
+    if len(split_lines(args.extra)) > 1:
+        raise UsageError(f"there are several lines after --; {PAIR_ADVICE}")
+    return [_complete_line(args, read_serve_line(args.extra))]
+
+
+def _complete_line(args: argparse.Namespace, line: ServeLine) -> ServeLine:
+    """Complete a line with the options."""
     # Both programs have --config.
     if options := [flag for flag in line.args if flag.replace("-", "_") in args and flag != "config"]:
         raise UsageError(f"--{options[0]} is an option of init; write it before --")
@@ -186,9 +232,12 @@ def _read_line(args: argparse.Namespace) -> ServeLine:
     )
 
 
-def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str]) -> Choices:
-    line = _read_line(args)
-    model = args.model or line.model
+def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str], prefill: Sequence[str]) -> Choices:
+    lines = _read_lines(args)
+    models = sorted({os.path.normpath(line.model) for line in lines if line.model})
+    if len(models) > 1 and not args.model:
+        raise UsageError(f"the lines have the models {' and '.join(models)}; write the same in both, or pass --model")
+    model = args.model or next(iter(models), "")
     if not model:
         raise UsageError("--model is missing; name the directory of the weights on the hosts")
     if args.hosts and not os.path.isabs(model):
@@ -205,6 +254,5 @@ def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str]) -
             )
         relative = os.path.relpath(path, file.parent)
         receivers[kind] = os.path.abspath(path) if relative.startswith("..") else f"./{relative}"
-    return Choices(
-        name, model, str(args.address or ""), spares, line, receivers, build_deploy_keys(args, file.parent)
-    )
+    deploy = build_deploy_keys(args, file.parent)
+    return Choices(name, model, str(args.address or ""), spares, lines, receivers, deploy, prefill)

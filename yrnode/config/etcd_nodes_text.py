@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from yrnode.config.spellings import BOOLEAN_WORDS
+from yrnode.config.text_edits import find_entry, insert_entry
 from yrnode.config.yaml import KeyPath, compose_text, parse_yaml
 from yrnode.model.errors import UsageError
 
@@ -28,29 +29,18 @@ def set_etcd_node(text: str, node: str) -> str:
 
 def _edit_text(text: str, entry: str) -> str:
     root = compose_text(text)
-    found = _find_entry(root, "etcd")
+    found = find_entry(root, "etcd")
     if found is None:
-        return _insert_entry(text, root, f"etcd: {{{entry}}}")
+        return insert_entry(text, root, f"etcd: {{{entry}}}")
     key, etcd = found
     if not etcd.value or isinstance(etcd.value, str):
         return f"{text[: key.start_mark.index]}etcd: {{{entry}}}{text[etcd.end_mark.index :]}"
-    if (found := _find_entry(etcd, "nodes")) is None:
-        return _insert_entry(text, etcd, entry)
+    if (found := find_entry(etcd, "nodes")) is None:
+        return insert_entry(text, etcd, entry)
     key, nodes = found
     # A list without brackets ends at the next key, after the comments of that one.
     last = nodes.value[-1] if isinstance(nodes.value, list) and not nodes.flow_style else nodes
     return text[: key.start_mark.index] + entry + text[last.end_mark.index :]
-
-
-def _find_entry(mapping: Any, name: str) -> tuple[Any, Any] | None:
-    return next(((key, value) for key, value in mapping.value if key.value == name), None)
-
-
-def _insert_entry(text: str, mapping: Any, entry: str) -> str:
-    """Before the last key of the mapping."""
-    start = mapping.value[-1][0].start_mark
-    separator = ", " if mapping.flow_style else "\n" + " " * start.column
-    return text[: start.index] + entry + separator + text[start.index :]
 
 
 def _format_value(value: Any, path: KeyPath, unquoted: Mapping[KeyPath, str]) -> str:

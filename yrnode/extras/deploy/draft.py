@@ -10,22 +10,23 @@ from functools import partial
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.group import Group
 from yrnode.config.layout import get_data_parallel_size
 from yrnode.config.validation import RESERVED_NAMES
 from yrnode.extras.deploy.datasystem import stage_datasystem
+from yrnode.extras.deploy.example_file import fill_example
 from yrnode.extras.deploy.findings import compare_inspections, merge_findings
 from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node, parse_for_host
 from yrnode.extras.deploy.on_host.survey import Survey, SurveyRequest, survey_host
+from yrnode.extras.deploy.pools import Pool, form_pools
 from yrnode.extras.deploy.recommendation import (
     Choices,
     choose_addresses,
     describe_own_connector,
-    fill_example,
     write_recommendation,
 )
-from yrnode.extras.deploy.shape import choose_shape
 from yrnode.model.errors import UsageError
 from yrnode.model.text import sanitize_text
 from yrnode.programs.base.preflight.finding import Finding, Severity
@@ -60,23 +61,41 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
     for machine in machines:
         if machine.target not in ("", addresses[machine.name]):
             nodes[machine.name]["ssh"] = machine.target
+    line_notes = [note for line in choices.lines for note in line.notes]
     if example:
-        text = fill_example(example, list(nodes.values()), surveys[machines[0].name], choices)
-        return Draft(text, ['look through the values that are marked "change"'], _find_blockers(machines, text))
+        text = fill_example(example, nodes, surveys[machines[0].name], choices)
+        notes = [*line_notes, 'look through the values that are marked "change"']
+        return Draft(text, notes, _find_blockers(machines, text))
     active = {name: survey for name, survey in surveys.items() if name not in choices.spares}
-    if not choices.line.tensor_parallel and all(survey.missing_weights for survey in active.values()):
+    needs_estimate = not all(line.tensor_parallel for line in choices.lines)
+    if needs_estimate and all(survey.missing_weights for survey in active.values()):
         advice = "the parallel sizes follow from the weights, so complete them, or pass --tensor-parallel"
         raise HostsFailed((name, f"{survey.missing_weights}; {advice}") for name, survey in active.items())
-    shape = choose_shape(list(active.values()), choices.line)
-    write = partial(write_recommendation, nodes, surveys, choices, shape)
-    group = _parse_draft(write("")).groups["replica1"]
-    sizes = f"tensor_parallel is {shape.tensor_parallel} ({shape.note})"
-    notes = [f"{sizes}; a replica has the data-parallel size {get_data_parallel_size(group)}", *choices.line.notes]
-    notes += advise_flags(group.args)
-    if connector := describe_own_connector(choices.line):
-        text = write("" if "yuanrong" in connector else "the connector in args")
+    pools = form_pools(surveys, choices.lines, choices.prefill, choices.spares)
+    write = partial(write_recommendation, nodes, surveys, choices, pools)
+    groups = _parse_draft(write("")).groups
+    notes = [_describe_sizes(pool, groups[pool.first_group]) for pool in pools]
+    notes += dict.fromkeys(line_notes)
+    if choices.prefill:
+        notes += (f"{pool.name}: {note}" for pool in pools for note in _name_missing_flags(pool.line.args))
+        notes += _advise_variables(pools)
+    else:
+        notes += advise_flags(groups[pools[0].first_group].args)
+    if connectors := "".join(map(describe_own_connector, choices.lines)):
+        text = write("" if "yuanrong" in connectors else "the connector of --kv-transfer-config")
         return Draft(text, notes, _find_blockers(machines, text))
     return _choose_cache(machines, write, notes)
+
+
+def _describe_sizes(pool: Pool, group: Group) -> str:
+    kind = f"{pool.name} group" if pool.line.has_role else pool.name
+    sizes = f"tensor_parallel is {pool.shape.tensor_parallel} ({pool.shape.note})"
+    return f"{sizes}; a {kind} has the data-parallel size {get_data_parallel_size(group)}"
+
+
+def _advise_variables(pools: Sequence[Pool]) -> Iterator[str]:
+    if bare := [pool.name for pool in pools if not pool.line.env]:
+        yield f"no variables for {' and '.join(bare)}: write those that the guide exports into env of the group"
 
 
 def _choose_cache(machines: Sequence[StagedMachine], write: Callable[[str], str], notes: list[str]) -> Draft:
@@ -105,6 +124,10 @@ def advise_flags(args: Mapping[str, object]) -> Iterator[str]:
     elif args["max-model-len"] == "auto":
         yield "max-model-len is auto: vLLM takes the longest context that fits, and deploy prints it"
     yield "the flags of the model's guide belong after -- (its whole vllm serve line will do), or in args of the file"
+    yield from _name_missing_flags(args)
+
+
+def _name_missing_flags(args: Mapping[str, object]) -> Iterator[str]:
     for flags, consequence in _FLAGS_OF_GUIDE.items():
         if missing := [f"--{flag}" for flag in flags if flag not in args and f"no-{flag}" not in args]:
             yield f"without {' and '.join(missing)}, {consequence}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,8 +11,10 @@ from typing import Any
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
+from yrnode.config.router import Router
 from yrnode.config.yaml import KeyPath
 from yrnode.extras.deploy.on_host.survey import Survey
+from yrnode.extras.deploy.pools import Pool
 from yrnode.extras.deploy.serve_line import ServeLine
 from yrnode.extras.deploy.shape import Shape
 from yrnode.extras.importer.yaml_writer import write_yaml
@@ -32,10 +33,13 @@ class Choices:
     model: str
     address: str = ""
     spares: Sequence[str] = ()
-    line: ServeLine = field(default_factory=ServeLine)
+    lines: Sequence[ServeLine] = (ServeLine(),)
+    """That of the replicas, or those of prefill and decode."""
     receivers: Mapping[str, str] = field(default_factory=dict)
     deploy: Mapping[str, object] = field(default_factory=dict)
     """That part of the cluster file."""
+    prefill: Sequence[str] = ()
+    """The nodes that prefill."""
 
 
 def name_model(directory: str) -> str:
@@ -46,6 +50,8 @@ def name_model(directory: str) -> str:
 
 def describe_own_connector(line: ServeLine) -> str:
     """Return the operator's flags for a KV connector as one text, which is empty without them."""
+    if line.kv_connector:
+        return str(line.kv_connector)
     return " ".join(str(value) for flag, value in line.args.items() if flag.startswith(KV_TRANSFER_KEY))
 
 
@@ -73,15 +79,12 @@ def write_recommendation(
     nodes: Mapping[str, Mapping[str, str]],
     surveys: Mapping[str, Survey],
     choices: Choices,
-    shape: Shape,
+    pools: Sequence[Pool],
     no_cache: str,
 ) -> str:
     """`no_cache`: the reason to leave the cache out."""
-    active = [name for name in nodes if name not in choices.spares]
-    replicas = {
-        f"replica{n + 1}": active[n * shape.hosts :][: shape.hosts] for n in range(len(active) // shape.hosts)
-    }
-    active = active[: len(replicas) * shape.hosts]
+    used = {host for pool in pools for hosts in pool.groups.values() for host in hosts}
+    active = [name for name in nodes if name in used]
     first = surveys[active[0]]
     cache_gb = max(1, min(MAX_CACHE_GB, *(survey.memory_bytes // 8 >> 30 for survey in surveys.values())))
     data = {
@@ -94,20 +97,11 @@ def write_recommendation(
         "env": first.env,
         "etcd": {"nodes": active[: 3 if len(active) >= 3 else 1], "tls": str(CERTS_DIR)} if len(nodes) > 1 else {},
         "datasystem": False if no_cache else {"shared_memory": f"{cache_gb}GB", "node_timeout": "55s"},
-        "notify": _drop_empty(
-            {"receivers": {k: {"kind": k, "url_file": file} for k, file in choices.receivers.items()}}
-        ),
-        "router": _drop_empty(
-            {
-                "nodes": active[:3],
-                "address": choices.address,
-                "port": choices.line.port,
-                "kind": "relay",
-                "relay": _drop_empty({"tls": choices.line.tls}),
-                "groups": list(replicas),
-            }
-        ),
-        "groups": {"replica1": _build_group(replicas["replica1"], first, choices, shape, has_cache=not no_cache)},
+        "notify": build_notify(choices.receivers),
+        "router": _build_router(active[:3], choices.address, pools),
+        "groups": {
+            pool.first_group: _build_group(pool, first, choices.model, has_cache=not no_cache) for pool in pools
+        },
     }
     comments: dict[KeyPath, str] = {
         ("deploy", "image"): "after a change, yrnode deploy replaces one replica at a time",
@@ -119,35 +113,51 @@ def write_recommendation(
         ("datasystem", "node_timeout"): "a lost machine then stalls the cache only briefly",
         ("router", "address"): "for all clients; it moves to a router that works",
         ("router", "kind"): "requests wait through a fault, and streams continue",
-        ("groups", "replica1", "tensor_parallel"): shape.note,
+        **{("groups", pool.first_group, "tensor_parallel"): pool.shape.note for pool in pools},
     }
-    text = write_yaml(_drop_empty(data), comments).replace(
-        "\ngroups:\n  replica1:\n", "\ngroups:\n  replica1: &replica\n"
-    )
-    for name, hosts in list(replicas.items())[1:]:
-        ranks = ", ".join(f"{format_value(host)}: {shape.ranks}" for host in hosts)
-        own = f"ranks: {{{ranks}}}"
-        if devices := _assign_devices(hosts, choices.line, shape):
-            own += f", devices: {format_value(devices)}"
-        text += f"  {name}: {{<<: *replica, {own}}}\n"
+    text = write_yaml(_drop_empty(data), comments)
+    for pool in pools:
+        text = _append_copies(text, pool)
     return HEADER + text
 
 
-def _build_group(
-    hosts: Sequence[str], survey: Survey, choices: Choices, shape: Shape, *, has_cache: bool
-) -> dict[str, Any]:
-    has_several_ranks = shape.hosts * shape.ranks > shape.nodes_per_rank
-    line = choices.line
-    args: dict[str, object] = {
-        "served-model-name": name_model(choices.model),
-        # A flag would override the length in vLLM's own file.
-        "max-model-len": "auto" if survey.has_auto_length and CONFIG_FLAG not in line.args else None,
-        "quantization": "ascend" if survey.is_quantized else None,
+def build_notify(receivers: Mapping[str, str]) -> dict[str, Any]:
+    return _drop_empty({"receivers": {kind: {"kind": kind, "url_file": file} for kind, file in receivers.items()}})
+
+
+def _build_router(nodes: Sequence[str], address: str, pools: Sequence[Pool]) -> dict[str, Any]:
+    lines = [pool.line for pool in pools]
+    router = {
+        "nodes": nodes,
+        "address": address,
+        # Clients have never used the port of a prefill or decode server.
+        "port": None if lines[0].has_role else lines[0].port,
+        "kind": "relay",
+        "relay": next(({"tls": line.tls} for line in lines if line.tls), None),
+        **{pool.name if pool.line.has_role else "groups": list(pool.groups) for pool in pools},
     }
-    if survey.has_experts and shape.tensor_parallel > 1 and not line.is_sized:
-        args["enable-expert-parallel"] = True
-    default_port = Group.model_fields["port"].default
-    is_port_taken = default_port <= line.port < default_port + shape.ranks
+    return _drop_empty(router)
+
+
+def _append_copies(text: str, pool: Pool) -> str:
+    """Append the further groups of a pool, which differ from its first one only in their hosts."""
+    before, key, after = text.rpartition(f"\n  {pool.first_group}:")
+    text = f"{before}{key} &{pool.name}{after}"
+    for name, hosts in list(pool.groups.items())[1:]:
+        ranks = ", ".join(f"{format_value(host)}: {pool.shape.ranks}" for host in hosts)
+        own = f"ranks: {{{ranks}}}"
+        if devices := _assign_devices(hosts, pool.line, pool.shape):
+            own += f", devices: {format_value(devices)}"
+        text += f"  {name}: {{<<: *{pool.name}, {own}}}\n"
+    return text
+
+
+def _build_group(pool: Pool, survey: Survey, model: str, *, has_cache: bool) -> dict[str, Any]:
+    line, shape = pool.line, pool.shape
+    hosts = pool.groups[pool.first_group]
+    has_several_ranks = shape.hosts * shape.ranks > shape.nodes_per_rank
+    # Only the model's guide can tell what prefill and decode need.
+    added_flags = {} if line.has_role else _recommend_flags(pool, survey, model)
     needs_store = has_cache and not describe_own_connector(line)
     store = {"ascend_store": {"backend": "yuanrong"}, "extra": {FAILURE_POLICY: "fail"}}
     group = {
@@ -156,15 +166,38 @@ def _build_group(
         "nodes_per_rank": shape.nodes_per_rank if shape.nodes_per_rank > 1 else None,
         # vLLM rejects a server for each rank of a model without experts.
         "mode": "headless" if has_several_ranks and not survey.has_experts else None,
-        "model": choices.model,
+        "role": line.role if line.has_role else None,
+        "model": model,
         "devices": _assign_devices(hosts, line, shape),
-        "port": line.port + 1 if is_port_taken else None,
+        "port": _choose_rank_port(line, shape),
         "rpc_port": line.rpc_port,
-        "args": {**_drop_empty({k: v for k, v in args.items() if f"no-{k}" not in line.args}), **line.args},
+        "args": {**added_flags, **line.args},
         "env": line.env,
-        "kv_connector": store if needs_store else None,
+        "kv_connector": store if needs_store else line.kv_connector,
     }
     return _drop_empty(group)
+
+
+def _recommend_flags(pool: Pool, survey: Survey, model: str) -> dict[str, Any]:
+    line = pool.line
+    args: dict[str, object] = {
+        "served-model-name": name_model(model),
+        # A flag would override the length in vLLM's own file.
+        "max-model-len": "auto" if survey.has_auto_length and CONFIG_FLAG not in line.args else None,
+        "quantization": "ascend" if survey.is_quantized else None,
+    }
+    if survey.has_experts and pool.shape.tensor_parallel > 1 and not line.is_sized:
+        args["enable-expert-parallel"] = True
+    return _drop_empty({flag: value for flag, value in args.items() if f"no-{flag}" not in line.args})
+
+
+def _choose_rank_port(line: ServeLine, shape: Shape) -> int | None:
+    """Keep the ranks off the router's port. None stands for the default."""
+    if line.has_role:
+        is_taken = line.port <= Router.model_fields["port"].default < line.port + shape.ranks
+        return None if is_taken else line.port
+    default = Group.model_fields["port"].default
+    return line.port + 1 if default <= line.port < default + shape.ranks else None
 
 
 def _assign_devices(hosts: Sequence[str], line: ServeLine, shape: Shape) -> dict[str, list[int]]:
@@ -180,23 +213,3 @@ def format_value(value: object) -> str:
     if isinstance(value, Mapping):
         return "{" + ", ".join(f"{key}: {format_value(item)}" for key, item in value.items()) + "}"
     return write_yaml({"key": [value]}, {}).strip().removeprefix("key: [").removesuffix("]")
-
-
-def fill_example(text: str, nodes: Sequence[Mapping[str, str]], survey: Survey, choices: Choices) -> str:
-    """Its nodes keep their names, and get the hosts in their order."""
-    hosts = iter(nodes)
-    text = re.sub(
-        r"(?m)^# Adjust the values .*$",
-        '# Look through the values marked "change", and then run yrnode deploy.',
-        text,
-    )
-    text = re.sub(r"(?m)^(nodes:(?: \{)?) +#.*$", r"\1", text)
-    text = re.sub(r"(?m)^(  tls: \S+ +)#.*$", r"\1# yrnode deploy creates the certificates", text)
-    text = re.sub(r"(?m)^  address: .*\n", f"  address: {choices.address}\n" if choices.address else "", text)
-    text = re.sub(r"\{address: [^}]*\}", lambda _: format_value(next(hosts)), text)
-    text = re.sub(r"(?m)^cluster: .*$", lambda _: f"cluster: {format_value(choices.name)}", text)
-    text = re.sub(r"(?m)^env_from: .*$", lambda _: f"env_from: {format_value(survey.scripts)}", text)
-    text = re.sub(r"(?m)^( +model: (?:&model )?)/.*$", lambda found: found[1] + format_value(choices.model), text)
-    if choices.deploy:
-        text += write_yaml({"deploy": choices.deploy}, {})
-    return text + (f"bin: {format_value(survey.programs)}\n" if survey.programs and "\nbin:" not in text else "")

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from yrnode.config.connector_kinds import list_connectors
 from yrnode.config.doubtful_values import is_broken_json
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import EXECUTOR_FLAG, PARALLEL_FLAGS
@@ -24,6 +25,13 @@ from yrnode.extras.importer.vllm_flags import parse_serve_flags
 from yrnode.model.errors import UsageError
 
 DECODE_CONTEXT_FLAG = "decode-context-parallel-size"
+ROLE_NAMES = {"both": "replica", "producer": "prefill", "consumer": "decode"}
+PAIR_ADVICE = "for prefill and decode, pass --prefill HOSTS and the lines of both roles"
+LAUNCHER_ARGUMENT = re.compile(r"\$(?:[1-9]|\{[1-9]\})")
+"""The guides' lines for prefill and decode are templates, which get their ports and sizes from a launcher."""
+_WHOLE_LAUNCHER_ARGUMENT = re.compile(rf"""(?<=[\s"=]){LAUNCHER_ARGUMENT.pattern}(?=[\s"\\]|$)""")
+_CONNECTOR_SIZES = {"tensor-parallel-size": "tp_size", "data-parallel-size": "dp_size"}
+_QUOTED_COMMAND = re.compile(r"vllm\s+serve\s|\s-m\s+vllm\.")
 _ASSIGNMENT = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
 _LAUNCHERS = ("env", "exec", "nohup")
 _PLACEMENT_FLAGS = (*GROUP_KEYS, "data-parallel-address", "data-parallel-external-lb", "master-addr", "uds")
@@ -56,18 +64,55 @@ class ServeLine:
     port: int = 0
     rpc_port: int = 0
     tls: Mapping[str, str] = field(default_factory=dict)
+    role: str = "both"
+    kv_connector: Mapping[str, Any] = field(default_factory=dict)
+    """That key of a prefill or decode group, if it has replaced `--kv-transfer-config`."""
     notes: Sequence[str] = ()
 
+    @property
+    def has_role(self) -> bool:
+        """Whether it is for prefill or decode alone."""
+        return self.role != "both"
 
-def read_serve_line(words: Sequence[str]) -> ServeLine:
-    """Raises UsageError."""
-    words = _split_words(words)
+
+def split_lines(words: Sequence[str]) -> list[list[str]]:
+    """Split the arguments into commands. One ends at `--`, or where the next begins. Raises UsageError."""
+    lines: list[list[str]] = [[]]
+    has_command = False
+    for at, word in enumerate(words):
+        if word == "--":
+            lines.append([])
+            has_command = False
+            continue
+        if _QUOTED_COMMAND.search(word) or find_serve_arguments(tuple(words[at:])) is not None:
+            if has_command:
+                _reject_unclear_end(words[at - 1])
+                lines.append([])
+            has_command = True
+        lines[-1].append(word)
+    return [line for line in lines if line]
+
+
+def _reject_unclear_end(word: str) -> None:
+    """A variable of the next command looks like a value of the last flag."""
+    if not _QUOTED_COMMAND.search(word) and (word in _LAUNCHERS or _ASSIGNMENT.fullmatch(word)):
+        raise UsageError("it is not clear where the second vllm serve line begins; write -- between the lines")
+
+
+def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLine:
+    """`has_role`: whether it must be for prefill or decode alone. Raises UsageError."""
+    words = _split_words(words, is_template=has_role)
     start = next((at for at in range(len(words)) if find_serve_arguments(words[at:]) is not None), None)
     is_whole = start is not None
     env = _read_assignments(words[: start or 0])
     if not is_whole and words and (found := _ASSIGNMENT.fullmatch(words[0])):
         raise UsageError(f"{found[1]} after -- is a variable; write vllm serve between the variables and the flags")
     flags, notes = _parse_flags(words[start:] if is_whole else ("vllm", "serve", *words))
+    role = find_role(flags)
+    if has_role:
+        notes += _complete_template(flags, role)
+    elif role != "both":
+        raise UsageError(f"--{KV_TRANSFER_KEY} is for {ROLE_NAMES[role]} alone; {PAIR_ADVICE}")
     model = flags.pop_text("model")
     if model and not is_whole and "/" not in model:
         raise UsageError(f"{model!r} belongs to no option of init, and to no flag of vllm serve")
@@ -98,6 +143,7 @@ def read_serve_line(words: Sequence[str]) -> ServeLine:
         port=port,
         rpc_port=rpc_port,
         tls=tls,
+        role=role,
         notes=notes,
     )
     if path := next(filter(_RELATIVE_PATH.fullmatch, _list_possible_paths(line)), None):
@@ -124,10 +170,11 @@ def _list_texts(value: object) -> Iterator[str]:
             yield from _list_texts(item)
 
 
-def _split_words(words: Sequence[str]) -> tuple[str, ...]:
+def _split_words(words: Sequence[str], *, is_template: bool) -> tuple[str, ...]:
     """The command may be in quotes. If its lines were joined, each backslash has left a space."""
     if len(words) == 1 and not re.match(r"--[^\s=]+=", words[0]):
-        if syntax := next(filter(None, _QUOTED_OR_SYNTAX.findall(words[0])), None):
+        checked = _WHOLE_LAUNCHER_ARGUMENT.sub("", words[0]) if is_template else words[0]
+        if syntax := next(filter(None, _QUOTED_OR_SYNTAX.findall(checked)), None):
             raise UsageError(f"{syntax!r} after -- needs a shell; write only the command, with its values")
         try:
             words = shlex.split(words[0].replace("\\\n", " "))
@@ -158,8 +205,6 @@ def _parse_flags(argv: tuple[str, ...]) -> tuple[ParsedFlags, list[str]]:
             raise UsageError(f"--{name} after -- is an abbreviation; write the whole flag")
         if isinstance(value, str) and is_broken_json(value):
             raise UsageError(f"--{name}: its value is not valid JSON; correct it, and put it in single quotes")
-    if find_role(flags) != "both":
-        raise UsageError("--kv-transfer-config is for prefill or decode alone; use --example, or yrnode import")
     lines = [f"{name} is given twice; as in vLLM, the last value counts" for name in flags.repeated]
     if "config" in flags and not notes.read:
         effect = "so its sizes, port and served name are overridden; repeat them after --"
@@ -167,9 +212,41 @@ def _parse_flags(argv: tuple[str, ...]) -> tuple[ParsedFlags, list[str]]:
     return flags, lines
 
 
+def _complete_template(flags: ParsedFlags, role: str) -> list[str]:
+    """Remove the ports that a launcher would fill in, take such sizes from the connector, and return notes."""
+    if role == "both":
+        raise UsageError(f"it is for neither role; its --{KV_TRANSFER_KEY} needs kv_role kv_producer or kv_consumer")
+    for name in ("port", "data-parallel-rpc-port"):
+        if _is_unfilled(flags.get(name)):
+            del flags[name]
+    sizes = _find_connector_sizes(flags, role)
+    taken = []
+    for name, key in _CONNECTOR_SIZES.items():
+        if key in sizes and _is_unfilled(flags.get(name, "")):
+            flags[name] = str(sizes[key])
+            taken.append(format_flag(name, flags[name]))
+    return [f"{ROLE_NAMES[role]} has {' and '.join(taken)}, as in its --{KV_TRANSFER_KEY}"] if taken else []
+
+
+def _is_unfilled(value: object) -> bool:
+    """The operator's shell replaces a launcher's argument with nothing, unless the line is in quotes."""
+    return value in (True, "") or bool(LAUNCHER_ARGUMENT.fullmatch(str(value)))
+
+
+def _find_connector_sizes(flags: ParsedFlags, role: str) -> Mapping[str, object]:
+    for connector in list_connectors(parse_flags(_format_args(flags)).get(KV_TRANSFER_KEY)):
+        if isinstance(sizes := connector.extra.get(ROLE_NAMES[role]), dict):
+            return sizes
+    return {}
+
+
 def _format_args(flags: ParsedFlags) -> dict[str, Any]:
-    """JSON stays as it is written, except for the connector, which the cluster file takes only as a mapping."""
+    """JSON on one line stays as it is, except for the connector, which the cluster file takes only as a mapping."""
     args: dict[str, Any] = {name: format_flag_value(value) for name, value in flags.items()}
+    for name, value in flags.items():
+        # As a string with escaped line breaks, it would be hard to edit.
+        if isinstance(value, str) and "\n" in value:
+            args[name] = parse_json_mapping(value) or args[name]
     if connector := parse_json_mapping(str(flags.get(KV_TRANSFER_KEY))):
         pop_removed_module(connector)
         args[KV_TRANSFER_KEY] = connector

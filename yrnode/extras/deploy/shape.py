@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from yrnode.config.layout import PARALLEL_FLAGS
 from yrnode.config.limits import MAX_NODE_DEVICES
 from yrnode.extras.deploy.on_host.survey import Survey
-from yrnode.extras.deploy.serve_line import DECODE_CONTEXT_FLAG, ServeLine
+from yrnode.extras.deploy.serve_line import DECODE_CONTEXT_FLAG, ROLE_NAMES, ServeLine
 from yrnode.model.errors import UsageError
 
 WEIGHTS_SHARE = 0.75
@@ -29,7 +29,7 @@ class Shape:
 
 
 def choose_shape(surveys: Sequence[Survey], line: ServeLine) -> Shape:
-    """`surveys`: of the hosts that are no spares. The smallest one decides."""
+    """`surveys`: of the hosts for this line. The smallest one decides."""
     npus = len(line.devices) or min(survey.npus for survey in surveys)
     npu_bytes = min(survey.npu_bytes for survey in surveys)
     weights = max(survey.weights_bytes for survey in surveys)
@@ -53,6 +53,10 @@ def choose_shape(surveys: Sequence[Survey], line: ServeLine) -> Shape:
     data = data or fitting
     ranks = _find_largest_divisor(data, fitting)
     hosts = data // ranks * nodes_per_rank
+    if hosts > len(surveys) and line.has_role:
+        need = f"{ROLE_NAMES[line.role]} needs {hosts} hosts with {npus} NPUs (data-parallel size {data})"
+        advice = "change --hosts or --prefill, or write other parallel sizes into its line"
+        raise UsageError(f"{need}, and has {len(surveys)}; {advice}")
     if hosts > len(surveys):
         need = f"a replica needs {hosts} hosts with {npus} NPUs ({estimate})"
         raise UsageError(f"{need}; name more hosts, or pass other parallel sizes, such as --tensor-parallel")

@@ -20,7 +20,7 @@ from yrnode.config.yaml import KeyPath, is_plain_text
 MAX_INLINE_CHARS = 100
 _MIN_SHARED_VALUES = 4
 _MAX_BASES = 8
-_NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]{1,17})?")
+NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]{1,17})?")
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]")
 _PLAIN_TEXT = re.compile(r"(--)?[A-Za-z0-9_/][A-Za-z0-9_./@%+=:-]*(?<!:)")
 _YAML_1_1_BOOLEAN = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)
@@ -97,9 +97,9 @@ def _apply_style(value: Any, path: KeyPath, comments: Mapping[KeyPath, str], inl
     if len(path) > 1 and path[-2] in _TEXT_SECTIONS and "extra" not in path:
         # In the args of groups and of the router, true is a flag without a value.
         is_switch = path[-2] == "args" and path[0] in ("groups", "router")
-        if _NUMBER.fullmatch(value) or (value in ("true", "false") and not is_switch):
+        if NUMBER.fullmatch(value) or (value in ("true", "false") and not is_switch):
             return _UnquotedText(value)
-    if len(path) > 1 and path[0] == "services" and path[-2] == "argv" and _NUMBER.fullmatch(value):
+    if len(path) > 1 and path[0] == "services" and path[-2] == "argv" and NUMBER.fullmatch(value):
         return _UnquotedText(value)
     return value if _needs_no_quotes(value) else DoubleQuotedScalarString(value)
 

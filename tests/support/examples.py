@@ -1,0 +1,13 @@
+"""Variants of the shipped cluster files."""
+
+import re
+
+from yrnode.config.load import parse_cluster_file
+
+
+def load_with_proxy(file, *, relay=False):
+    """Load an example of prefill and decode with the router of its comment. The guide has no relay in front of it."""
+    text = re.sub(r"(?m)^router: .*\n", "", file.read_text()).replace("# router: ", "router: ")
+    if not relay:
+        text = text.replace("relay: true, ", "")
+    return parse_cluster_file(text.encode(), file.name, file.parent).cluster
