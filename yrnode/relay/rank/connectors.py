@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,7 +13,7 @@ from yrnode.relay.rank.engine import BlockLease
 log = logging.getLogger("vllm.yrnode")
 
 _TIMEOUT_VARIABLES = ("VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", "VLLM_NIXL_ABORT_REQUEST_TIMEOUT")
-"""Older releases read the second one also for Mooncake."""
+"""Releases that have both may read the second one also for Mooncake."""
 _DEFAULT_TIMEOUT_S = 480
 _DEFAULT_NIXL_LEASE_S = 30
 _V2_LEASE = "remote_kv_lease_duration"
@@ -28,7 +29,9 @@ def read_lease(params: Mapping[str, Any], extra_config: Mapping[str, Any]) -> Bl
     is_nixl_with_lease = "tp_size" in params and "remote_num_tokens" in params
     if is_nixl_with_lease:
         return BlockLease(extra_config.get("kv_lease_duration", _DEFAULT_NIXL_LEASE_S), is_renewed=True)
-    return BlockLease(min(float(os.environ.get(name, _DEFAULT_TIMEOUT_S)) for name in _TIMEOUT_VARIABLES))
+    envs = sys.modules.get("vllm.envs")
+    known = [getattr(envs, name) for name in _TIMEOUT_VARIABLES if hasattr(envs, name)]
+    return BlockLease(float(min(known, default=os.environ.get(_TIMEOUT_VARIABLES[0], _DEFAULT_TIMEOUT_S))))
 
 
 def list_release_messages(params: Mapping[str, Any]) -> list[tuple[str, int, tuple[object, ...]]]:
