@@ -97,3 +97,30 @@ def test_an_overload_hides_no_fault():
     overloaded = replace(SERVICE, is_overloaded=True)
     snapshots = SERVICE, overloaded, add_fault(overloaded, "pre")
     assert [find_route(snapshot).is_overloaded for snapshot in snapshots] == [False, True, False]
+
+
+def set_prefill_backend(desired, *, listed, error=""):
+    snapshot = add_backend(SERVICE, listed=listed)
+    backends = {url: replace(status, desired=desired) for url, status in snapshot.router.backends.items()}
+    return replace(snapshot, router=replace(snapshot.router, backends=backends, error=error))
+
+
+UNDECIDED = DesiredBackend(Desired.UNCHANGED, "")
+STAGES = {
+    "both serve": (SERVICE, False),
+    "prefill restarts": (restart(EXITED), True),
+    "decode restarts": (set_group(SERVICE, "dec", 2, Phase.STARTING), True),
+    "the restart may have ended without etcd": (replace(restart(EXITED), cluster_synced=False), False),
+    "a dead rank is still in the router": (add_backend(SERVICE, listed=True), True),
+    "a rank stays until its substitute is added": (add_backend(SERVICE, listed=True, substitutes=("other",)), False),
+    "a ready rank is not added yet": (set_prefill_backend(DesiredBackend(Desired.PRESENT, ""), listed=False), True),
+    "the daemon of a rank is away": (set_prefill_backend(UNDECIDED, listed=True), False),
+    "the router's list is not known": (set_prefill_backend(UNDECIDED, listed=False, error="no answer"), False),
+    "the test through the router fails": (change_ladder(SERVICE, failing_since=1.0), False),
+}
+
+
+@pytest.mark.parametrize(("snapshot", "is_down"), STAGES.values(), ids=STAGES)
+def test_when_a_stage_is_known_to_be_down(snapshot, is_down):
+    assert build_relay_state(replace(snapshot, router_layout=SPLIT))["lacking_stage"] == ["pre", "dec"] * is_down
+    assert build_relay_state(snapshot)["lacking_stage"] == []

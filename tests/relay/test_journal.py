@@ -144,7 +144,9 @@ def test_one_api_is_off_until_the_next_start(tmp_path, monkeypatch):
     monkeypatch.setattr(switch, "_WORKING_DIR", tmp_path)
     (tmp_path / switch.name_off_file(marks.MESSAGES)).touch()
     assert list_resumed_apis() == [marks.COMPLETIONS, marks.RESPONSES]
-    spec = resumption.add_resumption(ComponentSpec("r", "rank", Tier.ENGINE, (), {}, tmp_path, tmp_path), "m", {}, tmp_path)
+    spec = resumption.add_resumption(
+        ComponentSpec("r", "rank", Tier.ENGINE, (), {}, tmp_path, tmp_path), "m", {}, tmp_path
+    )
     resumption.prepare_resumption(spec, None)
     assert list_resumed_apis() == list(marks.APIS)
 
@@ -163,7 +165,9 @@ DIED = Cause(Reason.START_FAILED, "did not start")
     ],
 )
 def test_only_a_death_in_it_keeps_it_off_for_a_day(tmp_path, marker, fault, is_on):
-    spec = resumption.add_resumption(ComponentSpec("r", "rank", Tier.ENGINE, (), {}, tmp_path, tmp_path), "m", {}, tmp_path)
+    spec = resumption.add_resumption(
+        ComponentSpec("r", "rank", Tier.ENGINE, (), {}, tmp_path, tmp_path), "m", {}, tmp_path
+    )
     (tmp_path / marker).write_text("a failed test")
     assert [bool(resumption.prepare_resumption(spec, cause)) for cause in (fault, None)] == [is_on] * 2
     for path in tmp_path.rglob("*"):

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.config.entry_access import CLOSING, OPEN_ENTRY
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER
+from yrnode.config.proxy_hazards import BARE_PROXY, BARE_PROXY_ADVICE, LAYERWISE_PROXY, LAYERWISE_PROXY_ADVICE
 from yrnode.model.change_text import describe_change
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
+from yrnode.model.rendered import ProxyHazards
 from yrnode.model.units import format_time_span
 from yrnode.policy.spares.automatic import STOPPED_SPARE
 
@@ -70,6 +72,12 @@ NOTICES = {
         "restart it there",
         "yrnode restart router",
     ),
+    "bare-proxy": (f"{BARE_PROXY}; {BARE_PROXY_ADVICE}",),
+    "layerwise-preemption": (f"{LAYERWISE_PROXY}; {LAYERWISE_PROXY_ADVICE}",),
+    "unprotected-decode": (
+        "a preemption on {groups} can give a wrong response with status 200, because the ranks lack the relay's "
+        "present middleware; roll out each group, or restart it if no rollout is pending",
+    ),
     "old-key": ("the previous API key still works until the rollout of {groups}",),
     "no-key": ("requests without an API key still pass until the rollout of {groups}",),
     "only-exits": ("restarts.only_exits is on: only an exit or a lost machine causes a restart",),
@@ -119,6 +127,17 @@ def describe_lossy_etcd(versions: Mapping[str, str], apply_command: str) -> Noti
     notice = _create_notice("lossy-etcd", values, [], sorted(versions))
     notice["commands"] = [apply_command if command == _APPLY else command for command in notice["commands"]]
     return notice
+
+
+def describe_proxy_hazards(hazards: ProxyHazards, unprotected_groups: Sequence[str]) -> Iterator[NoticeJson]:
+    """`hazards`: those of the revision that the router runs."""
+    values = {"groups": _name_nodes(unprotected_groups)}
+    if hazards.lacks_relay:
+        yield _create_notice("bare-proxy", {}, [])
+    if unprotected_groups and hazards.is_layerwise:
+        yield _create_notice("layerwise-preemption", values, [])
+    elif unprotected_groups and not hazards.lacks_relay:
+        yield _create_notice("unprotected-decode", values, [])
 
 
 def describe_outdated_keys(keys_by_group: Mapping[str, Sequence[str]]) -> list[NoticeJson]:

@@ -11,6 +11,7 @@ from yrnode.api.config_notices import (
     describe_open_entry,
     describe_open_etcd,
     describe_outdated_keys,
+    describe_proxy_hazards,
     list_config_notices,
 )
 from yrnode.config.diff import format_config_change
@@ -34,6 +35,7 @@ from yrnode.policy.revisions.rollout_plan import (
 )
 from yrnode.policy.revisions.start_request import list_unapplied_notes
 from yrnode.policy.routing.api_keys import find_outdated_keys
+from yrnode.policy.routing.preemptions import list_unprotected_groups
 from yrnode.policy.spares import automatic
 
 if TYPE_CHECKING:
@@ -74,6 +76,9 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
     config["notices"] = list_config_notices(
         config, snapshot.node_name, choose_apply_command(snapshot), earlier_routers
     )
+    if revisions.of_router:
+        hazards = revisions.of_router.proxy_hazards
+        config["notices"] += describe_proxy_hazards(hazards, list_unprotected_groups(snapshot))
     config["notices"] += describe_outdated_keys(find_outdated_keys(snapshot))
     if snapshot.settings.only_exits:
         config["notices"].append(describe_only_exits())

@@ -20,6 +20,7 @@ from yrnode.programs.base.preflight.finding import Finding, HostCheck, Preflight
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.host_checks import run_all_checks
 from yrnode.programs.router.preflight_entry import check_entry
+from yrnode.programs.router.preflight_proxy import check_proxy
 from yrnode.programs.vllm.preflight import vllm_config
 from yrnode.store.connect import check_client_settings
 
@@ -40,6 +41,7 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
     if problem := describe_old_processes(context.host.owner):
         findings.append(Finding.blocker("earlier yrnode", problem))
     findings += check_entry(context, guards_by_default=not _has_run_open(context.host))
+    findings += check_proxy(context.host.cluster)
     if not is_quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.
         findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))

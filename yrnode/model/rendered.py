@@ -37,6 +37,17 @@ RELAY_DIGEST = f"{ROUTER} {RELAY}"
 
 
 @dataclass(frozen=True)
+class ProxyHazards:
+    """The settings with which a router can give wrong responses with prefill and decode."""
+
+    lacks_relay: bool = False
+    is_layerwise: bool = False
+    """The ranks have no middleware, even behind a relay."""
+    recomputing_groups: tuple[str, ...] = ()
+    """The decode groups that return a preempted request to the router."""
+
+
+@dataclass(frozen=True)
 class RenderedRevision:
     """One revision as this node would run it, with the fixed and live keys of the current one."""
 
@@ -58,6 +69,7 @@ class RenderedRevision:
     """Every host in the network can write to etcd, and the file does not state that this is intended."""
     is_entry_open: bool = False
     """The router's entry is open because it has been so before, and the file does not state that this is intended."""
+    proxy_hazards: ProxyHazards = field(default_factory=ProxyHazards)
     api_keys: Mapping[str, tuple[str, ...]] = field(default_factory=dict, repr=False)
     """By group: the keys that its clients may send. Known only on a relay's node, and only without an `error`."""
     has_certificates: bool = False

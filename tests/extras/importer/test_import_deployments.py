@@ -15,7 +15,7 @@ from yrnode.config.load import load_cluster
 
 DP = "--data-parallel"
 HEAD = f"{DP}-address 192.0.2.21 {DP}-rpc-port 14000"
-PROXY = "python /srv/tools/load_balance_proxy_server_example.py --host 192.0.2.21 --port 7000"
+PROXY = "python /srv/tools/load_balance_proxy_server_example.py --host 127.0.0.1 --port 7000 --max-retries 1"
 ONE_PAIR = "--prefiller-hosts 192.0.2.21 --prefiller-ports 7301 --decoder-hosts 192.0.2.22 --decoder-ports 7401"
 TWO_NODES = "--tensor-parallel-size 4 --pipeline-parallel-size 2"
 MASTER = "--nnodes 2 --master-addr 192.0.2.21 --master-port 27301"
@@ -80,7 +80,8 @@ EXPECTED = {
     "layerwise-proxy": [
         "21 0,1 vllm serve /srv/w/heron --port 7001 --tensor-parallel-size 2 "
         + format_kv(build_mooncake("producer", 25100, **LAYERWISE)),
-        "21 - python /srv/tools/load_balance_proxy_layerwise_server_example.py --host 192.0.2.21 --port 7000 "
+        "21 - python /srv/tools/load_balance_proxy_layerwise_server_example.py --host 192.0.2.21 --port 7003 "
+        "--max-retries 1 "
         "--prefiller-hosts 192.0.2.21 --prefiller-ports 7001 --decoder-hosts 192.0.2.22 --decoder-ports 7002",
         "22 2,3 vllm serve /srv/w/heron --port 7002 --tensor-parallel-size 2 "
         + format_kv(build_mooncake("consumer", 25200, **LAYERWISE)),
@@ -188,7 +189,7 @@ def test_the_file_starts_the_processes_of_the_scripts(kind, tmp_path):
         (cluster.nodes[node["node"]].address, component)
         for node in run_command("render", "--all", "--config", file)
         for component in node["components"]
-        if component["name"] != "etcd"
+        if component["name"] not in ("etcd", "relay")
     ]
     assert len(rendered) == len(EXPECTED[kind])
     for (address, component), line in zip(rendered, EXPECTED[kind], strict=True):

@@ -9,6 +9,7 @@ import pytest
 
 from yrnode.cli.main import main
 from yrnode.config.yaml import parse_yaml
+from yrnode.extras.importer.cluster_file import import_scripts
 
 A, B, C, D = (f"10.1.0.{number}" for number in range(1, 5))
 SAMPLE = "python /x/load_balance_proxy_server_example.py"
@@ -172,12 +173,12 @@ def test_a_command_that_ends_is_no_service(convert: Import, command: str) -> Non
         ),
         (
             f"vllm-router --host {A} --vllm-pd-disaggregation --prefill http://{B}:8000 --decode http://{A}:8000",
-            {"kind": "vllm-router", "prefill": "prefill", "decode": "decode"},
+            {"kind": "vllm-router", "prefill": "prefill", "decode": "decode", "relay": True},
         ),
         (
             f"{SAMPLE} --host {A} --port 81 --prefiller-hosts {A} {B} --prefiller-ports 8000 8000 "
             f"--decoder-hosts {A} {B} --decoder-ports 8000 8000",
-            {"kind": None, "groups": ["serve", "serve2"], "prefill": None},
+            {"kind": None, "groups": ["serve", "serve2"], "prefill": None, "relay": None},
         ),
         (
             f"python /x/my.py --host {A} --port 81 --server-hosts {B} --server-ports 8000",
@@ -192,6 +193,32 @@ def test_a_command_that_ends_is_no_service(convert: Import, command: str) -> Non
 def test_routers(convert: Import, command: str, expected: dict[str, Any]) -> None:
     file = convert({f"{A}/run.sh": "vllm serve /m", f"{B}/run.sh": "vllm serve /m", f"{A}/proxy.sh": command})
     assert select(file["router"], expected) == expected
+
+
+LAYERWISE = "python /x/load_balance_proxy_layerwise_server_example.py"
+
+
+@pytest.mark.parametrize(
+    ("proxy", "relay", "unused"),
+    [
+        (f"{SAMPLE} --port 81", True, "script, relay"),
+        (f"{SAMPLE} --max-retries 5", True, "script, relay, args"),
+        (f"{LAYERWISE} --port 81", True, ""),
+        (LAYERWISE, {"router_port": 8003}, ""),
+    ],
+)
+def test_the_relay_is_put_in_front_of_prefill_and_decode(
+    convert: Import, proxy: str, relay: object, unused: str
+) -> None:
+    lists = f"--prefiller-hosts {A} --prefiller-ports 8001 --decoder-hosts {B} --decoder-ports 8002"
+    files = {
+        f"{A}/run.sh": f"PYTHONPATH=/own vllm serve /m --port 8001 {mooncake('producer', 37000)}",
+        f"{B}/run.sh": f"vllm serve /m --port 8002 {mooncake('consumer', 37000)}",
+        f"{A}/proxy.sh": f"{proxy} --host {A} {lists}",
+    }
+    file = convert(files)
+    assert (file["router"]["script"], file["router"]["relay"]) == (proxy.split()[1], relay)
+    assert import_scripts(list(files), None).next_steps[-1].partition("write kind: relay, and remove ")[2] == unused
 
 
 def test_equal_proxies_are_one_router_and_another_one_is_a_service(convert: Import) -> None:

@@ -33,10 +33,11 @@ ADDED = {
         *("enable_etcd_auth", "etcd_ca", "etcd_cert", "etcd_key", "etcd_target_name_override"),
     },
     "rank": {"shutdown-timeout", "enable-server-load-tracking", "enable-mfu-metrics", "api-server-count"},
-    "router": {"waiting-retry-interval"},
+    "router": {"waiting-retry-interval", "max-retries"},
 }
 """Flags that yrnode adds."""
 CHANGED = {
+    ("router", "host"): "the relay takes its address",
     ("etcd", "name"): "yrnode names each member after its node",
     ("etcd", "initial-cluster"): "it contains the names of the members",
     ("etcd", "listen-client-urls"): "etcd listens on the address of its node only",
@@ -200,7 +201,7 @@ def check_component(kind: str, typed: ScriptRun, rendered: dict) -> None:
         ):
             key = "lookup_rpc_port"
         headless = "--headless" in typed.argv
-        if (kind, key) in CHANGED and (headless or key not in ("port", "host")):
+        if (kind, key) in CHANGED and (headless or kind == "router" or key not in ("port", "host")):
             SEEN.add((kind, key))
         else:
             unexpected.append((name, old, new))
@@ -263,7 +264,9 @@ def test_prefill_and_decode_on_eight_nodes(bash: Bash) -> None:
         check_component("worker", find_run("dscli", typed), rendered[node, "worker"])
     check_component("etcd", find_run("etcd", bash.run(read_script("pd/run_etcd.sh"))), rendered["p0", "etcd"])
     check_component("router", find_run("python", bash.run(read_script("pd/proxy.sh"))), rendered["p0", "router"])
-    assert len(rendered) == 3 + 8 + 12 + 1
+    relay = json.loads(rendered["p0", "relay"]["argv"][-1])
+    assert (relay["host"], relay["port"], relay["router_url"]) == ("10.0.0.1", 8000, "http://127.0.0.1:8000")
+    assert len(rendered) == 3 + 8 + 12 + 2
 
 
 @pytest.mark.parametrize("deployment", ["merged", "separated"])
@@ -330,7 +333,7 @@ def test_deploy_env(deployment: str) -> None:
         assert "/opt/vllm-ascend/examples/load_balance_proxy_server_example.py" in router
         assert {k: v for k, v in parse_flags(router).items() if k not in ADDED["router"]} == {
             **{
-                "host": ["10.0.1.1"],
+                "host": ["127.0.0.1"],
                 "port": ["18500"],
                 "prefiller-hosts": ["10.0.1.1"],
                 "prefiller-ports": ["18300"],

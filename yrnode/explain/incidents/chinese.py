@@ -140,6 +140,18 @@ NOTICES_ZH = {
     "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
     "router-breaker": "{nodes} 上的路由仍启用熔断器，少量异常请求即可阻塞所有客户端；请在相应节点上重启路由。",
     "open-entry": "入口未设防，任何客户端都能访问路由的全部路径；请启用 router.relay 和 router.guard 并上线。",
+    "bare-proxy": (
+        "未启用中继：请求包含多个提示词或被重计算调度器抢占时，路由可能以状态码 200 返回错误内容；"
+        "请添加 router.relay 并上线。"
+    ),
+    "layerwise-preemption": (
+        "{groups} 发生抢占后，layerwise 代理会以状态码 200 返回错误内容；"
+        "中继无法避免此问题，请关闭 recompute_scheduler_enable。"
+    ),
+    "unprotected-decode": (
+        "{groups} 的 rank 尚未加载中继的最新中间件，发生抢占时可能以状态码 200 返回错误内容；"
+        "请逐组上线，没有待上线的变更时请重启。"
+    ),
     "old-key": "在 {groups} 上线之前，旧的 API 密钥仍然有效。",
     "no-key": "在 {groups} 上线之前，不带 API 密钥的请求仍可通过。",
     "only-exits": "已开启 restarts.only_exits：仅在进程退出或机器失联后自动重启，其他故障只报告。",

@@ -30,7 +30,7 @@ from yrnode.extras.importer.groups import GroupEntry, YamlTable, convert_group_c
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes
 from yrnode.extras.importer.model.started_process import StartedProcess
-from yrnode.extras.importer.next_steps import list_next_steps
+from yrnode.extras.importer.next_steps import list_next_steps, list_router_steps
 from yrnode.extras.importer.nodes import NodeDrafts, assign_nodes
 from yrnode.extras.importer.proxy import DECODE, PREFILL, ProxyCommand
 from yrnode.extras.importer.rank_placement import place_processes
@@ -82,7 +82,8 @@ def import_scripts(files: Sequence[str], deployment: str | None = None) -> Impor
                 raise UsageError(f"{cause}; write vllm serve behind the image, or import the script that runs in it")
         raise UsageError(f"{problem}; add the script with vllm serve, or run_dp_template.sh and its server.sh")
     data, comments = _build_sections(contents, notes)
-    return ImportResult(write_yaml(data, comments), notes, list_next_steps(data["etcd"]), processes)
+    steps = [*list_next_steps(data["etcd"]), *list_router_steps(data.get("router", {}))]
+    return ImportResult(write_yaml(data, comments), notes, steps, processes)
 
 
 def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlTable, dict[KeyPath, str]]:

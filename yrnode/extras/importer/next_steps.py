@@ -26,6 +26,24 @@ def list_image_steps(processes: Iterable[StartedProcess]) -> list[str]:
     return [f"ranks do not inherit the image's variables; add to env what this prints in the old shell: {command}"]
 
 
+def list_router_steps(router: YamlTable) -> list[str]:
+    """`router`: that section of the file."""
+    if "decode" not in router:
+        return []
+    if "relay" in router:
+        steps = ["a relay is now in front of the proxy; if the ranks have an API key, let all clients send it"]
+    else:
+        advice = "let it listen on another port of 127.0.0.1, and write that as router.relay: {router_port: N}"
+        steps = [f"the proxy alone can give wrong responses; {advice}"]
+    if router.get("kind") != "layerwise-proxy":
+        unused = [key for key in ("script", "argv", "health", "relay", "args", "env") if key in router]
+        steps.append(
+            "later, if decode pulls its KV blocks from prefill, let the relay replace the proxy: "
+            f"in router, write kind: relay, and remove {', '.join(unused)}"
+        )
+    return steps
+
+
 def list_next_steps(etcd: YamlTable) -> list[str]:
     """`etcd`: that section of the file. Each step ends with its command, if it has one."""
     steps = []

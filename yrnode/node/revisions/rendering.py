@@ -15,6 +15,7 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.local_node import find_interface
+from yrnode.config.proxy_hazards import find_proxy_hazards
 from yrnode.config.replacements import apply_replacements, build_spare_settings, count_included, list_effective
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.errors import UsageError
@@ -188,6 +189,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         etcd_nodes=layout.list_etcd_nodes(loaded.cluster),
         is_etcd_open=needs_warning(cluster),
         is_entry_open=bool(cluster.router and cluster.router.guard is None and not current.revision.guards_entry),
+        proxy_hazards=find_proxy_hazards(cluster),
         has_certificates=cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None,
         error=loaded.error,
         spares=build_spare_settings(cluster),

@@ -14,6 +14,7 @@ from yrnode.config.documented_rules import find_broken_rules
 from yrnode.config.layout import list_backends
 from yrnode.config.limits import AboveLimit
 from yrnode.config.load import parse_cluster_file
+from yrnode.config.router import Router
 from yrnode.config.yaml import format_key_path
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNote, ImportNotes, ScriptLine
 from yrnode.extras.importer.model.partial_values import (
@@ -40,7 +41,7 @@ from yrnode.extras.importer.proof.intended import ADDED_PROCESSES, ScriptFacts, 
 from yrnode.extras.importer.proof.rank_changes import AT_EACH_START
 from yrnode.extras.importer.proof.vllm_settings import read_config_file
 from yrnode.model.errors import UsageError
-from yrnode.model.layout import ROUTER
+from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets, redact_service
 from yrnode.model.spec import ComponentSpec
@@ -101,7 +102,7 @@ def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNote
         return ImportProof()
     for path, problem in find_broken_rules(cluster):
         notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will warn of {format_key_path(path)}: {problem}")
-    return _Comparison(started, rendered, notes).run()
+    return _Comparison(started, rendered, notes, cluster.router).run()
 
 
 def _list_rendered_processes(cluster: Cluster, started: Sequence[StartedProcess]) -> list[StartedProcess]:
@@ -129,6 +130,7 @@ def _list_rendered_processes(cluster: Cluster, started: Sequence[StartedProcess]
         )
         for name, node in cluster.nodes.items()
         for spec in build_specs(Host(cluster, name, outside, engine_env, node.nic))
+        if spec.kind != RELAY
     ]
 
 
@@ -146,11 +148,15 @@ def _list_read_variables(processes: Sequence[StartedProcess]) -> set[str]:
 
 class _Comparison:
     def __init__(
-        self, started: Sequence[StartedProcess], rendered: Sequence[StartedProcess], notes: ImportNotes
+        self,
+        started: Sequence[StartedProcess],
+        rendered: Sequence[StartedProcess],
+        notes: ImportNotes,
+        router: Router | None,
     ) -> None:
         self._scripts = [describe_process(process, read_config_file(process)) for process in started]
         self._rendered = [describe_process(process) for process in rendered]
-        self._facts = ScriptFacts.collect(self._scripts)
+        self._facts = ScriptFacts.collect(self._scripts, router)
         self._notes = notes
         self._proof = ImportProof()
         self._redact = Redactor(_list_secrets([*started, *rendered]))
@@ -168,6 +174,8 @@ class _Comparison:
         for rendered in self._rendered:
             if rendered not in paired:
                 self._report_added(rendered)
+        if self._facts.relay_port is not None:
+            self._proof.intended[f"{RELAY}: added"] = ADDED_PROCESSES[RELAY]
         self._proof.compared = len(partners)
         return self._proof
 

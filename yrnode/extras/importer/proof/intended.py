@@ -13,6 +13,8 @@ from functools import cached_property
 from pathlib import Path
 
 from yrnode.config.npu_copy import REMOTE_H2D
+from yrnode.config.router import Router
+from yrnode.extras.importer.addresses import is_loopback
 from yrnode.extras.importer.model import coordinator
 from yrnode.extras.importer.model.partial_values import UNKNOWN_END, UNKNOWN_START, is_known
 from yrnode.extras.importer.model.started_process import is_python
@@ -27,12 +29,14 @@ from yrnode.extras.importer.proof.compared_process import (
 )
 from yrnode.extras.importer.proof.differences import SettingDifference
 from yrnode.extras.importer.proof.vllm_settings import ALL_ADDRESSES, DEVICES
+from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 
 ADDED_PROCESSES = {
     ETCD: "yrnode's nodes agree through etcd. Three or more nodes get three members",
     WORKER: "if a script uses the datasystem, each node runs a worker",
+    RELAY: "with prefill and decode, it takes the port of a known proxy, which alone can give wrong responses",
 }
 _ALL = (VLLM, COMMAND, ETCD, WORKER)
 _INTERFACES = ("HCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
@@ -55,9 +59,11 @@ class ScriptFacts:
     """Names of the settings."""
     rank_variables: frozenset[str]
     uses_datasystem: bool
+    relay_port: int | None
+    """The port of the relay that the cluster file puts in front of their proxy."""
 
     @classmethod
-    def collect(cls, scripts: Sequence[ComparedProcess]) -> "ScriptFacts":
+    def collect(cls, scripts: Sequence[ComparedProcess], router: Router | None = None) -> "ScriptFacts":
         servers = [script for script in scripts if script.kind == VLLM]
         rank_variables = frozenset(name for server in servers for name in server.started.env)
         has_client = any("yuanrong" in word.lower() for server in servers for word in server.started.argv[1:])
@@ -65,6 +71,7 @@ class ScriptFacts:
             frozenset(name for script in scripts for name in script.settings if name.startswith("source ")),
             rank_variables,
             has_client or "DS_WORKER_ADDR" in rank_variables or any(script.kind == WORKER for script in scripts),
+            router.port if router and router.relay else None,
         )
 
 
@@ -92,6 +99,22 @@ def _is_changed(difference: SettingDifference, _: ScriptFacts) -> bool:
 
 def _is_added(difference: SettingDifference, _: ScriptFacts) -> bool:
     return difference.old is None
+
+
+def _follows_from_relay(difference: SettingDifference, facts: ScriptFacts) -> bool:
+    """Clients must find the relay where they have found the proxy."""
+    if facts.relay_port is None or difference.rendered.started.text != ROUTER:
+        return False
+    if difference.name == "--port":
+        return difference.old == str(facts.relay_port)
+    if difference.name == "--host":
+        return not is_loopback(difference.old or "") or is_loopback(difference.address)
+    return True
+
+
+def _adds_middleware(difference: SettingDifference, facts: ScriptFacts) -> bool:
+    own = (difference.new or "").rpartition(":")[0]
+    return facts.relay_port is not None and own == (difference.old or "")
 
 
 def _is_added_as(*values: str) -> Callable[[SettingDifference, ScriptFacts], bool]:
@@ -308,6 +331,15 @@ INTENDED = (
         ("--host",),
         lambda d, _: d.new == d.address and d.old == ("localhost" if d.new == "127.0.0.1" else ALL_ADDRESSES),
         "a proxy that listens on all addresses listens on that of its node",
+    ),
+    IntendedDifference(
+        (COMMAND,),
+        ("--host", "--port", "--max-retries", "--disable-retries", "--disable-circuit-breaker"),
+        _follows_from_relay,
+        "a proxy behind the relay listens on loopback or on another port, and leaves all retries to the relay",
+    ),
+    IntendedDifference(
+        (VLLM,), ("PYTHONPATH",), _adds_middleware, "behind the relay, it ends with the folder of the middleware"
     ),
     IntendedDifference(
         (COMMAND,),

@@ -48,4 +48,4 @@ IN_OTHER_FILES: dict[tuple[str, ...], str] = {
     ("--kv-transfer-config*.use_ascend_direct",): "true by default. An import keeps the script's value",
     (DEVICES,): "the NPUs of `devices` in ascending order, which CANN requires",
 }
-"""They follow from a key that `yrnode import` does not write, or from a default that it overrides."""
+"""They follow from a key that `yrnode import` does not always write, or from a default that it overrides."""

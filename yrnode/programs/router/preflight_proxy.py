@@ -1,0 +1,20 @@
+"""Warn of a router that can give wrong responses with prefill and decode."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from yrnode.config import proxy_hazards
+from yrnode.config.cluster import Cluster
+from yrnode.programs.base.preflight.finding import Finding
+
+NAME = "router's responses"
+
+
+def check_proxy(cluster: Cluster) -> Iterator[Finding]:
+    hazards = proxy_hazards.find_proxy_hazards(cluster)
+    if hazards.lacks_relay:
+        yield Finding.warning(NAME, proxy_hazards.BARE_PROXY, advice=proxy_hazards.BARE_PROXY_ADVICE)
+    if hazards.is_layerwise and hazards.recomputing_groups:
+        message = proxy_hazards.LAYERWISE_PROXY.format(groups=", ".join(hazards.recomputing_groups))
+        yield Finding.warning(NAME, message, advice=proxy_hazards.LAYERWISE_PROXY_ADVICE)
