@@ -176,6 +176,12 @@ def test_a_flag_of_an_example_is_switched_off(init):
         assert [flag for flag in parse_flags(group.args) if "async" in flag] == ["no-async-scheduling"]
 
 
+def test_json_on_several_lines_keeps_its_keys_and_types(init):
+    value = {"a: b": [1, 1e-06, None], "on": {"c": "1"}}
+    for group in init(f"{EIGHT} -- --hf-overrides '{json.dumps(value, indent=2)}'").groups.values():
+        assert parse_flags(group.args)["hf-overrides"] == value
+
+
 BAD_INPUT = {
     "and got 0": PAIR,
     "and got 1": f"{PAIR} -- {P}",

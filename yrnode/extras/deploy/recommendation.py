@@ -211,5 +211,5 @@ def _drop_empty(values: Mapping[str, Any]) -> dict[str, Any]:
 def format_value(value: object) -> str:
     """As YAML on one line."""
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key}: {format_value(item)}" for key, item in value.items()) + "}"
+        return "{" + ", ".join(f"{format_value(key)}: {format_value(item)}" for key, item in value.items()) + "}"
     return write_yaml({"key": [value]}, {}).strip().removeprefix("key: [").removesuffix("]")
