@@ -1,28 +1,30 @@
-"""A cluster of 0.3.0 is upgraded and changed to `kind: relay`, while a client that never retries has open streams."""
+"""Clusters are upgraded and changed to `kind: relay`: replicas of 0.3.0, and prefill and decode of 0.4.0."""
 
 import contextlib
+import re
 import sys
 from functools import partial
 
 import pytest
 
-from tests.support.releases import VERSION_0_3_0
+from tests.support.cluster_file import free_everywhere
+from tests.support.releases import VERSION_0_3_0, VERSION_0_4_0
 from tests.support.revisions import apply_changes, change_file, run_command
-from tests.support.routed_node import VLLM_ROUTER
+from tests.support.routed_node import PROXY, VLLM_ROUTER, D, P, running, split
 from tests.support.several_routers import SeveralRouters, get_other
-from tests.upgrade.upgraded_node import UpgradedMachine
+from tests.support.steady_client import SteadyClient
+from tests.upgrade.upgraded_node import UpgradedMachine, start_old_cluster
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(not VLLM_ROUTER, reason="YRNODE_VLLM_ROUTER is not set"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+TO_RELAY = {"router.kind": "relay", "router.script": None}
 FIRST_DAY = {"router.relay": True, "bin.vllm": [sys.executable, "-m", "yrnode.fake_vllm"]}
 
 
 @pytest.fixture(scope="module")
 def nodes():
-    """The tests share them, in their order."""
+    """The tests share them, in their order. Their client never retries, and has open streams."""
+    if not VLLM_ROUTER:
+        pytest.skip("YRNODE_VLLM_ROUTER is not set")
     with contextlib.closing(SeveralRouters(VLLM_ROUTER, FIRST_DAY, partial(UpgradedMachine, VERSION_0_3_0))) as found:
         yield found
 
@@ -67,3 +69,79 @@ def test_a_restart_of_the_router_and_a_drain_lose_no_request(nodes):
         # This node has no router.
         assert "all requests finished" in run_command(nodes["n2"], "drain")
     client.assert_nothing_lost()
+
+
+def create_stages(**router):
+    """Decode dies of an ordinary prompt."""
+    port = free_everywhere(1, 2)
+    return split({"fake-decode-only": True}, **router).changed(
+        {
+            "groups.p.role": "producer",
+            "groups.p.kv_connector.mooncake.kv_port": port,
+            "groups.d.role": "consumer",
+            "groups.d.kv_connector.mooncake.kv_port": port + 1,
+        }
+    )
+
+
+def assert_serves(node, kind):
+    node.wait("the service", lambda: node.status()["service"]["state"] == "serving")
+    assert node.status()["router"]["kind"] == kind
+    with SteadyClient(node.router) as client:
+        node.wait("requests", lambda: client.sent > 5)
+    client.assert_nothing_lost()
+
+
+def get_detail(node, rank, check):
+    return node.component(rank)["checks"][check]["detail"]
+
+
+@pytest.mark.parametrize("front", [{}, {"relay": True}], ids=["bare proxy", "relay in front"])
+def test_prefill_and_decode_change_from_the_proxy_and_back(front):
+    with start_old_cluster(create_stages(**front), release=VERSION_0_4_0) as cluster:
+        node = cluster["n0"]
+        node.upgrade()
+        assert_serves(node, "ascend-proxy")
+        assert not any(target["pending"] for target in node.status()["config"]["targets"])
+
+        preview = apply_changes(node, TO_RELAY, "--dry-run")
+        assert all(re.search(rf"\b{name} \([^)]*service", preview) for name in ("p", "d", "router"))
+        run_command(node, "apply")
+        assert "first run: yrnode rollout p" in run_command(node, "rollout", "router", code=1)
+        assert run_command(node, "rollout", "--dry-run").count("OUTAGE") == 2
+        before = len(node.events())
+        run_command(node, "rollout")
+        assert_serves(node, "relay")
+        started = [target for _, target in node.marks("starting", since=before)]
+        assert started in ([P, D, "router"], [D, P, "router"])
+        for rank in (P, D):
+            assert get_detail(node, rank, "handoff").startswith("a prompt was handed")
+            node.wait("the release", lambda rank=rank: "has the plug-in" in get_detail(node, rank, "release"))
+        node.wait("the resumption", lambda: get_detail(node, D, "resume") == "a cut test stream has continued")
+        assert node.cli("verify").returncode == 0
+
+        pids = node.pids()
+        apply_changes(node, {"router.kind": "ascend-proxy", "router.script": PROXY})
+        run_command(node, "rollout", "router")
+        assert_serves(node, "ascend-proxy")
+        assert all(node.pids()[rank] == pids[rank] for rank in (P, D))
+
+
+def test_the_proxy_stays_if_the_handoff_fails():
+    """These groups have no connector, which the proxy does not notice."""
+    with running(split()) as node:
+        assert_serves(node, "ascend-proxy")
+        assert "fails the relay's handoff" in apply_changes(node, TO_RELAY, "--rollout", code=1)
+        assert_serves(node, "ascend-proxy")
+
+
+def test_the_advice_for_a_failed_handoff_works_without_a_restart():
+    with running(split(kind="relay")) as node:
+        pids = node.pids()
+        node.wait("the advice", lambda: "ascend-proxy" in node.cli("status").stdout)
+        print(node.cli("status").stdout)
+        assert node.status()["service"]["state"] != "serving"
+        apply_changes(node, {"router.kind": "ascend-proxy", "router.script": PROXY, "router.relay": True})
+        run_command(node, "rollout", "router")
+        assert_serves(node, "ascend-proxy")
+        assert all(node.pids()[rank] == pids[rank] for rank in (P, D))

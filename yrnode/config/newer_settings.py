@@ -104,6 +104,8 @@ def _list_fifth_version(cluster: Cluster, _text: str) -> Iterator[str]:
         yield f"deploy.programs.{DSCLI}"
     if cluster.router is not None and cluster.router.hands_off:
         yield "router.kind: relay with prefill and decode"
+    if "handoff" in cluster.warn_only:
+        yield "warn_only: handoff"
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {

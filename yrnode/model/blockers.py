@@ -31,6 +31,7 @@ REDUCIBLE = {
     "Or `bin.vllm` overrides a seed that yrnode has chosen",
     "vLLM for GROUP": "the installed vLLM rejects the group's flags, configuration or connectors",
     "vllm-ascend": "the installed source has no yuanrong backend, or one that rejects its caller's arguments",
+    "handoff": "with `kind: relay` for prefill and decode, the installed vLLM lacks a name that the relay uses",
     "yr.datasystem": "the ranks' Python fails to import the SDK",
     "vllm-ascend with datasystem": "the installed SDK lacks a method or keyword that the installed backend uses",
     "datasystem client": "the installed SDK rejects a call of the worker's health checks",

@@ -96,6 +96,7 @@ class Reason(OpenEnum):
     NOTIFY_FAILED = "notify-failed"  # a notification was not accepted, or cannot be sent
     RESTART_WITHHELD = "restart-withheld"  # a restart is due, and `restarts.only_exits` leaves it to an operator
     NO_BREAKER = "no-breaker"  # a rank uses the external cache without the circuit breaker that it should have
+    HANDOFF_FAILED = "handoff-failed"  # the relay cannot hand a prompt from prefill to decode
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

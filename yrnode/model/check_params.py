@@ -113,6 +113,11 @@ class ProgressParams(EnginesParams, TimingParams):
 
 class ResumeParams(PromptParams):
     working_dir: str
+    hands_off: NotRequired[bool]  # the relay calls both prefill and decode
+
+
+class HandoffParams(ResumeParams):
+    command: str  # a hash, because another command may survive the proof
 
 
 class RelayParams(TypedDict):

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 CheckName = Literal[
-    "answers", "cache", "canary", "completion", "engine", "generate", "health", "kv", "liveness", "peers",
+    "answers", "cache", "canary", "completion", "engine", "generate", "handoff", "health", "kv", "liveness", "peers",
     "process", "processes", "progress", "quorum", "ring", "sleep",
 ]  # fmt: skip
 """The checks that a decision reads by name, so that mypy finds a misspelled one. No other check is listed here."""
@@ -65,6 +65,8 @@ class Measurements(TypedDict, total=False):
     cache_usage: float
     broken: float  # `answers`: how many kinds of probe get wrong answers
     collapsed: float  # flag of `answers`: so many that the model is of no use
+    awaits_peer: float  # flag of `handoff`: it has not been tested yet
+    hook_fails: float  # flag of `handoff`: it fails, although the ranks work as a proxy calls them
     route: float  # `completion`: the generation of the route that was tested (`model/remedy.py`)
     queued: float  # flag of `completion`, `canary`, `progress`: a test without an answer may only wait behind clients
     confirmed: float  # flag of `completion`: enough requests in a row have failed on this route

@@ -127,8 +127,9 @@ class Phase(OpenEnum):
 @dataclass(frozen=True)
 class PhaseReport:
     """The phase that a node has published. `detail`: what it waits for. `ended`: how the last generation ended
-    there, while the record needs reports. `awaits_probes`, `fails_probes`: of the check `answers`, until the revision
-    is the good one; a withheld restart also counts as failing. `is_stuck`: see `policy/ranks/stuck_starts.py`.
+    there, while the record needs reports. `awaits_probes`, `fails_probes`: of the checks `answers` and `handoff`,
+    until the revision is the good one; a withheld restart also counts as failing.
+    `is_stuck`: see `policy/ranks/stuck_starts.py`.
     `is_working`: a starting member computes. `history`: until the node is ready, to explain a failed start."""
 
     generation: Count

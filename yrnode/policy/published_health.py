@@ -21,6 +21,7 @@ from yrnode.policy.components.start_blockers import find_revision_blocker
 from yrnode.policy.ranks import cache_users, stuck_starts, wrong_answers
 from yrnode.policy.ranks.engine_recovery import find_engine_fault
 from yrnode.policy.ranks.excuses import is_explained_by_recovery
+from yrnode.policy.ranks.failed_handoffs import find_failed_handoff
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.revisions.withdrawal import is_serving
 from yrnode.policy.routing import ladder
@@ -43,6 +44,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
     problems: list[Problem] = []
     for component in snapshot.components.values():
         problem = _find_component_problem(component, snapshot) or _find_wrong_answers(component, snapshot)
+        problem = problem or _find_failed_handoff(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
     problems += find_stuck_starts(snapshot).values()
     problems += _find_waiting_engines(snapshot)
@@ -161,6 +163,15 @@ def _find_wrong_answers(rank: ComponentView, snapshot: Snapshot) -> Problem | No
         return None
     problem = create_problem(cause, rank.name, rank.checks[wrong_answers.ANSWERS_CHECK].failing_since, snapshot)
     return replace(problem, interrupts=rank.restart_unit) if wrong_answers.has_collapsed(rank) else problem
+
+
+def _find_failed_handoff(rank: ComponentView, snapshot: Snapshot) -> Problem | None:
+    cause = find_failed_handoff(rank) if rank.state is ComponentState.READY else None
+    if cause is None:
+        return None
+    problem = create_problem(cause, rank.name, rank.since, snapshot)
+    # Behind a proxy, the rank serves without the handoff.
+    return replace(problem, interrupts=rank.restart_unit) if snapshot.router_layout.hands_off else problem
 
 
 def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem]:

@@ -211,6 +211,12 @@ ADVICE = {
         "A request crashes the engine",
         "yrnode incidents",
     ),
+    Reason.HANDOFF_FAILED: _act(
+        "prefill 到 decode 的交接失败",
+        "write router.kind: ascend-proxy with its script and relay: true, or use the previous vLLM; nothing restarts",
+        "需要处理：请改用 router.kind: ascend-proxy（配置 script 和 relay: true），或回退 vLLM；不会因此重启。",
+        "The handoff fails",
+    ),
     Reason.ROUTER_BUSY: _act(
         "路由无法重新加入 rank",
         "restart the router on {node}, which cuts its requests; with router.relay, yrnode does that and holds them",

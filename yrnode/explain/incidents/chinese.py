@@ -30,6 +30,7 @@ WORDS_ZH = {
     "A rank cannot start": "rank 无法启动",
     "How do I report an internal error?": "如何报告内部错误？",
     "A rank gives wrong answers": "rank 回答错误",
+    "The handoff fails": "交接失败",
     "A rank has no circuit breaker": "rank 缺少熔断器",
     "The disk is full": "磁盘已满",
     "A mount does not answer": "挂载点无响应",

@@ -10,7 +10,9 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_backends
 from yrnode.model.routing import Backend, Desired
 from yrnode.node.state import NodeState
+from yrnode.policy.ranks.rank_faults import has_sleeping_rank
 from yrnode.policy.routing.backends import evaluate_backends
+from yrnode.policy.routing.stage_pairs import may_pair, pair_stages
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, list_prefill_backends
 from yrnode.programs.vllm.spec.rank_spec import create_model_server
@@ -18,7 +20,19 @@ from yrnode.programs.vllm.spec.rank_spec import create_model_server
 
 def list_ready_prefill_servers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:
     """Those that a router would use. `cluster`: each group as in the revision that it runs."""
-    return _select_ready(node_state, cluster, list_prefill_backends(cluster, group))
+    backends = list_prefill_backends(cluster, group)
+    paired = pair_stages(node_state.create_snapshot(time.monotonic())).get(group)
+    return _select_ready(node_state, cluster, [b for b in backends if paired is None or b.group in paired])
+
+
+def list_handoff_peers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:
+    """The ready servers of the other role that the relay would use, also while another router still runs."""
+    snapshot = node_state.create_snapshot(time.monotonic())
+    peers = (peer for peer in snapshot.group_layouts[group].peers if peer in cluster.groups)
+    usable = (peer for peer in peers if may_pair(group, peer, snapshot) and not has_sleeping_rank(peer, snapshot))
+    backends = [backend for peer in usable for backend in list_group_backends(cluster, peer)]
+    desired = evaluate_backends(backends, snapshot)
+    return [create_model_server(cluster, b) for b in backends if desired[b.url].state is Desired.PRESENT]
 
 
 def list_ready_servers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:

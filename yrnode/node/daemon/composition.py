@@ -35,7 +35,11 @@ from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.coordination.etcd_versions import watch_versions
 from yrnode.node.coordination.group_coordinator import GroupCoordinator, choose_rpc_port
 from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
-from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers, list_ready_servers
+from yrnode.node.coordination.prefill_servers import (
+    list_handoff_peers,
+    list_ready_prefill_servers,
+    list_ready_servers,
+)
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
@@ -355,6 +359,7 @@ def _create_rank_context(node: _Node, metrics: Metrics) -> RankContext:
         list_prefill_servers=lambda group: ranks.attach_owners(
             list_ready_prefill_servers(state, get_cluster(), group)
         ),
+        list_handoff_peers=lambda group: ranks.attach_owners(list_handoff_peers(state, get_cluster(), group)),
         list_servers=lambda group: ranks.attach_owners(list_ready_servers(state, get_cluster(), group)),
         is_group_ready=lambda group: state.groups[group].ready_since is not None,
         is_on_trial=lambda group: state.groups[group].record.rollout.may_return,

@@ -25,7 +25,7 @@ PERIOD_S = 0.5
 
 
 class EndedPeers:
-    """A list is written again in each period, because a rank ignores one that a dead daemon has left."""
+    """A list is written again in each period, because a rank ignores one that is older than the request."""
 
     def __init__(self, state: NodeState, get_cluster: Callable[[], Cluster]) -> None:
         self._state = state

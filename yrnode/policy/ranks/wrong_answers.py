@@ -13,6 +13,7 @@ from yrnode.model.check_result import CheckName
 from yrnode.model.lifecycle import FAILURE_RESET_S, PAST_STARTUP
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec
+from yrnode.policy.ranks.failed_handoffs import awaits_handoff, find_failed_handoff
 
 ANSWERS_CHECK: CheckName = "answers"
 
@@ -51,14 +52,18 @@ def was_restart_useless(rank: ComponentView, snapshot: Snapshot) -> bool:
 
 
 def find_failed_trial(group: GroupView, snapshot: Snapshot) -> Cause | None:
-    """Return why the group's new revision has failed, if a rank of this node gives wrong answers with it."""
-    cause = next(filter(None, map(find_wrong_answers, _list_ranks_on_trial(group, snapshot))), None)
+    """Return why the group's new revision has failed, if a rank of this node gives wrong answers or no handoff."""
+    causes = (find_wrong_answers(rank) or find_failed_handoff(rank) for rank in _list_ranks_on_trial(group, snapshot))
+    cause = next(filter(None, causes), None)
     return cause and replace(cause, reason=Reason.CHECK_FAILED)
 
 
 def awaits_probes(group: GroupView, snapshot: Snapshot) -> bool:
     """Whether a rank of this node has yet to pass its first round of probes with the group's new revision."""
-    return any(_get_check(r) and not r.checks[ANSWERS_CHECK].passed for r in _list_ranks_on_trial(group, snapshot))
+    return any(
+        (_get_check(rank) and not rank.checks[ANSWERS_CHECK].passed) or awaits_handoff(rank, snapshot)
+        for rank in _list_ranks_on_trial(group, snapshot)
+    )
 
 
 def _list_ranks_on_trial(group: GroupView, snapshot: Snapshot) -> list[ComponentView]:

@@ -238,11 +238,27 @@ def evaluate_checks(
 
 def evaluate_earlier_steps(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
     """Return the other steps of the rollout that have failed or are missing, and those that have not ended yet."""
+    if problems := _list_early_handoff_changes(plan, snapshot):
+        return problems, []
     if snapshot.revisions.has_tier(plan.target, Tier.ROUTER):
         problems, awaited = _evaluate_backends(snapshot)
         if problems or awaited or not plan.member:
             return problems, awaited
     return _evaluate_other_nodes(plan, snapshot) if plan.member else _evaluate_services(plan, snapshot)
+
+
+def _list_early_handoff_changes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
+    """Prefill and decode get the relay's hook before the relay connects them, and keep it for as long as it does."""
+    layouts = snapshot.group_layouts
+    new = snapshot.revisions.rendered[snapshot.revisions.current].router
+    if plan.target == ROUTER and new.hands_off:
+        serving = (name for name in new.groups if name in layouts and may_serve(name, snapshot))
+        lacking = (name for name in serving if not layouts[name].hands_off)
+        return [f"{name} runs without the relay's handoff; first run: yrnode rollout {name}" for name in lacking]
+    losing = [name for name in plan.interrupted if layouts[name].hands_off and name in (plan.target, *plan.joined)]
+    if losing and any(status.passes_stages_on for status in list_target_statuses(snapshot)):
+        return [f"the relay still needs the handoff of {losing[0]}; first run: yrnode rollout {ROUTER}"]
+    return []
 
 
 def _evaluate_services(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from yrnode.model.cause import Reason
 from yrnode.model.group import GroupRecord, Phase
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
@@ -34,6 +33,6 @@ def _has_ended_on(node: str, group: str, record: GroupRecord, snapshot: Snapshot
     if report.generation != record.generation:
         return False
     if report.phase is Phase.FAILED:
-        # A group also fails because of leftovers that cannot be removed. The detail names them until then.
-        return not report.detail and record.cause.reason is not Reason.LEFTOVERS
+        # With a detail, the cleanup has not been completed.
+        return not report.detail
     return report.phase in _AFTER_THE_END

@@ -34,6 +34,10 @@ class ExchangeLayer:
         if method == "GET" and claims.PATH in scope["path"]:
             state = claims.read_claim(scope["path"].rpartition("/")[2])
             await asgi.send_response(send, 200, {"content-type": "text/plain"}, state.value.encode())
+        elif method == "GET" and scope["path"].endswith(handoffs.SCHEDULER_PATH):
+            self._hook_engine(scope)
+            has_plugin = self._engine is not None and await self._engine.describe([]) is not None
+            await asgi.send_response(send, 200 if has_plugin else 501, {}, b"")
         elif method == handoffs.METHOD and asgi.read_header(scope, handoffs.STAGE_HEADER):
             await self._serve_stage(scope, receive, send)
         else:

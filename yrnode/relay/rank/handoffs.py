@@ -24,6 +24,8 @@ PEER_HEADER = "x-yrnode-peer"
 REQUEST_HEADERS = (STAGE_HEADER, ID_HEADER, PEER_HEADER)
 INTERRUPTION_HEADER = "x-yrnode-interruption"
 CONTENT_TYPE = "application/x-yrnode-handoffs"
+SCHEDULER_PATH = "/yrnode/scheduler"
+"""For the daemon. It has status 200 if the API server can query the schedulers of its engines."""
 
 
 class HandoffStage(Enum):

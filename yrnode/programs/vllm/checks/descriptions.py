@@ -8,13 +8,14 @@ from functools import partial
 from yrnode.config.cluster import CheckSettings
 from yrnode.model.check_params import PromptParams
 from yrnode.model.spec import CheckSpec
-from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION
+from yrnode.model.versions import FIFTH_VERSION, SECOND_VERSION, THIRD_VERSION
 from yrnode.programs.base.checks.check_context import Check, CheckContext
 from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR
 from yrnode.programs.vllm.checks.answers import AnswersCheck
+from yrnode.programs.vllm.checks.block_release import BlockReleaseCheck
 from yrnode.programs.vllm.checks.cache_retrieval import (
     FIRST_PROMPT_TIMEOUT_S,
     LONGER_TIMEOUT_FACTOR,
@@ -26,6 +27,7 @@ from yrnode.programs.vllm.checks.chat_template import ChatTemplateCheck
 from yrnode.programs.vllm.checks.engine import EngineCheck
 from yrnode.programs.vllm.checks.engine_processes import EngineProcessesCheck
 from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
+from yrnode.programs.vllm.checks.handoff import HandoffCheck
 from yrnode.programs.vllm.checks.health_generate import HealthGenerateCheck
 from yrnode.programs.vllm.checks.per_engine import create_for_each_engine
 from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
@@ -124,6 +126,18 @@ CHECKS = (
         create=partial(create_for_each_engine, SpeedCheck),
         passes_if="a test request is not several times slower than usual",
         configure=_configure_without_urgency,
+    ),
+    _describe_prompts(
+        name="handoff",
+        added_in=FIFTH_VERSION,
+        create=HandoffCheck,
+        passes_if="for prefill and decode with `kind: relay`: a prompt [passes both stages](#the-handoff)",
+    ),
+    CheckDescription(
+        name="release",
+        added_in=FIFTH_VERSION,
+        create=BlockReleaseCheck,
+        passes_if="for the same ranks: the engine has yrnode's plug-in, and prefill reaches the decode ranks' ports",
     ),
     _describe_prompts(
         name="resume",

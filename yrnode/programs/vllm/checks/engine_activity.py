@@ -69,6 +69,8 @@ class EngineActivity:
     is_silent: bool = False
     reading: EngineReading | None = None
     lacks_metrics: bool = False
+    lacks_handoff: bool = False
+    """The check `handoff` runs, and has not passed yet."""
     tests: OwnRequests = field(default_factory=OwnRequests)
     group: dict[str, EngineActivity] = field(default_factory=dict, repr=False, compare=False)
     client_requests: int = 0

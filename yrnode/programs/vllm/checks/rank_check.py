@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -14,6 +15,7 @@ from yrnode.explain.status.traffic_history import TrafficHistory
 from yrnode.model.check_params import EnginesParams, PromptParams
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
+from yrnode.programs.base.checks.http import send_request
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
@@ -50,6 +52,8 @@ class RankContext:
     """Of its servers on all nodes."""
     list_prefill_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
     """Those through which a rank of this decode group can be tested now."""
+    list_handoff_peers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
+    """The ready ones of the other role with which the relay would connect it."""
     list_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
     """Those that a router would use."""
     is_group_ready: Callable[[str], bool] = lambda _: True
@@ -132,6 +136,17 @@ class PromptCheck(RankCheck):
             reading = EngineReading()
         are_stuck = activity.are_requests_stuck(self.get_time())
         activity.tests.admit_long_prompt(text, reading, clients=activity.client_requests, are_stuck=are_stuck)
+
+    def may_send_proof(self, subject: CheckSubject) -> bool:
+        is_incomplete = subject.is_ready and self.shared.describe_other_unready_nodes(self.params["group"])
+        return self.get_activity(subject).may_be_probed and not is_incomplete
+
+    async def is_alive(self) -> bool:
+        with contextlib.suppress(*READ_ERRORS):
+            request = send_request(self.context.http, "GET", f"{self.server.url}/health")
+            status, _ = await run_with_timeout(request, READ_TIMEOUT_S)
+            return status == 200
+        return False
 
     def is_due(self, period_s: float) -> bool:
         return self.get_time() - self._sent_at >= period_s

@@ -6,7 +6,6 @@ The test of completions decides for the whole rank. A failure of messages or res
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,12 +15,15 @@ import aiohttp
 from yrnode.model.check_params import ResumeParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, fail, not_tested, ok, unknown
 from yrnode.programs.base.checks.check_context import CheckSubject
-from yrnode.programs.base.checks.http import describe_request_error, send_request
+from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client import completion, handshake
+from yrnode.programs.vllm.client.server_kinds import COMPLETION
+from yrnode.programs.vllm.client.stage_calls import StagePair, send_through_stages
 from yrnode.programs.vllm.spec.rank_packages import write_rank_file
 from yrnode.programs.vllm.spec.resumption import PROVING_FILE, read_off_reason
 from yrnode.relay.rank import marks, switch
+from yrnode.relay.rank.handoffs import HandoffStage
 from yrnode.timing import run_with_timeout
 
 TOKENS = 16
@@ -53,10 +55,16 @@ class ResumeCheck(PromptCheck):
 
     def _may_send(self, subject: CheckSubject) -> bool:
         group = self.params["group"]
-        if self.server.is_decode and not self.shared.list_prefill_servers(group):
-            return False
-        is_incomplete = subject.is_ready and self.shared.describe_other_unready_nodes(group)
-        return self.get_activity(subject).may_be_probed and not is_incomplete
+        if self.params.get("hands_off"):
+            lacks_prefill = self.get_activity(subject).lacks_handoff or not self.shared.list_handoff_peers(group)
+        else:
+            lacks_prefill = self.server.is_decode and not self.shared.list_prefill_servers(group)
+        return not lacks_prefill and self.may_send_proof(subject)
+
+    @property
+    def _needs_handshake(self) -> bool:
+        """Whether it is a decode rank behind another router than the relay, which only completions can reach."""
+        return self.server.is_decode and not self.params.get("hands_off")
 
     async def _attempt_proof(self, subject: CheckSubject, directory: Path) -> CheckResult:
         self._attempts += 1
@@ -71,20 +79,15 @@ class ResumeCheck(PromptCheck):
             result = unknown(describe_request_error(e))
             # The server may be dying. Then its other checks fail, and this one does not run again.
             await asyncio.sleep(self.spec.period_s)
-            if self._attempts < ATTEMPTS or not await self._is_alive():
+            if self._attempts < ATTEMPTS or not await self.is_alive():
                 return replace(result, passes_gate=self._attempts == ATTEMPTS)
             await self.lane.run(write_rank_file, directory / switch.OFF_FILE, result.detail)
         await self.lane.run((directory / PROVING_FILE).unlink, True)
         return result
 
-    async def _is_alive(self) -> bool:
-        with contextlib.suppress(aiohttp.ClientError):
-            return (await send_request(self.context.http, "GET", f"{self.server.url}/health"))[0] == 200
-        return False
-
     async def _test_all_apis(self, subject: CheckSubject, directory: Path) -> CheckResult:
-        """The tests run together, because the start waits for them. Only completions can reach a decode rank."""
-        apis = () if self.server.is_decode else _AGENT_APIS
+        """The tests run together, because the start waits for them."""
+        apis = () if self._needs_handshake else _AGENT_APIS
         tests = {api: asyncio.create_task(self._fails_on_api(subject, api)) for api in apis}
         try:
             result = await self._cut_and_resume(subject)
@@ -99,19 +102,18 @@ class ResumeCheck(PromptCheck):
 
     async def _fails_on_api(self, subject: CheckSubject, api: str) -> bool:
         """Return whether the rank gives a stream on this API, and does not mark or continue it."""
-        server = self.attach_owner(self.get_activity(subject))
-        fields = {"model": server.model, "stream": True, "temperature": 0, **_build_prompt_fields(api)}
+        fields = {"stream": True, "temperature": 0, **_build_prompt_fields(api)}
 
         async def request_stream(steps: bytes) -> list[bytes] | None:
             request = {**fields, marks.ARGUMENTS: marks.create_ticket(steps)}
-            status, body = await completion.send_test_request(self.context.http, server, f"/v1{api}", request)
+            status, body = await self._send(subject, f"/v1{api}", request)
             return _find_marks(body) if status == 200 and isinstance(body, str) else None
 
         try:
             found = await request_stream(b"")
             if found and marks.END in found:
                 found = await request_stream(_take_first_half(found))
-        except aiohttp.ClientError as e:
+        except (aiohttp.ClientError, handshake.NotTested) as e:
             # After an exception, vLLM breaks off a stream of /v1/responses.
             return isinstance(e, aiohttp.ClientPayloadError)
         return found is not None and marks.END not in found
@@ -140,14 +142,25 @@ class ResumeCheck(PromptCheck):
     async def _request_stream(self, subject: CheckSubject, text: str, steps: bytes) -> tuple[int, Any]:
         http = self.context.http
         prompt = completion.Prompt(text, {marks.ARGUMENTS: marks.create_ticket(steps)})
-        if self.server.is_decode:
+        if self._needs_handshake:
             if not (servers := self.shared.list_prefill_servers(self.params["group"])):
                 raise handshake.NotTested("no prefill rank is ready")
             prefill = servers[0].with_default_key(self.server)
             prompt = await handshake.prefill_prompt(http, prefill, self.spec.timeout_s / 4, prompt)
-        prompt = completion.Prompt(text, {**prompt.fields, "stream": True, "ignore_eos": True})
+        fields = {"max_tokens": TOKENS, **prompt.fields, "stream": True, "ignore_eos": True}
+        return await self._send(subject, COMPLETION.path, {**COMPLETION.build_fields(text), **fields})
+
+    async def _send(self, subject: CheckSubject, path: str, fields: dict[str, Any]) -> tuple[int, Any]:
         server = self.attach_owner(self.get_activity(subject))
-        return await completion.request_completion(http, server, prompt, TOKENS)
+        request = {"model": server.model, **fields}
+        if not self.params.get("hands_off"):
+            return await completion.send_test_request(self.context.http, server, path, request)
+        if not (peers := self.shared.list_handoff_peers(self.params["group"])):
+            raise handshake.NotTested("no prefill rank is ready")
+        response = await send_through_stages(StagePair(peers[0].with_default_key(server), server), path, request)
+        if response.stage is HandoffStage.PREFILL or response.interruption:
+            raise handshake.NotTested(response.describe_error())
+        return response.status, response.body
 
 
 def _build_prompt_fields(api: str) -> dict[str, Any]:

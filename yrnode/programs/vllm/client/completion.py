@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -19,7 +20,7 @@ from yrnode.model.json_text import decode_body
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error, send_request
 from yrnode.programs.vllm.client.own_requests import OwnRequests
-from yrnode.programs.vllm.client.request_ledger import RequestLedger
+from yrnode.programs.vllm.client.request_ledger import LedgerEntry, RequestLedger
 from yrnode.programs.vllm.client.server_kinds import (
     CHAT,
     COMPLETION,
@@ -35,6 +36,8 @@ from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES
 TRANSFER = "kv_transfer_params"
 MIN_ONE_TOKEN = {"min_tokens": 1}
 """If prefill generates a stop token, it keeps no blocks, and a router gives the whole prompt to decode."""
+PROBE_QUERY = "?probe=yrnode"
+"""It marks a request in access logs, so that `yrnode logs` can leave it out."""
 _NO_ROUTE = (404, 405, 501)
 _OTHER_KIND = (*_NO_ROUTE, 400, 403, 422)
 """After these statuses, the request of another kind may fit."""
@@ -74,6 +77,11 @@ class ModelServer:
     def with_default_key(self, other: ModelServer) -> ModelServer:
         """A key from a script of `env_from` is known only on the rank's node, and is probably the same on all."""
         return replace(self, key=self.key or other.key)
+
+    def count_test(self, request: Mapping[str, Any]) -> AbstractContextManager[LedgerEntry]:
+        """Encloses a request that must not count as a client's."""
+        ledger = self.owner.ledger if self.owner else RequestLedger()
+        return ledger.count(request.get("max_tokens", request.get("max_output_tokens", 1)))
 
     @property
     def headers(self) -> dict[str, str]:
@@ -177,13 +185,11 @@ async def send_test_request(
     if server.is_decode and not request.get(TRANSFER, {}).get("do_remote_prefill"):
         raise ValueError(f"{server.url} is a decode rank, and must not get an ordinary prompt")
     content: dict[str, Any] = {"data": _build_form(request)} if "file" in request else {"json": request}
-    # The query marks the request in access logs, so that `yrnode logs` can leave it out.
-    url = f"{server.url}{path}?probe=yrnode"
-    ledger = server.owner.ledger if server.owner else RequestLedger()
-    with ledger.count(request.get("max_tokens", request.get("max_output_tokens", 1))) as entry:
+    url = server.url + path + PROBE_QUERY
+    with server.count_test(request) as entry:
         status, data = await send_request(http, "POST", url, limit, headers=server.headers, **content)
         body = decode_body(data)
-        entry.record_response(status, _read_usage(body, "completion_tokens"))
+        entry.record_response(status, read_usage(body, "completion_tokens"))
     return status, body
 
 
@@ -205,10 +211,10 @@ def create_long_prompt(words: int, seed: int | None = None) -> Prompt:
 
 def count_prompt_tokens(body: Any) -> int:
     """As the server has counted them, 0 if the answer does not have the number."""
-    return _read_usage(body, "prompt_tokens") or 0
+    return read_usage(body, "prompt_tokens") or 0
 
 
-def _read_usage(body: Any, key: str) -> int | None:
+def read_usage(body: Any, key: str) -> int | None:
     try:
         return int(body["usage"][key])
     except FORM_ERRORS:

@@ -46,6 +46,10 @@ class NotTested(Exception):
         self.result = unknown(NOT_TESTED + reason, passes_gate=True, **facts)
 
 
+class NoBlocks(NotTested):
+    """Prefill has computed the prompt, but offers no blocks that decode could fetch."""
+
+
 async def send_test_request(
     http: aiohttp.ClientSession, server: ModelServer, prefill_servers: Sequence[ModelServer], timeout_s: float
 ) -> CheckResult:
@@ -110,7 +114,7 @@ async def prefill_prompt(
         raise NotTested(f"{rank}: HTTP {status}: {completion.describe_error(body)}", is_unavailable=status == 503)
     place = body.get(TRANSFER) if isinstance(body, dict) else None
     if not isinstance(place, dict) or not _is_complete(place):
-        raise NotTested(f"{rank}: its answer has no complete {TRANSFER}")
+        raise NoBlocks(f"{rank}: its answer has no complete {TRANSFER}")
     return Prompt(prompt.text, {**prompt.fields, TRANSFER: place})
 
 

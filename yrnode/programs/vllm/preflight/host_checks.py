@@ -57,7 +57,9 @@ def list_checks(stage: Stage) -> Checks:
 
             return {"vllm-ascend": yuanrong_backend.check_backend_before_start}
         case Stage.REVISION:
-            return {"NPUs": npus.check_npus}
+            from yrnode.programs.vllm.preflight import handoff_hook
+
+            return {"NPUs": npus.check_npus, handoff_hook.NAME: handoff_hook.check_handoff_hook}
         case Stage.FULL:
             return {
                 "NPU links": npus.check_npu_links,

@@ -43,6 +43,19 @@ def list_ignored_variables(names: list[str]) -> list[str]:
     return sorted(ignored)
 
 
+def list_missing_names(names: dict[str, list[str]]) -> list[str] | None:
+    """`names`: by a pattern for files of vLLM. Those of files that have moved are left out. None without vLLM."""
+    package = find_package("vllm")
+    if package is None:
+        return None
+    missing: list[str] = []
+    for pattern, wanted in names.items():
+        sources = (file.read_text("utf-8", "replace") for file in package.glob(pattern))
+        words = {word for source in sources for word in re.findall(r"\w+", source)}
+        missing += (name for name in wanted if words and name not in words)
+    return missing
+
+
 def describe_backend() -> dict[str, Any]:
     """The fields of `InstalledBackend`."""
     package = find_package("vllm_ascend")

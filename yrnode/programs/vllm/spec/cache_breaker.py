@@ -16,7 +16,12 @@ from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm import cache_plugin
 from yrnode.programs.vllm.cache_plugin.settings import SETTINGS_FILE, Settings
 from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SlotCounts, parse_slots
-from yrnode.programs.vllm.spec.rank_packages import build_package_files, read_rank_file, write_package_files
+from yrnode.programs.vllm.spec.rank_packages import (
+    allows_plugin,
+    build_package_files,
+    read_rank_file,
+    write_package_files,
+)
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
 PLUGIN = "yrnode_cache"
@@ -38,8 +43,7 @@ def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path
 
 
 def allows_cache_plugin(env: Mapping[str, str]) -> bool:
-    """If `VLLM_PLUGINS` is set, vLLM loads only the plug-ins that it names."""
-    return PLUGIN in env.get("VLLM_PLUGINS", PLUGIN).split(",")
+    return allows_plugin(PLUGIN, env)
 
 
 def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:

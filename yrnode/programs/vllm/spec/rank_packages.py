@@ -23,6 +23,11 @@ def build_package_files(source: ModuleType, name: str, plugin_module: str | None
     return files
 
 
+def allows_plugin(name: str, env: Mapping[str, str]) -> bool:
+    """If `VLLM_PLUGINS` is set, vLLM loads only the plug-ins that it names."""
+    return name in env.get("VLLM_PLUGINS", name).split(",")
+
+
 def write_package_files(directory: Path, files: Mapping[str, str], *, replaces_all: bool = False) -> None:
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)

@@ -29,7 +29,6 @@ from yrnode.model.check_params import (
     ProcessesParams,
     ProgressParams,
     PromptParams,
-    ResumeParams,
     SleepParams,
 )
 from yrnode.model.check_result import NOT_TESTED
@@ -57,6 +56,7 @@ from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors,
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks
+from yrnode.programs.vllm.spec.relay_checks import build_relay_checks
 from yrnode.programs.vllm.spec.resumption import add_resumption
 
 SHUTDOWN_TIMEOUT_S = 10
@@ -331,22 +331,7 @@ def _build_checks(
     if is_head:
         yield from build_answer_checks(host.cluster, spec, canary)
     if is_head and spec.resumption:
-        resume: ResumeParams = {
-            **prompts,
-            "is_prefill": decode_ranks.is_prefill_group(group),
-            "working_dir": str(spec.working_dir),
-        }
-        yield CheckSpec(
-            "resume",
-            period_s=5.0,
-            timeout_s=120.0,
-            failure_threshold=1,
-            gate=True,
-            triggers_restart=False,
-            depends_on=("canary",),
-            off_reason=canary.off_reason,
-            params=resume,
-        )
+        yield from build_relay_checks(host.cluster, spec, canary)
 
 
 def _get_router_test_period_s(cluster: Cluster) -> float:

@@ -28,6 +28,10 @@ from yrnode.relay.rank import marks, switch
 PACKAGE = "yrnode_resumption"
 PROVING_FILE = "resumption.proving"
 """Exists from the beginning of a proof until the server has survived it."""
+HANDOFF_PROVING_FILE = "handoff.proving"
+"""The same for the proof of the handoff. It has the hash of the rank's command."""
+HANDOFF_DIED_FILE = "handoff.died"
+"""That file, for the one start after a server has not survived."""
 DIED = "a server has died in it"
 _FOLDER = "python"
 _ENDED_BY_ITSELF = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT)
@@ -50,21 +54,33 @@ def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, .
         return ()
     directory = spec.working_dir
     # The handoff needs the package even then. The off file still keeps it from resuming streams.
-    is_off = _stays_off(directory, fault) and not spec.hands_off
+    is_left_out = _stays_off(directory, fault) and not spec.hands_off
+    _record_death_in_handoff(directory, fault)
     for api in marks.APIS:
         (directory / switch.name_off_file(api)).unlink(missing_ok=True)
-    files = build_package_files(rank, PACKAGE, None if is_off else "plugin")
+    files = build_package_files(rank, PACKAGE, None if is_left_out else "plugin")
     write_rank_file(directory / switch.SETTINGS_FILE, json.dumps(spec.resumption))
     with use_rights_of(spec.account):
-        write_package_files(directory / _FOLDER, files, replaces_all=is_off)
-    return () if is_off else ("--middleware", f"{PACKAGE}.middleware.Resumption")
+        write_package_files(directory / _FOLDER, files, replaces_all=is_left_out)
+    return () if is_left_out else ("--middleware", f"{PACKAGE}.middleware.Resumption")
+
+
+def _has_died(fault: Cause | None) -> bool:
+    return fault is not None and fault.reason in _ENDED_BY_ITSELF and fault.signal != SIGKILL
+
+
+def _record_death_in_handoff(directory: Path, fault: Cause | None) -> None:
+    proving = directory / HANDOFF_PROVING_FILE
+    (directory / HANDOFF_DIED_FILE).unlink(missing_ok=True)
+    if _has_died(fault) and find_status(proving):
+        proving.replace(directory / HANDOFF_DIED_FILE)
+    proving.unlink(missing_ok=True)
 
 
 def _stays_off(directory: Path, fault: Cause | None) -> bool:
     """After a death it stays off for the starts of a day. Every other failure is tested again."""
     off = directory / switch.OFF_FILE
-    has_died = fault and fault.reason in _ENDED_BY_ITSELF and fault.signal != SIGKILL
-    if fault and (PACKAGE in fault.detail or (has_died and find_status(directory / PROVING_FILE))):
+    if fault and (PACKAGE in fault.detail or (_has_died(fault) and find_status(directory / PROVING_FILE))):
         write_rank_file(off, DIED)
     (directory / PROVING_FILE).unlink(missing_ok=True)
     status = find_status(off)
