@@ -358,7 +358,7 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
     ]
     specs += [by_name(create_host(THREE))[name] for name in ("etcd", "worker")]
     # Only a rank with sleep mode or a relay, and a router with several models or of kind relay have those checks.
-    special = ("sleep", "models", "resume", "relay")
+    special = ("sleep", "models", "resume", "handoff", "release", "relay")
     assert {s.kind: tuple(c.name for c in s.checks) for s in specs} == {
         kind: tuple(check.name for check in program.checks if check.name not in special)
         for kind, program in PROGRAMS.items()

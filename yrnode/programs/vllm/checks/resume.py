@@ -19,7 +19,7 @@ from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client import completion, handshake
 from yrnode.programs.vllm.client.server_kinds import COMPLETION
-from yrnode.programs.vllm.client.stage_calls import StagePair, send_through_stages
+from yrnode.programs.vllm.client.stage_calls import PrefillError, StagePair, send_through_stages
 from yrnode.programs.vllm.spec.rank_packages import write_rank_file
 from yrnode.programs.vllm.spec.resumption import PROVING_FILE, read_off_reason
 from yrnode.relay.rank import marks, switch
@@ -71,7 +71,7 @@ class ResumeCheck(PromptCheck):
         try:
             result = await run_with_timeout(self._test_all_apis(subject, directory), self.spec.timeout_s / 2)
             self._attempts = ATTEMPTS
-        except (handshake.NotTested, asyncio.TimeoutError) as e:
+        except (handshake.NotTested, PrefillError, asyncio.TimeoutError) as e:
             result = unknown(
                 f"{NOT_TESTED}the test stream got no answer: {describe_request_error(e)}", passes_gate=True
             )

@@ -10,11 +10,16 @@ from typing import Any
 import aiohttp
 
 from yrnode.model.json_text import decode_body
+from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.relay.handoff import HandoffCall, StageRank
 from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER, HandoffStage
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, open_session, read_at_most
+
+
+class PrefillError(aiohttp.ClientError):
+    """The call to prefill has failed, which shows nothing about decode."""
 
 
 @dataclass(frozen=True)
@@ -44,16 +49,22 @@ async def send_through_stages(pair: StagePair, path: str, request: Mapping[str, 
     """Raises aiohttp.ClientError."""
     # The servers are this cluster's own processes, with certificates for other host names.
     async with open_session(aiohttp.TCPConnector(ssl=False, force_close=True)) as http:
-        call = HandoffCall(
-            http, _describe_rank(pair.prefill), _describe_rank(pair.decode), path + completion.PROBE_QUERY
-        )
-        with pair.prefill.count_test({}) as of_prefill, pair.decode.count_test(request) as of_decode:
-            async with call.open(
-                json.dumps(request).encode(), lambda: of_prefill.record_response(200, 1)
-            ) as response:
-                body = decode_body(await read_at_most(response, MAX_ANSWER_BYTES))
-            answered = of_decode if call.stage is HandoffStage.DECODE else of_prefill
-            answered.record_response(response.status, completion.read_usage(body, "completion_tokens"))
+        ranks = _describe_rank(pair.prefill), _describe_rank(pair.decode)
+        call = HandoffCall(http, *ranks, path + completion.PROBE_QUERY)
+        try:
+            return await _read_response(call, pair, request)
+        except aiohttp.ClientError as e:
+            if call.stage is HandoffStage.PREFILL:
+                raise PrefillError(describe_request_error(e)) from e
+            raise
+
+
+async def _read_response(call: HandoffCall, pair: StagePair, request: Mapping[str, Any]) -> StageResponse:
+    with pair.prefill.count_test({"max_tokens": 1}) as of_prefill, pair.decode.count_test(request) as of_decode:
+        async with call.open(json.dumps(request).encode(), lambda: of_prefill.record_response(200, 1)) as response:
+            body = decode_body(await read_at_most(response, MAX_ANSWER_BYTES))
+        answered = of_decode if call.stage is HandoffStage.DECODE else of_prefill
+        answered.record_response(response.status, completion.read_usage(body, "completion_tokens"))
     return StageResponse(call.stage, response.status, body, response.headers.get(INTERRUPTION_HEADER, ""))
 
 
