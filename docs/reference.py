@@ -85,11 +85,12 @@ etcd: {nodes: [n0, n1, n2]}
 groups:
   serve: {ranks: {n0: 1}, model: m, args: {enable-sleep-mode: true}, kv_connector: {ascend_store: {}}}
   other: {ranks: {n1: 1}, model: other}
+  decode: {ranks: {n2: 1}, model: m}
 services: {s: {nodes: [n0], argv: [s], check: "tcp://127.0.0.1:9000"}}
 """
 EXAMPLE_ROUTERS = (
     b"router: {node: n0, kind: command, argv: [r], relay: {router_port: 8001}, groups: [serve, other]}",
-    b"router: {node: n0, kind: relay, groups: [serve, other]}",
+    b"router: {node: n0, kind: relay, prefill: serve, decode: decode}",
 )
 """With one of them or the other, the first node of the example has every check."""
 _PART = re.compile(r"(<!-- ([a-z-]+): begin -->\n).*?(<!-- \2: end -->)", re.DOTALL)
@@ -238,7 +239,8 @@ def list_checks() -> dict[str, CheckSpec]:
         for component in specs.build_specs(specs.create_host(cluster, "n0", {})):
             for check in component.checks:
                 checks.setdefault(f"{component.kind}.{check.name}", check)
-    return checks
+    kinds = [name.partition(".")[0] for name in checks]
+    return dict(sorted(checks.items(), key=lambda item: kinds.index(item[0].partition(".")[0])))
 
 
 def describe_effect(check: CheckSpec) -> str:

@@ -214,7 +214,7 @@ ADVICE = {
     Reason.HANDOFF_FAILED: _act(
         "prefill 到 decode 的交接失败",
         "write router.kind: ascend-proxy with its script and relay: true, or use the previous vLLM; nothing restarts",
-        "需要处理：请改用 router.kind: ascend-proxy（配置 script 和 relay: true），或回退 vLLM；不会因此重启。",
+        "需要处理：请将 router.kind 改为 ascend-proxy（并配置 script 和 relay），或回退 vLLM；不会因此重启。",
         "The handoff fails",
     ),
     Reason.ROUTER_BUSY: _act(
