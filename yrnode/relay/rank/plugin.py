@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
+import os
 import sys
+import threading
 from typing import Any
 
 from yrnode.relay.rank import grammar, switch
 from yrnode.relay.rank.engine import SequencePhase
 
 DESCRIBE_METHOD = "yrnode_describe_sequences"
+_REGISTERED = threading.Event()
 
 
-def _find_engine_class() -> Any:
-    """An import here would change the order in which vLLM and its platform patch each other."""
-    return getattr(sys.modules.get("vllm.v1.engine.core"), "EngineCore", None)
+def register() -> None:
+    _add_method()
+    # The API server loads plug-ins before it imports the engine, and a forked engine does not load them again.
+    os.register_at_fork(after_in_child=_add_method)
+    _REGISTERED.set()
+    if not switch.is_off():
+        grammar.register()
 
 
 def reaches_engines(vllm_config: Any) -> bool:
     """`VLLM_PLUGINS` may exclude the plug-in, and Ray starts engines without it."""
-    is_registered = hasattr(_find_engine_class(), DESCRIBE_METHOD)
-    return is_registered and vllm_config.parallel_config.data_parallel_backend != "ray"
+    return _REGISTERED.is_set() and vllm_config.parallel_config.data_parallel_backend != "ray"
 
 
-def register() -> None:
-    if engine_class := _find_engine_class():
+def _add_method() -> None:
+    """An import here would change the order in which vLLM and its platform patch each other."""
+    if engine_class := getattr(sys.modules.get("vllm.v1.engine.core"), "EngineCore", None):
         setattr(engine_class, DESCRIBE_METHOD, describe_sequences)
-    if not switch.is_off():
-        grammar.register()
 
 
 def describe_sequences(core: Any, request_ids: list[str]) -> dict[str, tuple[str, int]]:
