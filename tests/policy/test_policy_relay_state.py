@@ -111,6 +111,10 @@ STAGES = {
     "prefill restarts": (restart(EXITED), True),
     "decode restarts": (set_group(SERVICE, "dec", 2, Phase.STARTING), True),
     "the restart may have ended without etcd": (replace(restart(EXITED), cluster_synced=False), False),
+    "the router's status lags behind a restart": (
+        replace(restart(EXITED), router=set_prefill_backend(DesiredBackend(Desired.PRESENT, ""), listed=True).router),
+        True,
+    ),
     "a dead rank is still in the router": (add_backend(SERVICE, listed=True), True),
     "a rank stays until its substitute is added": (add_backend(SERVICE, listed=True, substitutes=("other",)), False),
     "a ready rank is not added yet": (set_prefill_backend(DesiredBackend(Desired.PRESENT, ""), listed=False), True),

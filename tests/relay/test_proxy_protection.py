@@ -7,12 +7,14 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 
-from tests.node.revisions.two_revisions import TwoRevisions
+from tests.node.revisions.two_revisions import TwoRevisions, load
 from tests.relay.test_routes import ONE, create_balancer, describe_targets
 from tests.support.relay import relay_before
 from tests.support.streams import CHAT, TEXT
 from tests.support.waiting import until
 from yrnode.api.config_status import build_config_status
+from yrnode.cli.main import main
+from yrnode.config.proxy_hazards import BARE_PROXY
 from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION
 from yrnode.programs.router.preflight_proxy import check_proxy
 from yrnode.relay import state_updates
@@ -221,3 +223,9 @@ def test_a_warning_lasts_until_the_router_and_decode_are_rolled_out():
     assert set(list_notices(two)) == {"pending", "bare-proxy"}
     two.state.revisions = replace(two.state.revisions, router_revision=two.new)
     assert set(list_notices(two)) == {"pending", "unprotected-decode"}
+
+
+def test_a_check_of_the_file_alone_warns_and_succeeds(tmp_path, capsys):
+    (tmp_path / "cluster.yaml").write_text(load(1, PROXY).revision.text)
+    assert main(["check", "--config", str(tmp_path / "cluster.yaml")]) == 0
+    assert BARE_PROXY in capsys.readouterr().out

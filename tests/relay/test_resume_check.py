@@ -12,6 +12,7 @@ from tests.support.marked_streams import answer_request
 from tests.support.streams import MESSAGES, RESPONSES
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.checks.resume import ResumeCheck
+from yrnode.programs.vllm.spec.resumption import DIED
 from yrnode.relay.rank import marks, switch
 
 
@@ -57,3 +58,20 @@ async def test_an_error_has_the_words_of_the_rank(tmp_path, status):
         result = await check.probe(SimpleNamespace(component="rank/blue/0", instance="1", is_ready=False))
     assert result.shown_status == "unknown"
     assert result.detail.endswith(f"(HTTP {status}: no streams)")
+
+
+@pytest.mark.parametrize(
+    ("reason", "params", "warns"),
+    [
+        (DIED, {"is_decode": True}, True),
+        ("a failed test", {"is_decode": True}, False),
+        (DIED, {"is_decode": True, "hands_off": True}, False),
+        (DIED, {}, False),
+    ],
+)
+async def test_decode_without_the_middleware_warns_of_wrong_responses(tmp_path, reason, params, warns):
+    (tmp_path / switch.OFF_FILE).write_text(reason)
+    check = CheckWithoutNode(None, "", tmp_path)
+    check.params |= params
+    result = await check.probe(SimpleNamespace(is_ready=True))
+    assert ("wrong response" in result.detail) == warns

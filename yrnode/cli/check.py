@@ -30,6 +30,7 @@ from yrnode.programs.base.preflight import ports
 from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
 from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
 from yrnode.programs.etcd import host_checks
+from yrnode.programs.router.preflight_proxy import check_proxy
 from yrnode.programs.vllm.preflight import rank_devices
 from yrnode.programs.vllm.spec.block_format import compute_block_format, stores_in_workers
 
@@ -201,6 +202,7 @@ def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> 
     """`is_node`: yrnode is meant to run here. On other hosts it is usual to check only the file."""
     create = Finding.blocker if is_node else Finding.warning
     found = [host_checks.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
+    found += check_proxy(cluster)
     return apply_warn_only(
         [*found, create("this host", f"only the file was checked: {problem}").as_unchecked()], cluster
     )

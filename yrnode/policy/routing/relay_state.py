@@ -59,9 +59,12 @@ def _list_groups_lacking_stage(snapshot: Snapshot) -> Iterator[str]:
 
 def _is_down(name: str, snapshot: Snapshot) -> bool:
     """Whether the router is known to have no working rank of the group. A doubt must not hold up any request."""
+    # A restart makes the relay repeat the group's requests at once, and the router's status follows only later.
+    if snapshot.cluster_synced and snapshot.records_restored and not is_ready(name, snapshot):
+        return True
     backends = _list_backends(name, snapshot)
     if snapshot.router is None or not backends:
-        return snapshot.cluster_synced and snapshot.records_restored and not is_ready(name, snapshot)
+        return False
     if not snapshot.router.error:
         backends = [status for status in backends if status.listed]
     return all(status.desired.state is Desired.ABSENT and not status.desired.substitutes for status in backends)
