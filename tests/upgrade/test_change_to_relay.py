@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.support.cluster_file import free_everywhere
+from tests.support.cluster_file import REMOVED, free_everywhere
 from tests.support.releases import VERSION_0_3_0, VERSION_0_4_0
 from tests.support.revisions import apply_changes, change_file, run_command
 from tests.support.routed_node import PROXY, VLLM_ROUTER, D, P, running, split
@@ -16,7 +16,7 @@ from tests.support.steady_client import SteadyClient
 from tests.upgrade.upgraded_node import UpgradedMachine, start_old_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-TO_RELAY = {"router.kind": "relay", "router.script": None}
+TO_RELAY = {"router.kind": "relay", "router.script": REMOVED}
 FIRST_DAY = {"router.relay": True, "bin.vllm": [sys.executable, "-m", "yrnode.fake_vllm"]}
 
 

@@ -36,9 +36,11 @@ _NAMES = {
 }
 """Those of vLLM and vllm-ascend 0.18 to 0.35."""
 KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
-_LAYERWISE_OPTION = ("MooncakeConnectorV2", "MooncakePullConnector", "MooncakeSFACompatibleConnector")
+_MOONCAKE_V2 = ("MooncakeConnectorV2", "MooncakePullConnector", "MooncakeSFACompatibleConnector")
 """With `use_layerwise`, prefill pushes the blocks."""
 _ALWAYS_LAYERWISE = ("MooncakeLayerwiseConnector", "MooncakePushConnector", "SfaRemoteD2HConnector")
+LEASE_KEY = "kv_lease_duration"
+_DEFAULT_LEASE_S = 120
 
 
 @dataclass(frozen=True)
@@ -51,13 +53,13 @@ class Connector:
 
     @property
     def kind(self) -> ConnectorKind:
-        if self.name in _LAYERWISE_OPTION and self.extra.get("use_layerwise"):
+        if self.name in _MOONCAKE_V2 and self.extra.get("use_layerwise"):
             return ConnectorKind.TRANSFER
         return KINDS.get(self.name, ConnectorKind.UNKNOWN)
 
     @property
     def needs_layerwise_proxy(self) -> bool:
-        return self.kind is ConnectorKind.TRANSFER and self.name in (*_LAYERWISE_OPTION, *_ALWAYS_LAYERWISE)
+        return self.kind is ConnectorKind.TRANSFER and self.name in (*_MOONCAKE_V2, *_ALWAYS_LAYERWISE)
 
     @property
     def only_transfers(self) -> bool:
@@ -92,6 +94,13 @@ def list_connectors(config: object, role: str = "") -> Iterator[Connector]:
             yield from list_connectors(part, role)
     else:
         yield Connector(str(fields.get("kv_connector") or ""), role, extra)
+
+
+def describe_lease(connectors: Iterable[Connector]) -> str:
+    """Return the lease of Mooncake V2, whose decode engine dies if prefill has another one. Empty for the default."""
+    pulling = (each for each in connectors if each.name in _MOONCAKE_V2 and each.kind is ConnectorKind.HANDSHAKE)
+    leases = {str(each.extra.get(LEASE_KEY, _DEFAULT_LEASE_S)) for each in pulling}
+    return " ".join(sorted(leases - {str(_DEFAULT_LEASE_S)}))
 
 
 def describe_unknown(connectors: Iterable[Connector]) -> str:

@@ -1,19 +1,22 @@
-"""Find the prefill and decode groups that `kind: relay` cannot connect."""
+"""Find the prefill and decode groups that `kind: relay`, or any router, cannot connect."""
 
 from collections.abc import Iterator
 
 from yrnode.config.arguments import merge_rank_args
 from yrnode.config.cluster import Cluster
-from yrnode.config.connector_kinds import Connector, ConnectorKind, list_connectors
+from yrnode.config.connector_kinds import LEASE_KEY, Connector, ConnectorKind, describe_lease, list_connectors
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_distinct_servers
-from yrnode.config.peers import list_routed_peers
+from yrnode.config.peers import list_peers, list_routed_peers
 from yrnode.config.router import Router
 from yrnode.config.served_models import list_request_names
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.config.yaml import KeyProblem
 from yrnode.relay.messages import ANY_MODEL
+
+_EARLY_PULL = "MooncakeD2RHConnectorV1"
+"""It pulls while the request is still queued, so prefill could release blocks that decode reads."""
 
 
 def find_handoff_problem(cluster: Cluster, router: Router) -> KeyProblem | None:
@@ -21,15 +24,29 @@ def find_handoff_problem(cluster: Cluster, router: Router) -> KeyProblem | None:
     return next(_check_connectors(cluster, router), None) or next(_check_names(cluster, router), None)
 
 
+def find_lease_differences(cluster: Cluster) -> Iterator[KeyProblem]:
+    """Find the groups with another lease than a peer. They get a warning, because it depends on the release."""
+    paired = (name for name in cluster.groups if list_peers(cluster, name))
+    leases = {name: describe_lease(_list_written_connectors(cluster.groups[name])) for name in paired}
+    for name in filter(leases.get, leases):
+        if other := next((peer for peer in list_peers(cluster, name) if leases.get(peer) != leases[name]), None):
+            text = (
+                f"its {LEASE_KEY} differs from that of groups.{other}, which crashes decode; write the same in both"
+            )
+            yield ("groups", name), text
+
+
 def _check_connectors(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
     for name in (*router.prefill_groups, *router.decode_groups):
         for connector in _list_written_connectors(cluster.groups[name]):
-            if connector.kind is ConnectorKind.TRANSFER:
+            if connector.kind is ConnectorKind.TRANSFER or connector.name == _EARLY_PULL:
                 yield ("router", "kind"), _describe_refusal(name, connector)
 
 
 def _describe_refusal(group: str, connector: Connector) -> str:
     problem = f"relay cannot connect {connector.name} of {group}"
+    if connector.name == _EARLY_PULL:
+        return f"{problem}, whose transfers it cannot observe; write kind: ascend-proxy, its script and relay: true"
     if connector.needs_layerwise_proxy:
         return f"{problem}, which pushes blocks layer by layer; write kind: layerwise-proxy and its script"
     return f"{problem}, which has a protocol of its own; write kind: command, with that connector's proxy as argv"

@@ -18,6 +18,7 @@ from yrnode.config.documented_rules import find_broken_rules
 from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.error_messages import format_validation_errors
 from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.handoff_problems import find_lease_differences
 from yrnode.config.kv_connectors import find_connector_differences, find_misplaced_policies
 from yrnode.config.layout_flags import find_layout_flags
 from yrnode.config.limit_problems import find_exceeded_limit
@@ -96,6 +97,7 @@ def parse_cluster_file(
         *find_slash_differences(cluster),
         *find_name_differences(cluster),
         *find_connector_differences(cluster),
+        *find_lease_differences(cluster),
         *find_misplaced_policies(cluster),
         *find_broken_rules(cluster),
         *find_layout_flags(cluster),

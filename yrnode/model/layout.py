@@ -75,8 +75,8 @@ class GroupLayout:
     """The seed of its block hashes. Empty if the cluster file replaces the one that yrnode has chosen."""
     has_fixed_seed: bool = False
     """Whether the cluster file sets the seed for it or a group with which it shares blocks."""
-    weights: BlockFormat = field(default_factory=dict)
-    """The part of `transfer_format` that identifies its weights, and the values that they give the blocks."""
+    pairing: BlockFormat = field(default_factory=dict)
+    """The part of `transfer_format` that both roles need alike, above all their weights."""
     hands_off: bool = False
     """Its ranks are started as prefill or decode for `kind: relay`."""
 

@@ -62,7 +62,7 @@ def detect_unpaired_stages(snapshot: Snapshot) -> FoundProblems:
     if not unpaired:
         return {}
     message = f"sends no requests to {shorten_names(unpaired)} until yrnode rollout ends"
-    detail = "prefill and decode run revisions with different weights, or one for another kind of router"
+    detail = "prefill and decode run revisions with different weights or leases, or one for another kind of router"
     return {ROUTER: Cause(Reason.DEGRADED, message, detail, ROUTER)}
 
 

@@ -166,12 +166,11 @@ def _find_wrong_answers(rank: ComponentView, snapshot: Snapshot) -> Problem | No
 
 
 def _find_failed_handoff(rank: ComponentView, snapshot: Snapshot) -> Problem | None:
+    """Behind a proxy the rank serves without the handoff, so its failing check is only a warning."""
     cause = find_failed_handoff(rank) if rank.state is ComponentState.READY else None
-    if cause is None:
+    if cause is None or not snapshot.router_layout.hands_off:
         return None
-    problem = create_problem(cause, rank.name, rank.since, snapshot)
-    # Behind a proxy, the rank serves without the handoff.
-    return replace(problem, interrupts=rank.restart_unit) if snapshot.router_layout.hands_off else problem
+    return replace(create_problem(cause, rank.name, rank.since, snapshot), interrupts=rank.restart_unit)
 
 
 def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem]:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.node.revisions.two_revisions import TwoRevisions, load
+from tests.node.revisions.two_revisions import RENDERER, TwoRevisions, load
 from yrnode.config.layout import list_backends
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.cause import Cause, Reason
@@ -50,6 +50,11 @@ def write_connectors(*parts):
     return {"groups.p.kv_connector": None, "groups.p.args.kv-transfer-config": json.dumps(config)}
 
 
+def write_leases(**seconds):
+    edits = {f"groups.{name}.kv_connector.mooncake.connector": "MooncakeConnectorV2" for name in "pd"}
+    return edits | {f"groups.{name}.kv_connector.mooncake.extra.kv_lease_duration": s for name, s in seconds.items()}
+
+
 STAGES = {
     "groups": {"p": create_group("producer", {"a": 1}), "d": create_group("consumer", {"b": 1, "c": 1})},
     "router": {"node": "a", "kind": "relay", "prefill": "p", "decode": "d"},
@@ -73,6 +78,7 @@ ON_B, ON_C = "http://10.0.0.2:7000", "http://10.0.0.3:7000"
         (write_connectors({"kv_connector": "MooncakePushConnector"}), "Connector of p.*kind: layerwise-proxy"),
         (write_connectors({"kv_connector": "MooncakeConnectorV2", **LAYERWISE}), "layerwise-proxy"),
         (write_connectors({"kv_connector": "NixlPushConnector"}), "kind: command"),
+        ({f"{MOONCAKE}.connector": "MooncakeD2RHConnectorV1"}, "kind: ascend-proxy"),
         ({"groups.d.args.served-model-name": "other"}, "d and p differ in served-model-name"),
         (
             add_pair(name="other") | {"router.decode": "d", "groups.e": None},
@@ -90,6 +96,12 @@ def test_what_the_relay_cannot_connect_gets_one_line(edits, text):
 def test_a_layerwise_store_is_accepted(name):
     edits = write_connectors({"kv_connector": name}, {"kv_connector": "AscendStoreConnector", **LAYERWISE})
     assert load(1, STAGES, edits).cluster.router.hands_off
+
+
+@pytest.mark.parametrize(("seconds", "warns"), [({"p": 60}, True), ({"p": 120}, False), ({"p": 60, "d": 60}, False)])
+def test_different_leases_get_a_warning(seconds, warns):
+    file = RENDERER.parse_file(load(1, STAGES, write_leases(**seconds)).revision, "file", is_stored=False)
+    assert any("kv_lease_duration differs" in warning for warning in file.warnings) == warns
 
 
 def test_it_needs_the_new_version_on_all_nodes():
@@ -128,6 +140,7 @@ def test_the_middleware_stays_while_resumption_is_off(tmp_path):
         pytest.param({}, NEW_WEIGHTS, "pd", {"d": "p"}, id="both have them"),
         pytest.param(add_pair(), NEW_WEIGHTS, "pd", {"d": "p", "e": "q"}, id="one pair has them"),
         pytest.param({}, {"env.VLLM_ASCEND_NEW": "1"}, "p", {"d": "p"}, id="another change"),
+        pytest.param(write_leases(), write_leases(p=60, d=60), "p", {"d": ""}, id="another lease"),
         pytest.param({}, PROXY, "p", {"d": ""}, id="prefill has started for a proxy"),
     ],
 )

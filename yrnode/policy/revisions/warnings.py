@@ -75,10 +75,10 @@ def _list_model_warnings(plan: RolloutPlan, snapshot: Snapshot) -> Iterator[str]
 def _find_unchanged_peer(name: str, old: GroupLayout, new: GroupLayout, snapshot: Snapshot) -> str:
     """Return a group of the other role that keeps the model which this one leaves, and still works with it."""
     layouts = snapshot.revisions.rendered[snapshot.revisions.current].layouts
-    model = old.weights.get("model")
-    if model == new.weights.get("model"):
+    model = old.pairing.get("model")
+    if model == new.pairing.get("model"):
         return ""
-    keeping = (peer for peer in new.peers if layouts[peer].weights.get("model") == model)
+    keeping = (peer for peer in new.peers if layouts[peer].pairing.get("model") == model)
     return next((peer for peer in keeping if not (new.hands_off and are_two_versions(name, peer, layouts))), "")
 
 

@@ -40,7 +40,7 @@ def may_pair(one: str, other: str, snapshot: Snapshot) -> bool:
     first, second = (revisions.get_layout(running[name], name) for name in (one, other))
     if first is None or second is None or not (first.hands_off and second.hands_off):
         return False
-    if first.weights == second.weights:
+    if first.pairing == second.pairing:
         return True
     files = (revisions.rendered[revision].layouts for revision in (*running.values(), revisions.current))
     return any(_declares_pair(layouts, {one: first, other: second}) for layouts in files)
@@ -53,7 +53,7 @@ def _get_running_revision(name: str, snapshot: Snapshot) -> str:
 
 def _declares_pair(layouts: Mapping[str, GroupLayout], pair: Mapping[str, GroupLayout]) -> bool:
     """Whether a revision has the two as peers, each with the weights that it runs."""
-    if any(name not in layouts or layouts[name].weights != running.weights for name, running in pair.items()):
+    if any(name not in layouts or layouts[name].pairing != running.pairing for name, running in pair.items()):
         return False
     one, other = pair
     return other in layouts[one].peer_set and not are_two_versions(one, other, layouts)
@@ -62,4 +62,4 @@ def _declares_pair(layouts: Mapping[str, GroupLayout], pair: Mapping[str, GroupL
 def are_two_versions(one: str, other: str, layouts: Mapping[str, GroupLayout]) -> bool:
     """Whether each of two groups that differ has a peer with its own weights, as in a blue-green deployment."""
     both = layouts[one], layouts[other]
-    return all(any(layouts[peer].weights == own.weights for peer in own.peers) for own in both)
+    return all(any(layouts[peer].pairing == own.pairing for peer in own.peers) for own in both)

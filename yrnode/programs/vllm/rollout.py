@@ -22,7 +22,7 @@ from yrnode.programs.vllm.spec.block_format import (
     compute_transfer_format,
     get_hash_seed,
     get_key_name,
-    select_weights,
+    select_pairing,
     stores_in_workers,
 )
 from yrnode.programs.vllm.spec.hash_seeds import list_fixed_seed_groups
@@ -117,7 +117,7 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
         block_format=blocks,
         peers=peers,
         transfer_format=transfer,
-        weights=select_weights(transfer),
+        pairing=select_pairing(transfer),
         hands_off=layout.hands_off(cluster, name),
         tolerant_ranks=_list_tolerant_ranks(name, group),
         key_name=get_key_name(group, blocks),

@@ -10,7 +10,7 @@ from typing import Any
 from yrnode.config import layout
 from yrnode.config.arguments import merge_rank_args, merge_rank_env
 from yrnode.config.cluster import Cluster
-from yrnode.config.connector_kinds import ConnectorKind, list_connectors
+from yrnode.config.connector_kinds import LEASE_KEY, ConnectorKind, describe_lease, list_connectors
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_flags
@@ -25,7 +25,16 @@ from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 _STORE = "ascend_store"
 _CONSUMER_WRITES = ("consumer_is_to_put", "save_decode_cache")
 _FAKE_VLLM_PREFIX = "fake-"
-_OF_WEIGHTS = ("model", "revision", "hf-overrides", "quantization", "dtype", "kv-cache-dtype", HASH_SEED_VARIABLE)
+_PAIRING_SETTINGS = (
+    "model",
+    "revision",
+    "hf-overrides",
+    "quantization",
+    "dtype",
+    "kv-cache-dtype",
+    HASH_SEED_VARIABLE,
+    LEASE_KEY,
+)
 """Weights that were overwritten at their path differ only in the seed."""
 
 
@@ -43,14 +52,15 @@ def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
         flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
         transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(group, None, 0)
         names = " ".join(connector.name for connector in list_connectors(transfer))
-        own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": names}
+        lease = describe_lease(list_connectors(transfer))
+        own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": names, LEASE_KEY: lease}
         nodes.append(own | _select_harmful_settings(cluster, group, server, flags, ()))
     return _merge_nodes(nodes)
 
 
-def select_weights(transfer_format: BlockFormat) -> BlockFormat:
+def select_pairing(transfer_format: BlockFormat) -> BlockFormat:
     """Prefill and decode differ in most other settings by design."""
-    return {name: values for name, values in transfer_format.items() if name.partition(".")[0] in _OF_WEIGHTS}
+    return {name: values for name, values in transfer_format.items() if name.partition(".")[0] in _PAIRING_SETTINGS}
 
 
 def _merge_nodes(nodes: Sequence[Mapping[str, str]]) -> BlockFormat:
