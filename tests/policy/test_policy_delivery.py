@@ -39,6 +39,10 @@ def client_errors(seconds, **facts):
     return fail("all requests of clients have failed", failing_s=seconds, stall_limit_s=180.0, **facts)
 
 
+def reported(unreported_s):
+    return fail("3 requests", **backlog(300, stalled_s=300).measurements, unreported_s=unreported_s)
+
+
 def held(seconds, running=0):
     return stalled(seconds, cache_usage=0.99, running=running, waiting=7)
 
@@ -84,6 +88,10 @@ CASES = {
         "several requests",
     ),
     "stuck requests at the limit": ({"progress": backlog(180, stalled_s=180)}, HUNG, "several requests"),
+    "stuck requests that a relay will repeat": ({"progress": reported(0)}, None, ""),
+    "further ones without a relay": ({"progress": reported(12)}, WAITS, "answers only tests"),
+    "further ones at the limit": ({"progress": reported(180)}, HUNG, "several requests"),
+    "stuck repetitions": ({"progress": fail("several requests", stuck_again_s=360)}, HUNG, "also new attempts"),
     "sleep": ({"sleep": ASLEEP, "progress": stalled(9000), "canary": missed(9)}, Reason.ASLEEP, "/wake_up"),
     "frozen": ({"engine": FROZEN, "canary": missed(1)}, HUNG, "frozen"),
 }

@@ -107,6 +107,7 @@ class ProgressParams(EnginesParams, TimingParams):
     abort_timeout_s: float  # how long a prefill rank keeps blocks that were not fetched
     router_period_s: NotRequired[float]  # of the router's test request, only behind a router
     without_stats: NotRequired[bool]  # a flag has switched the metrics of its engines off
+    run_dir: NotRequired[str]  # behind a relay: where the rank reports its stalled requests
     seats: int  # with so many running requests, a rank counts as full
     balances_by_variable: bool  # a variable is set that only earlier releases of vllm-ascend read
 

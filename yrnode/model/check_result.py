@@ -56,6 +56,8 @@ class Measurements(TypedDict, total=False):
     stalled_s: float  # `progress`: how long there has been demand without work
     requests_stalled_s: float  # `progress`: how long clients have waited while only test requests were answered
     backlog_s: float  # `progress`: how long there have always been several unfinished requests
+    unreported_s: float  # `progress`: the same without the requests that a relay will repeat, if that is shorter
+    stuck_again_s: float  # `progress`: how long no client was served, once repeating stuck requests has not helped
     failing_s: float  # `progress`: how long all requests of clients have failed
     succeeded_before: float  # flag of `progress`: until shortly before that, they succeeded
     stall_limit_s: float  # `progress`: from when on no work is a hang, although the processes use CPU time

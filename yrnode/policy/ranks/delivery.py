@@ -58,7 +58,14 @@ def find_fault(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
         return Cause(Reason.ASLEEP, f"is {rank.get_result('sleep').detail}", "", rank.name)
     if excuses.waits_for_recovery(rank, snapshot):
         return None
-    symptoms = (_find_silence, _find_errors, _find_failed_health, _find_failing_clients, _find_stuck_clients)
+    symptoms = (
+        _find_silence,
+        _find_errors,
+        _find_failed_health,
+        _find_failing_clients,
+        _find_stuck_clients,
+        _find_stuck_repetitions,
+    )
     found = [_evaluate(symptom, rank, snapshot) for find in symptoms if (symptom := find(rank, snapshot))]
     cause = next((cause for cause in found if cause.is_failure), found[0] if found else None)
     return cause or _find_lost_cache_connection(rank, snapshot)
@@ -223,9 +230,10 @@ def _find_failing_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | 
 
 
 def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
-    """Several requests wait, and only tests are answered, even if not all of them."""
+    """Several requests wait, and only tests are answered, even if not all of them. No relay will repeat them."""
     progress = _get_progress(rank)
-    lasted_s = min(progress.get("requests_stalled_s", 0.0), progress.get("backlog_s", 0.0))
+    backlog_s = progress.get("unreported_s", progress.get("backlog_s", 0.0))
+    lasted_s = min(progress.get("requests_stalled_s", 0.0), backlog_s)
     canary = rank.get_result("canary")
     if not lasted_s or not (canary.status is CheckStatus.OK or "missed" in canary.measurements):
         return None
@@ -236,6 +244,16 @@ def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
     cause = _find_lost_cache_connection(rank, snapshot) or cause
     limit_s = progress["stall_limit_s"]
     return Symptom(f"answers only tests: {message}", cause, lasted_s, limit_s, ("progress", "canary"))
+
+
+def _find_stuck_repetitions(rank: ComponentView, _: Snapshot) -> Symptom | None:
+    """The relay has had the time to repeat the stuck requests, and the rank still serves no client."""
+    progress = rank.get_result("progress")
+    if not (lasted_s := progress.measurements.get("stuck_again_s")):
+        return None
+    message = f"requests have been stuck for {lasted_s:.0f} s, also new attempts"
+    cause = Cause(Reason.HUNG, f"hangs: {message}", progress.detail, rank.name, still_answers=True)
+    return Symptom(f"answers only tests: {message}", cause, lasted_s, 0.0, ("progress", "canary"))
 
 
 def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Cause | None:

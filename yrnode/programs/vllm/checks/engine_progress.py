@@ -7,6 +7,7 @@ import contextlib
 import math
 import time
 from dataclasses import replace
+from pathlib import Path
 
 from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
@@ -19,6 +20,7 @@ from yrnode.programs.base.checks.http import describe_request_error, send_reques
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.per_engine import select_worst_result
 from yrnode.programs.vllm.checks.rank_check import RankCheck, RankContext
+from yrnode.programs.vllm.checks.stalled_requests import StallHistory, compute_request_limits, exchange_stall_files
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.completion import describe_response
@@ -33,6 +35,7 @@ from yrnode.programs.vllm.client.engine_metrics import (
 )
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
 from yrnode.store.http_responses import MAX_PAGE_BYTES
+from yrnode.threads import wait_until_done
 from yrnode.timing import run_with_timeout
 
 OVERTAKEN_PERIODS = 30
@@ -44,6 +47,8 @@ LATE_READING_S = 60.0
 """An overloaded API server answers late, so a reading continues beyond its probe, for up to this time."""
 WAIT_SHARE = 0.8
 """Of the check's timeout. The rest is for its result."""
+FILES_SHARE = 0.1
+"""The share of the check's timeout for the files in the rank's run directory."""
 UNREADABLE = "cannot read the server's metrics"
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0
@@ -66,16 +71,19 @@ class EngineProgressCheck(RankCheck):
         super().__init__(spec, context)
         self._ranks = self.params.get("ranks", ())
         self._full_ranks = FullRanks(context, self.params)
+        self._stalls = StallHistory()
         self._meters = [TrafficMeter() for _ in self._ranks or (None,)]
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         activities = self.list_engines(subject)
         self._configure(activities)
         error = await self._await_reading(subject, activities)
+        await self._read_stalls(activities)
         now = self.get_time()
         results = [self._evaluate(activity, error, now) for activity in activities]
         weights = [(activity.get_stalled_s(now), activity.get_requests_stalled_s(now)) for activity in activities]
         worst = select_worst_result(self._ranks, results, weights)
+        worst = self._stalls.extend_result(worst, activities, now)
         flags = Measurements()
         if any(now - a.worked_at < a.stall_threshold_s for a in activities):
             flags["works"] = 1
@@ -194,14 +202,28 @@ class EngineProgressCheck(RankCheck):
             waiting = max(reading.waiting, in_flight - reading.running) if reading.has_metrics else 0
             activity.overtaken.add_reading(waiting, reading.answered_wait_s, now, activity.tests.ledger.in_flight)
 
+    async def _read_stalls(self, activities: list[EngineActivity]) -> None:
+        if "run_dir" not in self.params:
+            return
+        limit_s = max(map(self._compute_limit, activities))
+        limits = compute_request_limits(limit_s, self.params["abort_timeout_s"]) if self.spec.triggers_restart else {}
+        reading = self.lane.submit(exchange_stall_files, Path(self.params["run_dir"]), limits)
+        is_read = await wait_until_done(reading, FILES_SHARE * self.spec.timeout_s)
+        self._stalls.add_report(reading.result() if is_read else [], limits, activities, self.get_time())
+        if self._stalls.explains_errors(self.get_time()):
+            for activity in activities:
+                activity.client_errors = 0
+
+    def _compute_limit(self, activity: EngineActivity) -> float:
+        ended_s = self.shared.get_longest_stall_s(self.params["group"])
+        return stall_limit.compute_limit(self.params["stall_timeout_s"], max(activity.longest_stall_s, ended_s))
+
     def _evaluate(self, activity: EngineActivity, error: str, now: float) -> CheckResult:
         reading = activity.reading if activity.reading and not activity.lacks_metrics else EngineReading()
         threshold_s = activity.stall_threshold_s
         stalled_s = activity.get_stalled_s(now)
         stuck_s = activity.get_requests_stalled_s(now)
-        timeout_s = self.params["stall_timeout_s"]
-        ended_s = self.shared.get_longest_stall_s(self.params["group"])
-        limit_s = stall_limit.compute_limit(timeout_s, max(activity.longest_stall_s, ended_s))
+        limit_s = self._compute_limit(activity)
         activity.stall_limit_s = limit_s
         requests = f"{activity.client_requests} in flight"
         facts = Measurements(stall_limit_s=limit_s, in_flight=activity.client_requests)

@@ -282,6 +282,8 @@ def _build_checks(
         prompts["ranks"] = load["ranks"] = ranks
     if parse_flags(args).get("disable-log-stats"):
         load["without_stats"] = True
+    if spec.resumption:
+        load["run_dir"] = str(host.get_run_dir(spec.name))
     # Each request to a prefill rank has a single token, as the router's test has.
     if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
         load["router_period_s"] = _get_router_test_period_s(host.cluster)

@@ -1,0 +1,140 @@
+"""Read which requests a rank reports as stalled. It cancels them at their limit, and the relay repeats them once.
+
+Example with a limit of 180 s: three requests stall at 0 s, and are repeated at 180 s. The rank is to blame at 360 s
+if different requests have been stalled all the time, and no client has got a response.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+
+from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.model.json_text import parse_json
+from yrnode.programs.vllm.checks.engine_activity import BACKLOG_REQUESTS, EngineActivity
+from yrnode.programs.vllm.spec.rank_packages import read_rank_file, write_rank_file
+from yrnode.relay.rank.stalls import LIMITS_FILE, REPORT_PREFIX, Obstacle, StalledRequest
+
+ATTEMPTS = 2
+WORK_FACTOR = 4
+"""A wait that may be work gets so many stall limits."""
+GAP_SHARE = 1 / 3
+"""A request is remembered for this share of its limit, which bridges the time until its repetition is reported."""
+REPORT_DELAY_S = 5.0
+"""A rank reports a stalled request within this time."""
+MAX_REPORT_AGE_S = 30.0
+MAX_REPORTS = 256
+MAX_REPORT_BYTES = 1 << 20
+NAMED_REQUESTS = 3
+StallLimits = Mapping[Obstacle, float]
+
+
+def compute_request_limits(stall_limit_s: float, connector_timeout_s: float) -> StallLimits:
+    limits = {obstacle: stall_limit_s * (WORK_FACTOR if obstacle.may_be_work else 1) for obstacle in Obstacle}
+    return limits | {Obstacle.TRANSFER: max(limits[Obstacle.TRANSFER], connector_timeout_s)}
+
+
+def exchange_stall_files(run_dir: Path, limits: StallLimits) -> list[StalledRequest]:
+    """Give the rank its limits, and return what its API servers report. Without limits, it cancels nothing."""
+    text = json.dumps({obstacle.name: limit_s for obstacle, limit_s in limits.items()})
+    with contextlib.suppress(OSError):
+        if read_rank_file(run_dir / LIMITS_FILE) != text.encode():
+            write_rank_file(run_dir / LIMITS_FILE, text)
+        paths = islice(run_dir.glob(f"{REPORT_PREFIX}*"), MAX_REPORTS)
+        return [request for path in paths for request in _read_report(path) if request.obstacle in limits]
+    return []
+
+
+def _read_report(path: Path) -> list[StalledRequest]:
+    with contextlib.suppress(ValueError, TypeError, KeyError, OverflowError):
+        written_at, rows = parse_json(read_rank_file(path, MAX_REPORT_BYTES) or b"")
+        if abs(time.monotonic() - written_at) < MAX_REPORT_AGE_S:
+            return [
+                StalledRequest(str(fingerprint), str(request_id), Obstacle[obstacle], float(stalled_s))
+                for fingerprint, request_id, obstacle, stalled_s, *_ in rows
+            ]
+    return []
+
+
+class StallHistory:
+    """The reports of one instance, and what they add to the result of its progress check."""
+
+    def __init__(self) -> None:
+        self._requests: list[StalledRequest] = []
+        self._limits: StallLimits = {}
+        self._recent: dict[tuple[Obstacle, str], float] = {}
+        """By obstacle and fingerprint: until when a request is remembered."""
+        self._several_since: dict[Obstacle, float] = {}
+        self._explained_at = -math.inf
+        """When the reported requests last explained the backlog."""
+        self._due_at = -math.inf
+        """When a request was last about to be cancelled."""
+
+    def add_report(
+        self, requests: Sequence[StalledRequest], limits: StallLimits, engines: Sequence[EngineActivity], now: float
+    ) -> None:
+        self._requests = sorted(requests, key=lambda request: (request.obstacle.may_be_work, -request.stalled_s))
+        self._limits = limits
+        self._recent = {key: until for key, until in self._recent.items() if now < until}
+        for request in requests:
+            self._recent[request.obstacle, request.fingerprint] = now + GAP_SHARE * limits[request.obstacle]
+        obstacles = [obstacle for obstacle, _ in self._recent]
+        shared = [obstacle for obstacle in limits if obstacles.count(obstacle) >= BACKLOG_REQUESTS]
+        self._several_since = {obstacle: self._several_since.get(obstacle, now) for obstacle in shared}
+        if requests and sum(engine.client_requests for engine in engines) - len(requests) < BACKLOG_REQUESTS:
+            self._explained_at = now
+        if any(request.stalled_s + REPORT_DELAY_S >= limits[request.obstacle] for request in requests):
+            self._due_at = now
+
+    def explains_errors(self, now: float) -> bool:
+        """Whether the server's latest errors may be cancelled requests, which their clients do not see."""
+        return now - self._due_at < REPORT_DELAY_S
+
+    def extend_result(self, result: CheckResult, engines: Sequence[EngineActivity], now: float) -> CheckResult:
+        threshold_s = engines[0].stall_threshold_s
+        facts = result.measurements.copy()
+        if (unreported_s := now - self._explained_at) < facts.get("backlog_s", 0.0):
+            facts["unreported_s"] = unreported_s if unreported_s >= max(threshold_s, REPORT_DELAY_S) else 0.0
+        result = replace(result, measurements=facts)
+        if result.status is CheckStatus.UNKNOWN or facts.keys() & {"stalled_s", "failing_s"}:
+            return result
+        for obstacle, since in self._several_since.items():
+            lasted_s = min(now - since, _measure_unserved_s(engines, now))
+            if lasted_s >= ATTEMPTS * self._limits[obstacle]:
+                facts["stuck_again_s"] = lasted_s
+                return replace(result, status=CheckStatus.FAIL, detail=f"several requests are {obstacle.value}")
+        shown = [request for request in self._requests if request.stalled_s >= threshold_s]
+        if result.status is CheckStatus.OK:
+            shown = [request for request in shown if not request.obstacle.may_be_work]
+        if not shown or facts.get("unreported_s"):
+            return result
+        return replace(result, status=CheckStatus.FAIL, detail=self._describe(shown))
+
+    def _describe(self, requests: list[StalledRequest]) -> str:
+        """Describe the first request, together with the others that have its obstacle."""
+        first = requests[0]
+        names = [request.request_id for request in requests if request.obstacle is first.obstacle]
+        subject = "1 request is" if len(names) == 1 else f"{len(names)} requests are"
+        outlook = f"the relay repeats a request once after {self._limits[first.obstacle]:.0f} s"
+        oldest = ", ".join(names[:NAMED_REQUESTS])
+        return f"{subject} {first.obstacle.value} ({first.stalled_s:.0f} s); {outlook}; oldest: {oldest}"
+
+
+def _measure_unserved_s(engines: Sequence[EngineActivity], now: float) -> float:
+    """Return for how long no client has been served. A report names no engine, so the worst one with clients counts.
+
+    Earlier work without a response does not count, because a repetition may compute its prompt before it stalls.
+    """
+
+    def measure(engine: EngineActivity) -> float:
+        is_working = now - engine.worked_for_clients_at < engine.stall_threshold_s
+        return 0.0 if is_working else now - engine.client_success_at
+
+    with_clients = [engine for engine in engines if engine.client_requests]
+    return max(map(measure, with_clients), default=min(map(measure, engines)))
