@@ -17,7 +17,8 @@ CACHED_TOKENS = 3
 
 
 class ScheduledRequest(SimpleNamespace):
-    def move(self, status, computed=0):
+    def move(self, status, computed=0, tokens_per_step=0):
+        self.tokens_per_step = tokens_per_step
         self.status = SimpleNamespace(name=status)
         self.num_computed_tokens = computed
 
@@ -42,6 +43,9 @@ class StageRank:
         self.directory = directory
         self.is_paused = False
         """New sequences stay in the queue."""
+        self.pause_state = "UNPAUSED"
+        self.step_s = 0
+        self.received_ids = set()
         self.template = ""
         self.key = ""
         self.submitted = []
@@ -50,6 +54,8 @@ class StageRank:
         self._states = {}
         self.package = _import_copy(directory)
         self.package.exchange.MIN_POLL_PERIOD_S = 0.02
+        self.package.stall_watch.PERIOD_S = 0.02
+        self.package.stall_watch.MAX_ROUND_S = 0.02
         self.package.connectors.release_blocks = self._release
         self.package.plugin.reaches_engines = lambda _: True
         self.client = self._create_client()
@@ -115,7 +121,15 @@ class StageRank:
 
     async def _ask(self, method, request_ids, engine):
         self.questions += 1
-        scheduler = SimpleNamespace(requests=self.requests, finished_recving_kv_req_ids=set())
+        await asyncio.sleep(self.step_s)
+        scheduler = SimpleNamespace(
+            requests=self.requests,
+            running=[request for request in self.requests.values() if request.status.name == "RUNNING"],
+            finished_recving_kv_req_ids=self.received_ids,
+            pause_state=SimpleNamespace(name=self.pause_state),
+        )
+        for request in scheduler.running:
+            request.num_computed_tokens += request.tokens_per_step
         return self.package.plugin.describe_sequences(SimpleNamespace(scheduler=scheduler), request_ids)
 
     def _release(self, params):

@@ -130,7 +130,7 @@ class RelayDelivery:
             await self._await_budget(diagnosis)
         elif not client.writes:
             self._wait.check_admission()
-        await self._await_backoff(attempt, failed_at)
+        await self._await_backoff(attempt, outcome, failed_at)
         await self._await_next_attempt()
         return None
 
@@ -171,9 +171,10 @@ class RelayDelivery:
         finally:
             budget.leave_place(place)
 
-    async def _await_backoff(self, attempt: RelayAttempt, failed_at: float) -> None:
+    async def _await_backoff(self, attempt: RelayAttempt, outcome: AttemptOutcome, failed_at: float) -> None:
         """Wait for the end of the backoff, or for a new cluster state, which may bring a rank back."""
-        if attempt.target and attempt.target.prefill and attempt.has_generation_error:
+        may_be_transfer = attempt.has_generation_error or outcome is AttemptOutcome.STUCK
+        if attempt.target and attempt.target.prefill and may_be_transfer:
             # Decode reports a failed transfer, but the fault may be at its other end.
             self._backoff.record_failure(attempt.target.prefill, 0.0, failed_at)
         due_at = self._backoff.record_failure(attempt.target, attempt.retry_after_s, failed_at)
@@ -210,6 +211,8 @@ class RelayDelivery:
         return self._backoff.is_open(self._choose_target(), time.monotonic())
 
     def _explain_refusal(self, outcome: AttemptOutcome) -> RelayError:
+        if outcome is AttemptOutcome.STUCK:
+            return RelayError(504, "request_stuck", outcome.value)
         if outcome in TIMEOUTS:
             return RelayError(504, "answer_timeout", outcome.value)
         if not self._client.can_continue:

@@ -26,6 +26,7 @@ class FailureCause(Enum):
     CRASH = auto()  # the engine has raised an exception, perhaps because of this request
     HANG = auto()  # the group has ceased to deliver, perhaps because of this request
     INTERRUPTION = auto()  # the rank or the router has ended for another reason
+    STUCK = auto()  # the engine works, but this request has not moved for its limit
     TIMEOUT = auto()  # the answer takes longer than it may
     FAILED_LOAD = auto()  # the engine works, but probably could not load the KV blocks of this request
     BAD_REQUEST = auto()  # the rank works, but not for this request
@@ -60,6 +61,7 @@ _EVIDENT_CAUSES = {
     AttemptOutcome.PREEMPTED: FailureCause.OVERLOAD,
     AttemptOutcome.HANDOFF_EXPIRED: FailureCause.INTERRUPTION,
     AttemptOutcome.HANDOFF_MISMATCH: FailureCause.INCOMPATIBLE_RANK,
+    AttemptOutcome.STUCK: FailureCause.STUCK,
 }
 
 

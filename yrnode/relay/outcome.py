@@ -30,6 +30,7 @@ class AttemptOutcome(Enum):
     PREEMPTED = "the decode rank ran out of KV cache"
     HANDOFF_EXPIRED = "prefill did not hold the KV blocks until decode had fetched them"
     HANDOFF_MISMATCH = "prefill and decode made different prompts of the request; compare their chat templates"
+    STUCK = "the request was stuck in its rank"
     ROUTER_TIMEOUT = "the answer outlasted the router's timeout; raise router.args.request-timeout-secs"
     GATEWAY_TIMEOUT = "the answer outlasted a timeout between the relay and the rank"
     IDLE_TIMEOUT = "the rank sent no event within the timeout router.relay.max_wait"
@@ -41,6 +42,7 @@ INTERRUPTIONS = {
     Interruption.PREEMPTED.value: AttemptOutcome.PREEMPTED,
     Interruption.EXPIRED.value: AttemptOutcome.HANDOFF_EXPIRED,
     Interruption.NO_HANDOFF.value: AttemptOutcome.HANDOFF_MISMATCH,
+    Interruption.STUCK.value: AttemptOutcome.STUCK,
 }
 """The rank itself names the cause of these, so they need no diagnosis."""
 

@@ -43,6 +43,7 @@ _RULES = {
     FailureCause.CRASH: _Rule(RetryDecision.REPLAY, max_failures=3),
     FailureCause.HANG: _Rule(RetryDecision.REPLAY, max_failures=3),
     FailureCause.INTERRUPTION: _Rule(RetryDecision.REPLAY, max_failures=10),
+    FailureCause.STUCK: _Rule(RetryDecision.RETRY, max_failures=2),
     FailureCause.TIMEOUT: _Rule(RetryDecision.REFUSE),
     FailureCause.FAILED_LOAD: _Rule(RetryDecision.RETRY),
     FailureCause.BAD_REQUEST: _Rule(RetryDecision.RETRY, max_failures=2),

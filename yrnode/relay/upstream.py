@@ -14,7 +14,9 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.headers import build_request_headers
 from yrnode.relay.rank import handoffs
+from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.request_log import get_request_id
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
 """After these errors the target has not received the request. The relay's session has a timeout only to connect."""
@@ -51,7 +53,11 @@ class Upstream:
         client = self._client
         chosen = self.chosen
         path = client.request.rel_url.raw_path_qs
-        headers = build_request_headers(client.request, *handoffs.REQUEST_HEADERS, *without_headers)
+        headers = build_request_headers(client.request, *handoffs.REQUEST_HEADERS, NAME_HEADER, *without_headers)
+        # Another router may hide why a rank has ended the attempt.
+        if client.may_repeat and chosen.group:
+            request_id = get_request_id(client.request, client.fingerprint)
+            headers.append((NAME_HEADER, f"{client.fingerprint} {request_id}"))
         headers = client.access.authorize(headers, chosen.group, client.demand.model)
         if chosen.prefill is None:
             return self._context.http.request(

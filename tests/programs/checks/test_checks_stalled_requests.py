@@ -47,7 +47,7 @@ def run_checks(bodies, attempts, obstacle=Obstacle.LOST_TRANSFER, *, direct=0, s
         pytest.param("abc", AGAIN_AND_AGAIN, {"works_until": math.inf}, None, id="another gets a long response"),
         pytest.param("abc", [(0, 470)], {"obstacle": Obstacle.TRANSFER}, None, id="slow transfers"),
         pytest.param("abc", [(0, 700)], {"obstacle": Obstacle.LOAD}, None, id="slow loads"),
-        pytest.param("abc", IMPATIENT, {"obstacle": Obstacle.TRANSFER}, 1440, id="no transfer ever ends"),
+        pytest.param("abc", IMPATIENT, {"obstacle": Obstacle.TRANSFER}, 960, id="no transfer ever ends"),
     ],
 )
 def test_when_the_rank_is_to_blame(bodies, attempts, others, blamed_at):
@@ -64,17 +64,9 @@ def test_requests_that_the_rank_does_not_report_are_not_excused(bodies):
 def test_stuck_requests_are_named_while_others_are_served_but_slow_ones_are_not():
     assert run_checks("ab", ONCE, served_until=math.inf)[20] == fail(
         "2 requests are waiting for KV blocks that prefill no longer holds (20 s); "
-        "the relay repeats a request once after 180 s; oldest: id-a, id-b"
+        "the relay repeats a request once, after at most 180 s; oldest: id-a, id-b"
     )
     assert run_checks("ab", ONCE, Obstacle.TRANSFER, served_until=math.inf)[20] == ok("fine")
-
-
-def test_only_a_request_at_its_limit_explains_errors():
-    history = StallHistory()
-    for now, is_explained in ((100, False), (178, True)):
-        history.add_report([StalledRequest("a", "a", Obstacle.SKIPPED, now)], LIMITS, [EngineActivity()], now)
-        assert history.explains_errors(now + 2) == is_explained
-    assert not history.explains_errors(190)
 
 
 def test_a_transfer_gets_at_least_the_timeout_of_its_connector():

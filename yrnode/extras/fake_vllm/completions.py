@@ -170,9 +170,9 @@ class Completions:
             place = None
             if reason == "length" and message["keeps_blocks"]:
                 place = self._transfers.describe_blocks(request_id, len(tokens))
-            return web.json_response(
-                {**response, "kv_transfer_params": place}, status=503 if journal and reason == "abort" else 200
-            )
+            # vLLM's metrics do not count an interrupted request as an error.
+            is_cut = journal and reason == "abort" and not (exchange and exchange.interruption)
+            return web.json_response({**response, "kv_transfer_params": place}, status=503 if is_cut else 200)
         finally:
             self._frontend.abort_request(request_id, pending)
 

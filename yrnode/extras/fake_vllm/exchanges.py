@@ -25,9 +25,10 @@ class FakeExchanges:
         self._options = options
         self._frontend = frontend
         self._transfers = transfers
-        for name in ("connectors", "prefill", "decode"):
+        for name in ("connectors", "prefill", "decode", "stall_watch"):
             import_module(f"{RESUMPTION}.{name}")
         self._package = import_module(RESUMPTION)
+        self._stalls = self._package.stall_watch.StallWatch(self)
 
     def attach(self, app: web.Application, handlers: Mapping[str, Handler]) -> None:
         self._frontend.on_output = self._record_output
@@ -48,13 +49,17 @@ class FakeExchanges:
     async def _serve(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         package = self._package
         stage, handoff_id, peer_url = (request.headers.get(name, "") for name in package.handoffs.REQUEST_HEADERS)
-        if request.method != package.handoffs.METHOD or not stage:
-            return await handler(request)
+        name = request.headers.get(package.stalls.NAME_HEADER, "")
         is_prefill = stage == "prefill"
-        kind = package.prefill.PrefillExchange if is_prefill else package.decode.DecodeExchange
-        exchange = request[EXCHANGE] = kind(self, handoff_id, peer_url)
-        with exchange:
-            if not is_prefill:
+        if request.method == package.handoffs.METHOD and stage:
+            kind = package.prefill.PrefillExchange if is_prefill else package.decode.DecodeExchange
+            exchange = request[EXCHANGE] = kind(self, handoff_id, peer_url)
+        elif name and not stage:
+            exchange = request[EXCHANGE] = package.exchange.Exchange(self)
+        else:
+            return await handler(request)
+        with exchange, self._stalls.include(exchange, name):
+            if stage == "decode":
                 request[CLIENT_BODY] = exchange.take_handoffs(await request.read())
             response = await handler(request)
             if exchange.interruption:
@@ -83,6 +88,9 @@ class FakeExchanges:
         return {
             key: engine.SequenceState(engine.SequencePhase(phase), count) for key, (phase, count) in found.items()
         }
+
+    def list_unfinished(self, request_ids: list[str]) -> list[str]:
+        return [key for engine in self._frontend.engines for key in request_ids if key in engine.pending_requests]
 
     async def abort(self, request_ids: list[str]) -> None:
         for engine in self._frontend.engines:

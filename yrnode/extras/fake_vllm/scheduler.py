@@ -110,8 +110,11 @@ class Scheduler:
             states[request.id] = "queued", len(request.tokens) * request.is_transferred
         for request in self.deferred:
             states[request.id] = "receiving", len(request.tokens)
-        for request in self.running:
-            states[request.id] = "receiving" if request.waits_for_cache else "running", request.computed
+        total = 0
+        for request in sorted(self.running, key=lambda request: request.generated == 0):
+            total += request.computed
+            phase = "receiving" if request.waits_for_cache else "running"
+            states[request.id] = "queued" if self.is_asleep else phase, request.computed if request.stuck else total
         return {request_id: states[request_id] for request_id in request_ids if request_id in states}
 
     def end_transfer(self, request_id: str, is_copied: bool) -> None:

@@ -13,6 +13,7 @@ from yrnode.relay.rank.claims import ClaimState
 from yrnode.relay.rank.engine import RankEngine, SequencePhase, SequenceState
 from yrnode.relay.rank.exchange import Exchange, SequenceChanges, pause_since
 from yrnode.relay.rank.handoffs import Handoff, Interruption, hash_prompt
+from yrnode.relay.rank.stalls import Obstacle
 
 _NOT_BEGUN = SequenceState(SequencePhase.QUEUED, computed_tokens=0)
 
@@ -22,6 +23,7 @@ class DecodeExchange(Exchange):
 
     def __init__(self, engine: RankEngine, handoff_id: str, prefill_url: str) -> None:
         super().__init__(engine)
+        self.receiving_obstacle = Obstacle.TRANSFER
         self._handoff_id = handoff_id
         self._prefill_url = prefill_url
         self._unused: list[Handoff] = []
@@ -59,7 +61,7 @@ class DecodeExchange(Exchange):
             await asyncio.wait_for(self._watch_transfers(), timeout_s)
         except asyncio.TimeoutError:
             if self.awaited_ids:
-                self.interrupt(Interruption.EXPIRED)
+                self.interrupt(Interruption.STUCK if self.is_overdue else Interruption.EXPIRED)
 
     async def _watch_transfers(self) -> None:
         """Return when all blocks have arrived, or prefill has lost some, as in a restart."""
@@ -73,6 +75,8 @@ class DecodeExchange(Exchange):
                 return
             claim = await claims.fetch_claim(self._prefill_url, self._handoff_id)
             was_reachable |= claim is ClaimState.HELD
+            if claim is ClaimState.FREE:
+                self.receiving_obstacle = Obstacle.LOST_TRANSFER
             if claim is ClaimState.FREE or (claim is ClaimState.UNREACHABLE and was_reachable):
                 states = await self._engine.describe(list(self.awaited_ids)) or {}
                 if _NOT_BEGUN in states.values():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, Protocol
 
@@ -19,6 +19,8 @@ class SequencePhase(Enum):
 class SequenceState:
     phase: SequencePhase
     computed_tokens: int
+    """For a running sequence, this includes those ahead of it, which may use up the budget of each step."""
+    awaits_grammar: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,9 @@ class BlockLease:
 class RankEngine(Protocol):
     async def describe(self, request_ids: list[str]) -> dict[str, SequenceState] | None:
         """Return the states of those that a scheduler knows. None if an engine is dead or lacks the plug-in."""
+
+    def list_unfinished(self, request_ids: list[str]) -> list[str]:
+        """Return those for which the API server expects further output."""
 
     async def abort(self, request_ids: list[str]) -> None:
         """End those that have not finished. A transfer that has begun goes on."""

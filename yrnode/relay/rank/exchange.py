@@ -10,6 +10,7 @@ from typing import Any
 
 from yrnode.relay.rank.engine import RankEngine
 from yrnode.relay.rank.handoffs import Interruption
+from yrnode.relay.rank.stalls import Obstacle
 
 MIN_POLL_PERIOD_S = 0.5
 MAX_POLL_PERIOD_S = 5.0
@@ -43,6 +44,10 @@ class Exchange:
         """The sequences that have no token yet."""
         self.interruption: Interruption | None = None
         """If it is set, the relay gets it in place of the rest of the answer."""
+        self.receiving_obstacle = Obstacle.LOAD
+        """What a sequence waits for while a connector loads its blocks."""
+        self.is_overdue = False
+        """A sequence has not moved for the stall limit, although it is not queued."""
         self._engine = engine
         self._began_at = time.monotonic()
         self._is_closed = False
@@ -66,7 +71,9 @@ class Exchange:
             raise RuntimeError("the relay's attempt has ended")
         self.request_ids.append(request_id)
         self.awaited_ids.add(request_id)
-        BY_REQUEST_ID[request_id] = self
+        # Only a handoff needs the outputs, so the tokens of a replica cost nothing here.
+        if changes.params is not None:
+            BY_REQUEST_ID[request_id] = self
         return changes
 
     def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
+from collections.abc import Awaitable
 from typing import Any
 
 from yrnode.relay.rank import asgi, claims, handoffs, marks, switch
@@ -12,6 +14,8 @@ from yrnode.relay.rank.decode import DecodeExchange
 from yrnode.relay.rank.exchange import Exchange
 from yrnode.relay.rank.handoffs import HandoffStage
 from yrnode.relay.rank.prefill import PrefillExchange
+from yrnode.relay.rank.stall_watch import StallWatch
+from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank.vllm_engine import CURRENT_EXCHANGE, HookedEngine
 
 _UNSUPPORTED_FIELDS = ("use_beam_search", "background")
@@ -19,6 +23,8 @@ _UNSUPPORTED_FIELDS = ("use_beam_search", "background")
 
 
 class ExchangeLayer:
+    _stalls: StallWatch
+
     def __init__(self, app: Application) -> None:
         self._app = app
         self._engine: HookedEngine | None = None
@@ -40,13 +46,20 @@ class ExchangeLayer:
             await asgi.send_response(send, 200 if has_plugin else 501, {}, b"")
         elif method == handoffs.METHOD and asgi.read_header(scope, handoffs.STAGE_HEADER):
             await self._serve_stage(scope, receive, send)
+        elif method == "POST" and self._engine and (name := asgi.read_header(scope, NAME_HEADER)):
+            exchange = Exchange(self._engine)
+            CURRENT_EXCHANGE.set(exchange)
+            with exchange, self._stalls.include(exchange, name):
+                await self._run_interruptibly(exchange, scope, receive, send)
         else:
             await self._app(scope, receive, send)
 
     def _hook_engine(self, scope: Message) -> None:
         if self._engine is None and not self._defect:
             try:
-                self._engine = HookedEngine(scope["app"].state.engine_client)
+                engine = HookedEngine(scope["app"].state.engine_client)
+                self._stalls = StallWatch(engine)
+                self._engine = engine
             except Exception as e:
                 self._defect = switch.describe_error(e)
 
@@ -59,7 +72,7 @@ class ExchangeLayer:
         exchange: PrefillExchange | DecodeExchange = kind(self._engine, handoff_id, peer_url)
         CURRENT_EXCHANGE.set(exchange)
         scope["method"] = "POST"
-        with exchange:
+        with exchange, self._stalls.include(exchange, asgi.read_header(scope, NAME_HEADER)):
             # The first read makes the server send 100 Continue.
             request = await asgi.read_body(receive)
             if request["type"] == "http.disconnect":
@@ -103,11 +116,13 @@ class ExchangeLayer:
         """vLLM reports an aborted answer as a success, so nothing of it is sent after an interruption."""
         start: Message | None = None
 
-        async def send_until_interrupted(message: Message) -> None:
+        # A coroutine of its own would cost time for each chunk.
+        def send_until_interrupted(message: Message) -> Awaitable[None]:
             nonlocal start
-            if not exchange.interruption:
-                start = start or message
-                await send(message)
+            if exchange.interruption:
+                return asyncio.sleep(0)
+            start = start or message
+            return send(message)
 
         try:
             await self._app(scope, receive, send_until_interrupted)

@@ -39,6 +39,7 @@ class Interruption(Enum):
     PREEMPTED = "preempted"  # decode is short of memory
     EXPIRED = "expired"  # prefill no longer holds the blocks, or soon will not
     NO_HANDOFF = "no-handoff"  # the two ranks have made different prompts of the body
+    STUCK = "stuck"  # it has not moved for its limit, on a rank of any role
 
 
 class Handoff(TypedDict):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from concurrent.futures import Future
 from typing import Any
 
 from yrnode.relay.rank import grammar, switch
@@ -34,18 +35,42 @@ def _add_method() -> None:
         setattr(engine_class, DESCRIBE_METHOD, describe_sequences)
 
 
-def describe_sequences(core: Any, request_ids: list[str]) -> dict[str, tuple[str, int]]:
+def describe_sequences(core: Any, request_ids: list[str]) -> dict[str, tuple[str, int, bool]]:
     """Return the fields of `SequenceState`. The engine calls this between two steps, and survives an exception."""
     scheduler = core.scheduler
     known = (scheduler.requests[request_id] for request_id in request_ids if request_id in scheduler.requests)
-    return {each.request_id: (_find_phase(scheduler, each).value, each.num_computed_tokens) for each in known}
+    totals = _accumulate_running(scheduler)
+    return {
+        each.request_id: (
+            _find_phase(scheduler, each).value,
+            totals.get(each.request_id, each.num_computed_tokens),
+            _awaits_grammar(each),
+        )
+        for each in known
+    }
+
+
+def _accumulate_running(scheduler: Any) -> dict[str, int]:
+    totals = {}
+    total = 0
+    for request in scheduler.running:
+        total += request.num_computed_tokens
+        totals[request.request_id] = total
+    return totals
+
+
+def _awaits_grammar(request: Any) -> bool:
+    """The status does not show this, because it changes only when the request's turn comes."""
+    compilation = getattr(getattr(request, "structured_output_request", None), "_grammar", None)
+    return isinstance(compilation, Future) and not compilation.done()
 
 
 def _find_phase(scheduler: Any, request: Any) -> SequencePhase:
     if request.is_finished():
         return SequencePhase.ENDED
     if request.status.name == "RUNNING":
-        return SequencePhase.RUNNING
+        is_paused = hasattr(scheduler, "pause_state") and scheduler.pause_state.name == "PAUSED_ALL"
+        return SequencePhase.QUEUED if is_paused else SequencePhase.RUNNING
     has_received = request.request_id in scheduler.finished_recving_kv_req_ids
     if request.status.name == "WAITING_FOR_REMOTE_KVS" and not has_received:
         return SequencePhase.RECEIVING

@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
+NAME_HEADER = "x-yrnode-request"
+"""From a relay that will repeat the request if it is stuck: its fingerprint, a space, and its ID."""
 LIMITS_FILE = "stall-limits.json"
 """From the daemon: the seconds after which a request is stuck, by the name of its `Obstacle`."""
 REPORT_PREFIX = "stalled-requests."
@@ -18,12 +20,13 @@ class Obstacle(Enum):
     SKIPPED = "admitted, but not computed"
     LOST_TRANSFER = "waiting for KV blocks that prefill no longer holds"
     TRANSFER = "waiting for the KV transfer from prefill"
-    LOAD = "waiting for the external cache or a grammar"
+    LOAD = "waiting for a load from the external cache"
+    GRAMMAR = "waiting for the compilation of a grammar"
 
     @property
     def may_be_work(self) -> bool:
         """Whether another thread may be working for the request, which the scheduler cannot see."""
-        return self in (Obstacle.TRANSFER, Obstacle.LOAD)
+        return self in (Obstacle.TRANSFER, Obstacle.LOAD, Obstacle.GRAMMAR)
 
 
 class StalledRequest(NamedTuple):

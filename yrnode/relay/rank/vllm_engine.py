@@ -46,15 +46,18 @@ class HookedEngine:
         except Exception:
             return None
         return {
-            request_id: SequenceState(SequencePhase(phase), computed_tokens)
+            request_id: SequenceState(SequencePhase(phase), *fields)
             for reply in replies
-            for request_id, (phase, computed_tokens) in reply.items()
+            for request_id, (phase, *fields) in reply.items()
         }
+
+    def list_unfinished(self, request_ids: list[str]) -> list[str]:
+        return [each for each in request_ids if each in self._client.output_processor.request_states]
 
     async def abort(self, request_ids: list[str]) -> None:
         # A dead engine has no requests.
         with contextlib.suppress(Exception):
-            if unfinished := [each for each in request_ids if each in self._client.output_processor.request_states]:
+            if unfinished := self.list_unfinished(request_ids):
                 await self._client.abort(unfinished, internal=True)
 
     async def release(self, params: Mapping[str, Any]) -> None:
@@ -74,10 +77,11 @@ class HookedEngine:
         exchange = CURRENT_EXCHANGE.get()
         if exchange and request.sampling_params and not getattr(request, "abort_immediately", False):
             try:
-                state = self._client.output_processor.request_states[request.request_id]
                 changes = exchange.add_sequence(request.request_id, request.prompt_token_ids or ())
                 request = _change_request(request, changes)
-                _replace_cache_counts(state, changes.cache_counts)
+                if changes.cache_counts:
+                    state = self._client.output_processor.request_states[request.request_id]
+                    _replace_cache_counts(state, changes.cache_counts)
             except Exception:
                 await self.abort([request.request_id])
                 raise
@@ -127,8 +131,7 @@ def _replace_cache_counts(state: Any, counts: Mapping[str, int]) -> None:
                     setattr(owner, name, counts[name])
         return state.make_request_output(*args, **kwargs)
 
-    if counts:
-        state.make_request_output = make_first_output
+    state.make_request_output = make_first_output
 
 
 def _read_output(output: Any) -> SequenceOutput:

@@ -210,9 +210,6 @@ class EngineProgressCheck(RankCheck):
         reading = self.lane.submit(exchange_stall_files, Path(self.params["run_dir"]), limits)
         is_read = await wait_until_done(reading, FILES_SHARE * self.spec.timeout_s)
         self._stalls.add_report(reading.result() if is_read else [], limits, activities, self.get_time())
-        if self._stalls.explains_errors(self.get_time()):
-            for activity in activities:
-                activity.client_errors = 0
 
     def _compute_limit(self, activity: EngineActivity) -> float:
         ended_s = self.shared.get_longest_stall_s(self.params["group"])

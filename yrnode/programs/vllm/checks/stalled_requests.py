@@ -23,7 +23,7 @@ from yrnode.relay.rank.stalls import LIMITS_FILE, REPORT_PREFIX, Obstacle, Stall
 
 ATTEMPTS = 2
 WORK_FACTOR = 4
-"""A wait that may be work gets so many stall limits."""
+"""A load or a compilation shows no progress, and gets so many stall limits."""
 GAP_SHARE = 1 / 3
 """A request is remembered for this share of its limit, which bridges the time until its repetition is reported."""
 REPORT_DELAY_S = 5.0
@@ -37,7 +37,7 @@ StallLimits = Mapping[Obstacle, float]
 
 def compute_request_limits(stall_limit_s: float, connector_timeout_s: float) -> StallLimits:
     limits = {obstacle: stall_limit_s * (WORK_FACTOR if obstacle.may_be_work else 1) for obstacle in Obstacle}
-    return limits | {Obstacle.TRANSFER: max(limits[Obstacle.TRANSFER], connector_timeout_s)}
+    return limits | {Obstacle.TRANSFER: max(stall_limit_s, connector_timeout_s)}
 
 
 def exchange_stall_files(run_dir: Path, limits: StallLimits) -> list[StalledRequest]:
@@ -73,8 +73,6 @@ class StallHistory:
         self._several_since: dict[Obstacle, float] = {}
         self._explained_at = -math.inf
         """When the reported requests last explained the backlog."""
-        self._due_at = -math.inf
-        """When a request was last about to be cancelled."""
 
     def add_report(
         self, requests: Sequence[StalledRequest], limits: StallLimits, engines: Sequence[EngineActivity], now: float
@@ -89,12 +87,6 @@ class StallHistory:
         self._several_since = {obstacle: self._several_since.get(obstacle, now) for obstacle in shared}
         if requests and sum(engine.client_requests for engine in engines) - len(requests) < BACKLOG_REQUESTS:
             self._explained_at = now
-        if any(request.stalled_s + REPORT_DELAY_S >= limits[request.obstacle] for request in requests):
-            self._due_at = now
-
-    def explains_errors(self, now: float) -> bool:
-        """Whether the server's latest errors may be cancelled requests, which their clients do not see."""
-        return now - self._due_at < REPORT_DELAY_S
 
     def extend_result(self, result: CheckResult, engines: Sequence[EngineActivity], now: float) -> CheckResult:
         threshold_s = engines[0].stall_threshold_s
@@ -121,7 +113,7 @@ class StallHistory:
         first = requests[0]
         names = [request.request_id for request in requests if request.obstacle is first.obstacle]
         subject = "1 request is" if len(names) == 1 else f"{len(names)} requests are"
-        outlook = f"the relay repeats a request once after {self._limits[first.obstacle]:.0f} s"
+        outlook = f"the relay repeats a request once, after at most {self._limits[first.obstacle]:.0f} s"
         oldest = ", ".join(names[:NAMED_REQUESTS])
         return f"{subject} {first.obstacle.value} ({first.stalled_s:.0f} s); {outlook}; oldest: {oldest}"
 
@@ -133,7 +125,7 @@ def _measure_unserved_s(engines: Sequence[EngineActivity], now: float) -> float:
     """
 
     def measure(engine: EngineActivity) -> float:
-        is_working = now - engine.worked_for_clients_at < engine.stall_threshold_s
+        is_working = now - engine.worked_for_clients_at < max(engine.stall_threshold_s, engine.get_step_limit_s(now))
         return 0.0 if is_working else now - engine.client_success_at
 
     with_clients = [engine for engine in engines if engine.client_requests]
