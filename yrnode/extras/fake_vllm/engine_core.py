@@ -247,6 +247,8 @@ class EngineCore:
         fault = self._faults.read("scheduler").effect
         self._scheduler.is_leaking = fault == "leak"
         self._scheduler.has_wrong_blocks = fault == "wrong-blocks"
+        if fault == "skip":
+            self._scheduler.skip_long_answers()
         has_new_requests = bool(self._scheduler.waiting)
         is_held_back = self._group is not None and self._group.has_full_rank and self._options.has_balance_scheduling
         step = self._scheduler.schedule_step(may_admit=not is_held_back)

@@ -23,7 +23,7 @@ It ends when its file is removed, which a start of the rank does unless it is `l
   api           `silence`: requests wait, and all other routes answer; `empty`: status 200 without a body
   engine        `garbage`: each token is "!"
   scheduler     `leak`: the KV cache is full, and no request begins; `lose`: new requests are forgotten;
-                `wrong-blocks`: a prompt with a cache hit gets nonsense
+                `wrong-blocks`: a prompt with a cache hit gets nonsense; `skip`: responses get stuck at 80 tokens
   transfer      on a decode rank: `raise`; `hang`; `sleep S`: each one takes S seconds;
                 `stale`: it fails for each prefill engine that is new to the rank
 """

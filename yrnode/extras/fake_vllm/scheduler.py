@@ -17,6 +17,8 @@ from yrnode.extras.fake_vllm.process_titles import write_log_record
 OUTPUT_WORDS = ("the", "a", "cache", "rank", "block", "token", "node", "lease", "key", "of", "and", "to", "in")
 HOLD_TIMEOUT_S = float(os.environ.get("VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", "480"))
 FLOPS_PER_TOKEN = 1e9
+SKIPPED_FROM_TOKEN = 80
+"""No test request of yrnode gets so far."""
 BlockLookup = Callable[[list[str]], int]
 """Returns how many of the first blocks were found."""
 
@@ -141,6 +143,10 @@ class Scheduler:
             for request in [request for request in queue if request.id == request_id]:
                 queue.remove(request)
                 self._release_blocks(request)
+
+    def skip_long_answers(self) -> None:
+        for request in self.running:
+            request.stuck |= request.generated >= SKIPPED_FROM_TOKEN
 
     def has_work(self) -> bool:
         """Return whether a step would try to make progress."""
