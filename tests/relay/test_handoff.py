@@ -84,6 +84,7 @@ async def test_a_mistake_of_the_client_gets_400_without_reaching_decode(stages):
     for body, message in [
         ({"stream": True}, "the rank's own text"),
         ({"prompt": "a", "use_beam_search": True}, "use_beam_search does not work"),
+        ({"prompt": "a", "prompt_logprobs": 0}, "has no logprobs"),
         ({"prompt": ["a" * 600, "b" * 600]}, "send them separately"),
     ]:
         status, answer = await stages.post(**body)
@@ -91,6 +92,10 @@ async def test_a_mistake_of_the_client_gets_400_without_reaching_decode(stages):
         assert message in answer["error"]["message"]
     assert not stages.decode.submitted
     await stages.assert_released_once()
+
+
+async def test_the_choices_of_one_prompt_share_its_room(stages):
+    assert (await stages.post(prompt="a" * 600, n=4))[0] == 200
 
 
 async def test_prefill_gets_its_own_key_which_admits_no_client(stages):
@@ -219,3 +224,17 @@ async def test_a_queued_request_begins_again_before_it_reads_reused_blocks(stage
     assert (await stream).parts["text"] == "text"
     assert first.request_id not in stages.decode.requests
     assert len(stages.prefill.submitted) >= 2
+
+
+@pytest.mark.parametrize("fault", ["freed", "silent"])
+async def test_a_renewed_lease_lasts_only_while_prefill_confirms_it(stages, fault):
+    lease_s = 2
+    stages.prefill.further_params = {"remote_kv_lease_duration": lease_s}
+    stream, first = await stages.queue_at(stages.decode, "WAITING_FOR_REMOTE_KVS")
+    exchange = stages.decode.package.exchange.BY_REQUEST_ID[first.request_id]
+    await until(lambda: exchange.age_s > lease_s)
+    assert not first.is_finished()
+    claims = stages.prefill.package.claims
+    claims.read_claim = lambda _: claims.ClaimState.FREE if fault == "freed" else claims.ClaimState.UNKNOWN
+    assert (await stream).parts["text"] == "text"
+    assert first.is_finished()

@@ -29,6 +29,7 @@ class ScheduledRequest(SimpleNamespace):
 class RequestState:
     def __init__(self):
         self.num_cached_tokens = 0
+        self.parent_req = None
         self.result = asyncio.get_running_loop().create_future()
 
     def make_request_output(self, text):
@@ -48,6 +49,7 @@ class StageRank:
         self.received_ids = set()
         self.template = ""
         self.key = ""
+        self.further_params = {}
         self.submitted = []
         self.released = []
         self.requests = {}
@@ -70,7 +72,7 @@ class StageRank:
             abort=self._abort,
             vllm_config=SimpleNamespace(
                 kv_transfer_config=SimpleNamespace(kv_connector_extra_config={}),
-                cache_config=SimpleNamespace(block_size=10, num_gpu_blocks=100),
+                cache_config=SimpleNamespace(block_size=10, num_gpu_blocks=100, enable_prefix_caching=True),
                 parallel_config=SimpleNamespace(decode_context_parallel_size=1, prefill_context_parallel_size=1),
             ),
         )
@@ -86,6 +88,7 @@ class StageRank:
             self.requests[request.request_id] = request
             blocks = request.prompt_token_ids
             params = {"do_remote_prefill": True, "remote_block_ids": blocks, "remote_request_id": request.request_id}
+            params |= self.further_params
         else:
             self.requests.pop(request.request_id, None)
         output = SimpleNamespace(
@@ -154,7 +157,7 @@ class StageRank:
         return await send({"type": "http.response.body", "body": f"data: {event}\n\ndata: [DONE]\n\n".encode()})
 
     async def _generate(self, body):
-        sampling = SimpleNamespace(extra_args={}, max_tokens=9)
+        sampling = SimpleNamespace(extra_args={}, max_tokens=9, prompt_logprobs=body.get("prompt_logprobs"))
         results = []
         for prompt in (body["prompt"] if isinstance(body["prompt"], list) else [body["prompt"]]) * body.get("n", 1):
             tokens = list((self.template + prompt).encode())

@@ -105,5 +105,5 @@ class FakeExchanges:
     def read_lease(self, params: Mapping[str, Any]) -> Any:
         return self._package.connectors.read_lease(params, {})
 
-    def can_hold(self, prompt_lengths: list[int]) -> bool:
-        return sum(prompt_lengths) < self._options.num_blocks * self._options.block_size
+    def can_hold(self, prompts: list[tuple[str, int]]) -> bool:
+        return sum(length for _, length in set(prompts)) < self._options.num_blocks * self._options.block_size

@@ -29,6 +29,8 @@ class DecodeExchange(Exchange):
         self._unused: list[Handoff] = []
         self._cache_counts: dict[str, dict[str, int]] = {}
         self._valid_s = math.inf
+        """The age of the exchange up to which prefill is known to hold the blocks."""
+        self._renewal_s = 0.0
         self._has_handoffs = asyncio.Event()
         claims.add_claim(handoff_id)
 
@@ -39,8 +41,8 @@ class DecodeExchange(Exchange):
         for handoff in self._unused:
             # With several choices, the later sequences have found the first one in the cache.
             self._cache_counts.setdefault(handoff["prompt"], handoff["cache_counts"])
-            if not handoff["is_renewed"]:
-                self._valid_s = min(self._valid_s, handoff["valid_s"])
+            self._valid_s = min(self._valid_s, handoff["valid_s"])
+            self._renewal_s = handoff["renewal_s"]
         self._has_handoffs.set()
         return body
 
@@ -56,12 +58,14 @@ class DecodeExchange(Exchange):
     async def watch(self) -> None:
         """Decode does not notice if prefill has reused the blocks, so the attempt must end before it reads them."""
         await self._has_handoffs.wait()
-        timeout_s = None if self._valid_s == math.inf else self._valid_s - self.age_s
+        transfers = asyncio.create_task(self._watch_transfers())
         try:
-            await asyncio.wait_for(self._watch_transfers(), timeout_s)
-        except asyncio.TimeoutError:
-            if self.awaited_ids:
+            while not transfers.done() and self.age_s < self._valid_s:
+                await asyncio.wait([transfers], timeout=self._valid_s - self.age_s)
+            if not transfers.done() and self.awaited_ids:
                 self.interrupt(Interruption.STUCK if self.is_overdue else Interruption.EXPIRED)
+        finally:
+            transfers.cancel()
 
     async def _watch_transfers(self) -> None:
         """Return when all blocks have arrived, or prefill has lost some, as in a restart."""
@@ -73,15 +77,20 @@ class DecodeExchange(Exchange):
                 continue
             if not self.awaited_ids:
                 return
+            asked_at_s = self.age_s
             claim = await claims.fetch_claim(self._prefill_url, self._handoff_id)
-            was_reachable |= claim is ClaimState.HELD
+            if claim is ClaimState.HELD:
+                was_reachable = True
+                self._valid_s = max(self._valid_s, asked_at_s + self._renewal_s)
             if claim is ClaimState.FREE:
                 self.receiving_obstacle = Obstacle.LOST_TRANSFER
             if claim is ClaimState.FREE or (claim is ClaimState.UNREACHABLE and was_reachable):
                 states = await self._engine.describe(list(self.awaited_ids)) or {}
-                if _NOT_BEGUN in states.values():
+                is_receiving = any(state.phase is SequencePhase.RECEIVING for state in states.values())
+                # Only with Mooncake V1 does prefill learn of the transfer's end well before decode's scheduler.
+                if _NOT_BEGUN in states.values() or (is_receiving and self._renewal_s):
                     self.interrupt(Interruption.EXPIRED)
-                elif states and all(state.phase is not SequencePhase.RECEIVING for state in states.values()):
+                elif states and not is_receiving:
                     return
 
     async def settle(self) -> None:

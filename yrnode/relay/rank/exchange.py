@@ -79,6 +79,9 @@ class Exchange:
     def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
         return SequenceChanges()
 
+    def check_prompt_scores(self) -> None:
+        """Call this first for a sequence that asks for the logprobs of its prompt. It may raise an exception."""
+
     def record_output(self, request_id: str, output: SequenceOutput) -> None:
         """Call this for the first tokens of a sequence and for its end, before the server sees them."""
         if output.has_tokens:

@@ -18,8 +18,8 @@ from yrnode.relay.rank.stall_watch import StallWatch
 from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank.vllm_engine import CURRENT_EXCHANGE, HookedEngine
 
-_UNSUPPORTED_FIELDS = ("use_beam_search", "background")
-"""With these, decode would make sequences that prefill cannot compute beforehand, or after the request's end."""
+_UNSUPPORTED_FIELDS = ("use_beam_search", "background", "previous_response_id")
+"""With these, decode would make sequences that prefill cannot know, or after the request's end."""
 
 
 class ExchangeLayer:
@@ -81,7 +81,7 @@ class ExchangeLayer:
             if isinstance(exchange, DecodeExchange):
                 request["body"] = exchange.take_handoffs(request["body"])
                 await self._run_interruptibly(exchange, scope, receive, send)
-            elif refusal := _prepare_prefill(request):
+            elif refusal := _prepare_prefill(scope["path"], request):
                 await asgi.send_error(send, 400, refusal)
             else:
                 await self._run_prefill(exchange, scope, receive, send)
@@ -136,16 +136,19 @@ class ExchangeLayer:
             await send({"type": "http.response.body", "body": mark})
 
 
-def _prepare_prefill(request: Message) -> str:
+def _prepare_prefill(path: str, request: Message) -> str:
     """Turn off the stream, so that every error has its status. Return why the request is refused, if it is."""
     fields: Any = None
     with contextlib.suppress(ValueError, RecursionError):
         fields = json.loads(request["body"])
     if not isinstance(fields, dict):
         return ""
+    changes: dict[str, object] = {"store": False} if path.endswith(marks.RESPONSES) else {}
     if fields.get("stream"):
         fields.pop("stream_options", None)
-        request["body"] = json.dumps({**fields, "stream": False}).encode()
+        changes["stream"] = False
+    if changes:
+        request["body"] = json.dumps(fields | changes).encode()
     name = next(filter(fields.get, _UNSUPPORTED_FIELDS), "")
     return name and f"{name} does not work with separate prefill and decode; remove it"
 

@@ -51,8 +51,8 @@ class Handoff(TypedDict):
     """The counts for `usage`. Decode's own ones would have every transferred token as cached."""
     valid_s: float
     """Until the connector frees the blocks, counted from the arrival of the request. So no clocks are compared."""
-    is_renewed: bool
-    """Decode's connector extends that time while the sequence waits in its scheduler."""
+    renewal_s: float
+    """While the ranks reach each other, the connector's heartbeats keep at least this time left. 0 if it has none."""
 
 
 def hash_prompt(tokens: Sequence[int]) -> str:

@@ -14,6 +14,9 @@ from yrnode.relay.rank.handoffs import Handoff, hash_prompt
 
 USABLE_LEASE = 0.9
 """The rest of the connector's timeout is left for an abort to reach decode's scheduler."""
+RENEWED_LEASE = 0.4
+"""A heartbeat leaves two thirds of the lease, and comes after each sixth."""
+_NO_SCORES = "decode does not compute the prompt, and so has no logprobs for it; remove prompt_logprobs and echo"
 _TOO_LARGE = "the sequences of this request do not fit into prefill's KV cache together; send them separately"
 
 
@@ -26,20 +29,24 @@ class PrefillExchange(Exchange):
         """Why no prefill rank can take the request."""
         self._handoff_id = handoff_id
         self._decode_url = decode_url
-        self._prompts: dict[str, str] = {}
-        self._prompt_lengths: list[int] = []
+        self._prompts: dict[str, tuple[str, int]] = {}
+        """The checksum and the length for each sequence."""
         self._handoffs: dict[str, Handoff] = {}
         self._is_handed_over = False
         claims.add_claim(handoff_id)
 
     def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
-        self._prompt_lengths.append(len(tokens))
-        if self.refusal or (self._prompts and not self._engine.can_hold(self._prompt_lengths)):
+        self._prompts[request_id] = hash_prompt(tokens), len(tokens)
+        if self.refusal or (len(self._prompts) > 1 and not self._engine.can_hold(list(self._prompts.values()))):
             # The last prompts would wait for the blocks of the first ones, and block the queue.
             self.refusal = _TOO_LARGE
             raise ValueError(self.refusal)
-        self._prompts[request_id] = hash_prompt(tokens)
         return SequenceChanges({"do_remote_decode": True, "do_remote_prefill": False}, is_prompt_only=True)
+
+    def check_prompt_scores(self) -> None:
+        """Decode would return uninitialized memory for them."""
+        self.refusal = _NO_SCORES
+        raise ValueError(self.refusal)
 
     def record_output(self, request_id: str, output: SequenceOutput) -> None:
         """It also comes after the end of the request, if the engine has finished just before the abort."""
@@ -47,16 +54,16 @@ class PrefillExchange(Exchange):
         if output.params and output.params.get("do_remote_prefill") and output.params.get("remote_block_ids"):
             lease = self._engine.read_lease(output.params)
             self._handoffs[request_id] = Handoff(
-                prompt=self._prompts[request_id],
+                prompt=self._prompts[request_id][0],
                 params=output.params,
                 cache_counts=output.cache_counts,
                 valid_s=self.age_s + USABLE_LEASE * lease.duration_s,
-                is_renewed=lease.is_renewed,
+                renewal_s=RENEWED_LEASE * lease.duration_s if lease.is_renewed else 0.0,
             )
 
     @property
     def is_complete(self) -> bool:
-        return bool(self._handoffs) and len(self._handoffs) == len(self._prompt_lengths)
+        return bool(self._handoffs) and len(self._handoffs) == len(self._prompts)
 
     def hand_over(self) -> bytes:
         """Return the answer for the relay. From now on, decode may read the blocks."""

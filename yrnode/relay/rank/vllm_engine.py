@@ -19,6 +19,7 @@ log = logging.getLogger("vllm.yrnode")
 
 CURRENT_EXCHANGE: ContextVar[Exchange | None] = ContextVar("exchange", default=None)
 CACHE_COUNTS = ("num_cached_tokens", "num_cache_creation_tokens")
+_PROMPT_SCORES = ("prompt_logprobs", "prompt_logprob_token_ids")
 
 
 class HookedEngine:
@@ -58,7 +59,10 @@ class HookedEngine:
         # A dead engine has no requests.
         with contextlib.suppress(Exception):
             if unfinished := self.list_unfinished(request_ids):
-                await self._client.abort(unfinished, internal=True)
+                states = self._client.output_processor.request_states
+                # vLLM forgets a request with several choices only if it is aborted as a whole.
+                whole = {states[key].parent_req.request_id if states[key].parent_req else key for key in unfinished}
+                await self._client.abort(list(whole), internal=True)
 
     async def release(self, params: Mapping[str, Any]) -> None:
         await asyncio.to_thread(connectors.release_blocks, params)
@@ -66,26 +70,39 @@ class HookedEngine:
     def read_lease(self, params: Mapping[str, Any]) -> BlockLease:
         return connectors.read_lease(params, self._client.vllm_config.kv_transfer_config.kv_connector_extra_config)
 
-    def can_hold(self, prompt_lengths: list[int]) -> bool:
+    def can_hold(self, prompts: list[tuple[str, int]]) -> bool:
         config = self._client.vllm_config
+        cache = config.cache_config
+        lengths = [length for _, length in (set(prompts) if cache.enable_prefix_caching else prompts)]
         parallel = config.parallel_config
         shards = parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size
-        blocks: int = sum(math.ceil(length / (config.cache_config.block_size * shards)) for length in prompt_lengths)
-        return blocks < (config.cache_config.num_gpu_blocks or math.inf)
+        # Equal prompts share their full blocks, but each sequence has a last one of its own.
+        blocks = sum(length // (cache.block_size * shards) for length in lengths) + len(prompts)
+        return bool(blocks < (cache.num_gpu_blocks or math.inf) / len(self._client.engine_core.core_engines))
 
     async def _submit_sequence(self, request: Any, *args: Any, **kwargs: Any) -> Any:
         exchange = CURRENT_EXCHANGE.get()
         if exchange and request.sampling_params and not getattr(request, "abort_immediately", False):
             try:
+                if any(getattr(request.sampling_params, name, None) is not None for name in _PROMPT_SCORES):
+                    exchange.check_prompt_scores()
                 changes = exchange.add_sequence(request.request_id, request.prompt_token_ids or ())
                 request = _change_request(request, changes)
                 if changes.cache_counts:
                     state = self._client.output_processor.request_states[request.request_id]
                     _replace_cache_counts(state, changes.cache_counts)
             except Exception:
-                await self.abort([request.request_id])
+                await self._discard(request)
                 raise
         return await self._submit(request, *args, **kwargs)
+
+    async def _discard(self, request: Any) -> None:
+        await self.abort([request.request_id])
+        if getattr(request, "mm_features", None) and hasattr(request, "abort_immediately"):
+            # The API server sends each image only once, so the engine needs it for later requests.
+            request = _change_request(request, SequenceChanges(params={}))
+            request.abort_immediately = True
+            await self._submit(request)
 
     def _process_outputs(self, outputs: list[Any], *args: Any, **kwargs: Any) -> Any:
         try:
