@@ -22,11 +22,11 @@ _DONE = b"done_recving_msg"
 _REPLY_TIMEOUT_MS = 5000
 
 
-def read_lease(params: Mapping[str, Any], extra_config: Mapping[str, Any]) -> BlockLease:
+def read_lease(transfer: Mapping[str, Any], extra_config: Mapping[str, Any]) -> BlockLease:
     """`extra_config`: `kv_connector_extra_config` of the rank."""
-    if _V2_LEASE in params:
-        return BlockLease(params[_V2_LEASE], is_renewed=True)
-    is_nixl_with_lease = "tp_size" in params and "remote_num_tokens" in params
+    if _V2_LEASE in transfer:
+        return BlockLease(transfer[_V2_LEASE], is_renewed=True)
+    is_nixl_with_lease = "tp_size" in transfer and "remote_num_tokens" in transfer
     if is_nixl_with_lease:
         return BlockLease(extra_config.get("kv_lease_duration", _DEFAULT_NIXL_LEASE_S), is_renewed=True)
     envs = sys.modules.get("vllm.envs")
@@ -34,26 +34,26 @@ def read_lease(params: Mapping[str, Any], extra_config: Mapping[str, Any]) -> Bl
     return BlockLease(float(min(known, default=os.environ.get(_TIMEOUT_VARIABLES[0], _DEFAULT_TIMEOUT_S))))
 
 
-def list_release_messages(params: Mapping[str, Any]) -> list[tuple[str, int, tuple[object, ...]]]:
+def list_release_messages(transfer: Mapping[str, Any]) -> list[tuple[str, int, tuple[object, ...]]]:
     """List the hosts and ports of prefill's Mooncake connector, each with what decode sends it after a transfer.
 
     NIXL has no such listener, so its lease runs out.
     """
-    done = (_DONE, params.get("remote_request_id"))
-    if _V2_LEASE in params:
-        return [(params["remote_host"], params["remote_port"], done)]
+    done = (_DONE, transfer.get("remote_request_id"))
+    if _V2_LEASE in transfer:
+        return [(transfer["remote_host"], transfer["remote_port"], done)]
     return [
-        (worker["host"], worker.get("handshake_port", params["remote_port"] + int(offset)), (*done, {}))
-        for offset, worker in params.get(_V1_WORKERS, {}).items()
+        (worker["host"], worker.get("handshake_port", transfer["remote_port"] + int(offset)), (*done, {}))
+        for offset, worker in transfer.get(_V1_WORKERS, {}).items()
     ]
 
 
-def release_blocks(params: Mapping[str, Any]) -> None:
+def release_blocks(transfer: Mapping[str, Any]) -> None:
     """This blocks. Both packages come with vLLM."""
     import msgspec
     import zmq
 
-    for host, port, message in list_release_messages(params):
+    for host, port, message in list_release_messages(transfer):
         try:
             with zmq.Context() as context, context.socket(zmq.REQ) as socket:
                 socket.linger = 0

@@ -51,11 +51,12 @@ class PrefillExchange(Exchange):
     def record_output(self, request_id: str, output: SequenceOutput) -> None:
         """It also comes after the end of the request, if the engine has finished just before the abort."""
         super().record_output(request_id, output)
-        if output.params and output.params.get("do_remote_prefill") and output.params.get("remote_block_ids"):
-            lease = self._engine.read_lease(output.params)
+        transfer = output.params or {}
+        if transfer.get("do_remote_prefill") and transfer.get("remote_block_ids"):
+            lease = self._engine.read_lease(transfer)
             self._handoffs[request_id] = Handoff(
                 prompt=self._prompts[request_id][0],
-                params=output.params,
+                params=transfer,
                 cache_counts=output.cache_counts,
                 valid_s=self.age_s + USABLE_LEASE * lease.duration_s,
                 renewal_s=RENEWED_LEASE * lease.duration_s if lease.is_renewed else 0.0,

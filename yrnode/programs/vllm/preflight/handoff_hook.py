@@ -24,7 +24,7 @@ HANDOFF_NAMES = {
     "entrypoints/**/*.py": ["engine_client"],
     "v1/engine/**/*.py": [
         "engine_core", "add_request_async", "output_processor", "process_outputs", "request_states",
-        "make_request_output", "prompt_token_ids", "new_token_ids", "kv_transfer_params",
+        "make_request_output", "prompt_token_ids", "new_token_ids", "kv_transfer_params", "parent_req",
     ],
     "sampling_params.py": ["extra_args", "_eos_token_id", "stop_token_ids", "structured_outputs"],
 }  # fmt: skip
