@@ -209,6 +209,7 @@ BAD_INPUT = {
     "--tensor-parallel-size $7": f"{PAIR} -- {P} {write_line('consumer', decode=None)} -tp $7",
     "layerwise-proxy": f"{PAIR} -- {write_line('producer', 'MooncakeLayerwiseConnector')} {D}",
     "its own proxy": f"{PAIR} -- {P} {write_line('consumer', 'MooncakeConnectorV2', use_layerwise=True)}",
+    "kind: command": f"{PAIR} -- {P} {write_line('consumer', 'P2pNcclConnector')}",
     "no connector from": f"{PAIR} -- {P} {write_line('consumer', 'AscendStoreConnector')}",
     "tp_size 4 for decode": f"{PAIR} -- {P} {write_line('consumer', 'MooncakeHybridConnector')} -tp 2",
     "its own roles": f"{EIGHT} --prefill h1",

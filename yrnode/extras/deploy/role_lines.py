@@ -54,11 +54,14 @@ def _get_transfer_config(line: ServeLine) -> Any:
 
 def _reject_other_connectors(line: ServeLine) -> None:
     """An unknown connector may work, and the test at each start shows that."""
-    names = {connector.kind: connector.name for connector in list_connectors(_get_transfer_config(line))}
-    if name := names.get(ConnectorKind.TRANSFER):
-        advice = "it needs its own proxy, such as router.kind: layerwise-proxy, so use yrnode import"
-        raise UsageError(f"the relay cannot connect prefill and decode with this {name}; {advice}")
-    if not names.get(ConnectorKind.HANDSHAKE) and not names.get(ConnectorKind.UNKNOWN):
+    connectors = {
+        connector.kind: connector for connector in list_connectors(_get_transfer_config(line)) if connector.name
+    }
+    if other := connectors.get(ConnectorKind.TRANSFER):
+        kind = "layerwise-proxy" if other.needs_layerwise_proxy else "command"
+        advice = f"it needs its own proxy (router.kind: {kind}), so use yrnode import"
+        raise UsageError(f"the relay cannot connect prefill and decode with this {other.name}; {advice}")
+    if not connectors.keys() & {ConnectorKind.HANDSHAKE, ConnectorKind.UNKNOWN}:
         raise UsageError(f"--{KV_TRANSFER_KEY} has no connector from prefill to decode; copy that of the guide")
 
 
