@@ -61,13 +61,8 @@ def select_runs(args: argparse.Namespace) -> list[Run]:
         for run in planned
     )
     if args.kind == "relay":
-        runs = (_leave_out_stages(run) for run in runs if run.fault.name not in FAKE_PROXY_FAULTS)
+        runs = (run for run in runs if run.fault.name not in FAKE_PROXY_FAULTS)
     return [run for run in runs if run.layout in run.fault.layouts and run.load in run.fault.loads]
-
-
-def _leave_out_stages(run: Run) -> Run:
-    """The relay alone cannot connect prefill and decode."""
-    return replace(run, layout="replicas") if run.layout == "split" else run
 
 
 async def measure(runs: Sequence[Run], args: argparse.Namespace, data: dict[str, Any]) -> None:
