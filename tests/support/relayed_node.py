@@ -15,6 +15,7 @@ from tests.support.waiting import until
 FAKE = {"model": "tiny", "args": {"fake-token-time": 0.05}}
 COMMAND = {"kind": "command"}
 """As `router` of `relayed`: a program of the tests behind the relay."""
+STAGES = {"kind": "relay", "prefill": "prefill", "decode": "decode"}
 
 
 class RelayedNode(RunningNode):
@@ -35,8 +36,15 @@ class RelayedNode(RunningNode):
         self.wait(state, lambda: self.status().get("service", {}).get("state") == state, seconds)
 
 
-def relayed(groups, router=None, programs=None, relay=None):
-    """Without `router`, the relay chooses the ranks itself."""
+def build_fake_stage(role, args, **keys):
+    """A prefill or decode group. Decode dies of a prompt that has skipped prefill."""
+    args = {"max-num-seqs": 64, "fake-decode-only": True, **args}
+    connectors = {"mooncake": {"kv_port": free_everywhere(1)}}
+    return {"model": "tiny", "role": role, "args": args, "kv_connector": connectors, **keys}
+
+
+def relayed(groups, router=None, programs=None, relay=None, **keys):
+    """Without `router`, the relay chooses the ranks itself. `keys`: as for `cluster_file`."""
     first = free_everywhere(1, 7 + len(groups))
     ports = range(first + 7, first + 7 + len(groups))
     placed = {
@@ -59,7 +67,7 @@ def relayed(groups, router=None, programs=None, relay=None):
     routed = {} if "prefill" in router else {"groups": list(groups)}
     router = {"node": "n0", "port": first + 4, "relay": relay or True, **routed, **router}
     programs = {"vllm": ["python", "-m", "yrnode.fake_vllm"], "python": sys.executable, **(programs or {})}
-    return manage(RelayedNode(cluster_file(1, first=first, groups=placed, router=router, bin=programs), "n0"))
+    return manage(RelayedNode(cluster_file(1, first=first, groups=placed, router=router, bin=programs, **keys), "n0"))
 
 
 async def send_deadly_among_streams(node, deadly, ordinary):
