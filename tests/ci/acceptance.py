@@ -43,7 +43,7 @@ SCENARIOS = {
     "guides/notifications.md": (
         "node/test_notifications.py::test_one_node_follows_apply_shows_failures_and_hides_secrets",
     ),
-    "guides/prefill-decode.md": (REAL_PREFILL_AND_DECODE,),
+    "guides/prefill-decode.md": (REAL_PREFILL_AND_DECODE, "relay/test_stage_faults.py"),
     "guides/recovery.md": (
         "node/test_standby.py::test_standbys_from_start_to_shutdown",
         "node/test_engine_recovery.py::test_0_32_retries_after_an_exception_and_restarts_after_a_death",

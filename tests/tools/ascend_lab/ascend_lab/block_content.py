@@ -19,10 +19,10 @@ MEMORY_BYTES = 96 << 20
 
 
 def has_content(config: Any) -> bool:
-    """Blocks move only with the stand-in for the device, and only through the store."""
+    """Blocks move only with the stand-in for the device, through the store and Mooncake beside it."""
     transfer = config.kv_transfer_config
     has_device = "libascendcl" in os.environ.get("LD_PRELOAD", "")
-    return has_device and transfer is not None and transfer.kv_connector == "AscendStoreConnector"
+    return has_device and transfer is not None and transfer.kv_connector in ("AscendStoreConnector", "MultiConnector")
 
 
 class BlockContent:
