@@ -120,7 +120,7 @@ class Completions:
         if any(isinstance(value, dict) for value in (body.get("vllm_xargs") or {}).values()):
             raise BadRequest("vllm_xargs: Input should be a valid string")
         earlier = []
-        if journal and journal.is_marked:
+        if journal and journal.is_marked and journal.earlier_steps:
             journal.set_prompt(tokens)
             earlier = [bytes(step).decode() for step in journal.earlier_steps]
         reply = form(body, len(tokens), has_reasoning=self._options.reasoning_parser is not None)
@@ -158,6 +158,8 @@ class Completions:
             self._transfers.start_fetch(pending.engine, request_id, transfer)
         try:
             if body.get("stream"):
+                if journal and journal.is_marked and not earlier:
+                    journal.set_prompt(tokens)
                 return await self._stream(request, pending, reply, journal, earlier)
             texts = []
             reason = None

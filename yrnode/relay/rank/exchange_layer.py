@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 from collections.abc import Awaitable
-from typing import Any
 
 from yrnode.relay.rank import asgi, claims, handoffs, marks, switch
 from yrnode.relay.rank.asgi import Application, Message, Receive, Send
@@ -81,9 +80,10 @@ class ExchangeLayer:
             if isinstance(exchange, DecodeExchange):
                 request["body"] = exchange.take_handoffs(request["body"])
                 await self._run_interruptibly(exchange, scope, receive, send)
-            elif refusal := _prepare_prefill(scope["path"], request):
+            elif refusal := _find_refusal(request["body"]):
                 await asgi.send_error(send, 400, refusal)
             else:
+                request["body"] = _turn_off_stream_and_store(scope["path"], request["body"])
                 await self._run_prefill(exchange, scope, receive, send)
 
     async def _run_prefill(self, exchange: PrefillExchange, scope: Message, receive: Receive, send: Send) -> None:
@@ -136,21 +136,23 @@ class ExchangeLayer:
             await send({"type": "http.response.body", "body": mark})
 
 
-def _prepare_prefill(path: str, request: Message) -> str:
-    """Turn off the stream, so that every error has its status. Return why the request is refused, if it is."""
-    fields: Any = None
-    with contextlib.suppress(ValueError, RecursionError):
-        fields = json.loads(request["body"])
-    if not isinstance(fields, dict):
-        return ""
-    changes: dict[str, object] = {"store": False} if path.endswith(marks.RESPONSES) else {}
-    if fields.get("stream"):
-        fields.pop("stream_options", None)
-        changes["stream"] = False
-    if changes:
-        request["body"] = json.dumps(fields | changes).encode()
-    name = next(filter(fields.get, _UNSUPPORTED_FIELDS), "")
-    return name and f"{name} does not work with separate prefill and decode; remove it"
+def _find_refusal(body: bytes) -> str:
+    for name in _UNSUPPORTED_FIELDS:
+        with contextlib.suppress(ValueError, RecursionError, AttributeError):
+            if f'"{name}"'.encode() in body and json.loads(body).get(name):
+                return f"{name} does not work with separate prefill and decode; remove it"
+    return ""
+
+
+def _turn_off_stream_and_store(path: str, body: bytes) -> bytes:
+    """Without a stream, every error has its status. The last of two equal keys counts, which saves parsing."""
+    added = b',"stream":false' if b'"stream"' in body else b""
+    if b'"stream_options"' in body:
+        added += b',"stream_options":null'
+    if path.endswith(marks.RESPONSES):
+        added += b',"store":false'
+    trimmed = body.rstrip()
+    return trimmed[:-1] + added + b"}" if added and trimmed.endswith(b"}") else body
 
 
 async def _send_interruption(send: Send, reason: handoffs.Interruption) -> None:

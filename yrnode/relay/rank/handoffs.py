@@ -9,8 +9,6 @@ Relays and ranks outlive upgrades, so keys and reasons may only be added.
 
 from __future__ import annotations
 
-import hashlib
-from array import array
 from collections.abc import Sequence
 from enum import Enum
 from typing import Any, TypedDict
@@ -56,4 +54,5 @@ class Handoff(TypedDict):
 
 
 def hash_prompt(tokens: Sequence[int]) -> str:
-    return hashlib.blake2b(array("q", tokens), digest_size=16).hexdigest()
+    """Python's hash of integers has no random seed, and needs no slow conversion into bytes."""
+    return f"{len(tokens)}:{hash(tuple(tokens)):x}"

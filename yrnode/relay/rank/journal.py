@@ -93,6 +93,11 @@ class StreamJournal:
         self._has_prompt = False
         self._has_failed = False
 
+    @property
+    def has_origin(self) -> bool:
+        """Whether there is an earlier prompt to compare with."""
+        return bool(self._origin)
+
     def set_prompt(self, tokens: Sequence[int]) -> None:
         self._has_prompt = True
         origin = [switch.read_identity()[1], zlib.crc32(repr(tokens).encode())]

@@ -11,7 +11,9 @@ from yrnode.relay.rank.asgi import Application, Message, Receive, Send
 from yrnode.relay.rank.exchange_layer import ExchangeLayer
 from yrnode.relay.rank.journal import StreamJournal, take_ticket
 from yrnode.relay.rank.preemption import withhold_preempted
+from yrnode.relay.rank.prefill import PrefillExchange
 from yrnode.relay.rank.replay import CURRENT, Replay, hook_engine
+from yrnode.relay.rank.vllm_engine import CURRENT_EXCHANGE
 
 
 class Resumption(ExchangeLayer):
@@ -49,8 +51,11 @@ class _ReplayLayer:
             await answer.send({"type": "http.response.body"})
 
     def _create_replay(self, scope: Message, message: Message) -> Replay | None:
-        """Also removes the ticket from the message."""
+        """Also removes a ticket with earlier steps from the message. An empty one is not worth encoding it again."""
         if marks.TICKET.encode() not in message.get("body", b""):
+            return None
+        has_steps = marks.GUARD.encode() in message["body"]
+        if not has_steps and isinstance(CURRENT_EXCHANGE.get(), PrefillExchange):
             return None
         try:
             body = json.loads(message["body"])
@@ -62,7 +67,8 @@ class _ReplayLayer:
                 hook_engine(scope["app"].state.engine_client)
                 self._engine = scope["app"].state.engine_client
         journal = take_ticket(body, marks.find_api(scope["path"]))
-        message["body"] = json.dumps(body).encode()
+        if has_steps:
+            message["body"] = json.dumps(body).encode()
         return Replay(self._engine, journal) if journal and self._engine is not None else None
 
 

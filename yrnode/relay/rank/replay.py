@@ -33,7 +33,7 @@ class Replay:
         journal = self.journal
         tokens = journal.earlier_tokens
         self._stop_strings = getattr(request.sampling_params, "stop", None) or []
-        if journal.is_marked:
+        if journal.is_marked and journal.has_origin:
             journal.set_prompt(request.prompt_token_ids)
         if tokens and not journal.refusal and not self._fits(request):
             journal.refusal = "the earlier tokens do not fit the model"
@@ -55,6 +55,12 @@ class Replay:
             state.detokenizer.update(step, False)
             self._outputs.append(state.make_request_output(step, None, None, None))
         return request
+
+    def record_new_prompt(self, request: Any) -> None:
+        """The checksum of a long prompt takes milliseconds, so this runs while the engine has the request."""
+        if self.journal.is_marked and not self.journal.has_origin:
+            with switch.turning_off_at_errors():
+                self.journal.set_prompt(request.prompt_token_ids)
 
     def _fits(self, request: Any) -> bool:
         tokens = self.journal.earlier_tokens
@@ -139,7 +145,10 @@ def hook_engine(engine: Any) -> None:
             if replay.journal.refusal:
                 await engine.abort(request.request_id, internal=True)
                 raise ValueError(replay.journal.refusal)
-        return await submit(request, *args, **kwargs)
+        result = await submit(request, *args, **kwargs)
+        if replay:
+            replay.record_new_prompt(request)
+        return result
 
     engine.generate = generate_with_replay
     engine.engine_core.add_request_async = submit_with_replay
