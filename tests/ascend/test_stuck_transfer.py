@@ -6,14 +6,17 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.support import netns
 from tests.support.ascend_cluster import (
     MODEL,
+    RANK_PORT,
     ROUTER,
     build_cluster_file,
     build_group,
     build_prefill_decode_file,
     running,
 )
+from yrnode.relay.rank.stalls import NAME_HEADER
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1500)]
 
@@ -59,6 +62,10 @@ def test_lost_transfers_are_repeated_until_their_blocks_fill_the_cache(lab, tmp_
             return json.dumps(status["problems"])
 
         node.wait("SERVING", lambda: node.status()["service"]["state"] == "serving")
+        # Prefill answers this as a replica would, and takes longer than the stall limit.
+        long_body = {"model": MODEL, "prompt": "long", "max_tokens": 1500}
+        prefill = f"http://{netns.address(0)}:{RANK_PORT}/v1/completions"
+        long_answer = pool.submit(node.request, prefill, long_body, 300, {NAME_HEADER: "hash long"})
         fault.write_text("bad")
         answers = [send([10] * 300), send([11] * 300, n=2), send([12] * 300, stream=True)]
         node.wait("the problem", lambda: "3 requests are waiting for KV blocks that prefill no" in read_problems())
@@ -68,10 +75,11 @@ def test_lost_transfers_are_repeated_until_their_blocks_fill_the_cache(lab, tmp_
         results = [answer.result() for answer in answers]
         texts = [(status, "".join(re.findall(r'"text":"(\w*)"', body))) for status, body in results]
         assert texts == [(200, "aaaa"), (200, "aaaa" * 2), (200, "aaaa")]
+        assert "a" * 1500 in long_answer.result()[1]
         assert cluster.get_generations("decode") == {(1, "running")}
 
         # vLLM keeps the blocks of a transfer that has not ended, so this repetition finds no room.
         fault.write_text("bad")
         send([13] * 7500)
-        node.wait("the restart", lambda: node.status()["groups"]["decode"]["generation"] == 2, 150)
+        node.wait("the restart", lambda: cluster["n1"].status()["groups"]["decode"]["generation"] == 2, 150)
         print(cluster["n1"].tail())

@@ -54,10 +54,10 @@ class LabNode(netns.NetNode):
         with self.namespace.entered():
             return super().cli(*words, timeout=timeout)
 
-    def request(self, url, body=None, seconds=30.0):
+    def request(self, url, body=None, seconds=30.0, headers=None):
         """Send a request from this node. Return the status and the text, or (0, "") without an answer."""
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        request = urllib.request.Request(url, data, {"Content-Type": "application/json", **(headers or {})})
         with self.namespace.entered():
             try:
                 with open_url(request, timeout=seconds) as answer:
