@@ -19,12 +19,12 @@ from yrnode.model.group import Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.known_errors import KNOWN_ERRORS, PROCESS_DIED, is_victim
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role
+from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import Connection, ReplicaFailure
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.policy.routing.route import find_route
 
-SERVICE = create_service(REPLICAS)
+SERVICE = replace(create_service(REPLICAS), router=RouterStatus("layerwise-proxy", ""))
 EXITED = Cause(Reason.EXITED, "exited")
 RAISED = replace(EXITED, error="npu-exception")
 START_FAILED = replace(RAISED, reason=Reason.START_FAILED)
@@ -109,6 +109,10 @@ UNDECIDED = DesiredBackend(Desired.UNCHANGED, "")
 STAGES = {
     "both serve": (SERVICE, False),
     "prefill restarts": (restart(EXITED), True),
+    "a custom router may have further servers": (
+        replace(restart(EXITED), router=replace(SERVICE.router, kind="command")),
+        False,
+    ),
     "decode restarts": (set_group(SERVICE, "dec", 2, Phase.STARTING), True),
     "the restart may have ended without etcd": (replace(restart(EXITED), cluster_synced=False), False),
     "the router's status lags behind a restart": (

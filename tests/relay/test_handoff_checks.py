@@ -1,5 +1,6 @@
 """The checks `rank.handoff` and `rank.release` with the real middleware, and what follows from a failure."""
 
+import asyncio
 import math
 from dataclasses import replace
 from types import SimpleNamespace
@@ -7,18 +8,22 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 
-from tests.node.revisions.test_relayed_stages import STAGES
+from tests.node.revisions.test_relayed_stages import PROXY, RELAY, STAGES, add_pair
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.stage_ranks import running_ranks
+from tests.support.waiting import until
+from yrnode.config.layout import list_backends
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok, unknown
 from yrnode.model.revision import RolloutState
 from yrnode.policy.components.phase import build_report
 from yrnode.policy.published_health import build_health
+from yrnode.policy.routing.backends import evaluate_backends
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.health_checks import create_check
 from yrnode.programs.vllm.checks.rank_check import RankContext
-from yrnode.programs.vllm.client import completion
+from yrnode.programs.vllm.client import completion, stage_calls
+from yrnode.programs.vllm.client.stage_calls import StagePair, send_through_stages
 from yrnode.programs.vllm.spec.resumption import prepare_resumption
 
 STARTING = CheckSubject("rank/p/0", "1", 1, is_ready=False)
@@ -41,7 +46,7 @@ async def pair(tmp_path, monkeypatch):
         return create_check("rank", replace(check, params=params, gate_period_s=0.0), context)
 
     async with running_ranks(tmp_path, "p", "d") as ranks, aiohttp.ClientSession() as http:
-        yield SimpleNamespace(prefill=ranks[0], decode=ranks[1], create=create, spec=spec)
+        yield SimpleNamespace(prefill=ranks[0], decode=ranks[1], create=create, spec=spec, http=http)
 
 
 @both_roles
@@ -81,15 +86,30 @@ async def test_what_also_fails_for_a_proxy_is_not_blamed_on_the_hook(pair):
     assert result.detail.startswith("not tested, because the ranks also fail without")
 
 
-async def test_a_proof_that_has_ended_the_server_is_left_out_of_the_next_start(pair):
-    check = pair.create("handoff", "prefill")
-    await pair.prefill.stop()
-    await check.probe(STARTING)
-    await pair.prefill.start()
-    for expected, prompts in (("fail", 0), ("ok", 1)):
+@pytest.mark.parametrize(("deaths", "statuses"), [(1, ["ok"]), (2, ["fail", "ok"])])
+async def test_a_proof_that_has_ended_two_servers_is_left_out_of_the_next_start(pair, deaths, statuses):
+    async def start_and_prove():
         prepare_resumption(pair.spec, Cause(Reason.START_FAILED, ""))
-        assert (await pair.create("handoff", "prefill").probe(READY)).shown_status == expected
-        assert len(pair.prefill.submitted) == prompts
+        return (await pair.create("handoff", "prefill").probe(READY)).shown_status
+
+    await pair.prefill.stop()
+    for _ in range(deaths):
+        await start_and_prove()
+    await pair.prefill.start()
+    assert [await start_and_prove() for _ in statuses] == statuses
+    assert len(pair.prefill.submitted) == 1
+
+
+async def test_a_drain_of_decode_counts_the_requests_that_are_still_in_prefill(pair):
+    ranks = pair.prefill, pair.decode
+    pair.prefill.is_paused = pair.decode.is_paused = True
+    servers = StagePair(*(completion.ModelServer(rank.url, "m", "") for rank in ranks))
+    request = asyncio.create_task(send_through_stages(servers, "/v1/completions", {"prompt": "text"}))
+    for rank, expected in zip(ranks, (1, 0), strict=True):
+        await until(lambda rank=rank: rank.submitted)
+        assert await stage_calls.count_awaited_handoffs(pair.http, pair.decode.url, 60) == expected
+        rank.finish(rank.submitted[0])
+    assert (await request).status == 200
 
 
 @both_roles
@@ -108,8 +128,8 @@ async def test_a_decode_port_that_prefill_cannot_reach_is_reported(pair):
     assert f"cannot reach the decode rank {pair.decode.url}" in result.detail
 
 
-def create_node(result, *, is_on_trial):
-    node = TwoRevisions({"groups.p.args.max-num-seqs": 9}, STAGES)
+def create_node(result, *, is_on_trial, node=None):
+    node = node or TwoRevisions({"groups.p.args.max-num-seqs": 9}, STAGES)
     node.run({"p": RolloutState(node.new, good=node.old if is_on_trial else node.new)})
     checks = dict.fromkeys(node.state.components["rank/p/0"].checks, CheckHistory(ok(""), passed=True))
     history = CheckHistory(result, passed=True, failing=result.status == "fail")
@@ -123,6 +143,22 @@ def test_a_failure_is_a_problem_and_restarts_only_for_a_rollback(is_on_trial, re
     (problem,) = build_health(node.create_snapshot()).problems
     assert (problem.cause.reason, problem.interrupts) == (Reason.HANDOFF_FAILED, "p")
     assert node.decide_revisions() == restarts
+
+
+@pytest.mark.parametrize(("has_router_changed", "revision"), [(False, 1), (True, 2)])
+def test_no_rollback_removes_the_hook_that_the_router_needs(has_router_changed, revision):
+    node = TwoRevisions(RELAY, STAGES | PROXY)
+    if has_router_changed:
+        node.state.set_rollout("router", RolloutState(node.new, good=node.new))
+    assert create_node(fail("", hook_fails=1), is_on_trial=True, node=node).decide_revisions() == {"p": revision}
+
+
+@pytest.mark.parametrize(("more", "absent"), [({}, []), (add_pair(), ["p"])])
+def test_a_failed_group_leaves_the_relay_if_another_one_has_its_role(more, absent):
+    node = create_node(fail("", hook_fails=1), is_on_trial=False, node=TwoRevisions({}, STAGES | more))
+    backends = list_backends(node.loaded[0].cluster)
+    desired = evaluate_backends(backends, node.create_snapshot())
+    assert [backend.group for backend in backends if desired[backend.url].state == "absent"] == absent
 
 
 @pytest.mark.parametrize(

@@ -35,12 +35,16 @@ class FakeExchanges:
         app.middlewares.insert(0, self._serve)
         for prefix in {"", self._options.root_path}:
             app.router.add_get(f"{prefix}{self._package.claims.PATH}{{id}}", self._get_claim)
+            app.router.add_get(f"{prefix}{self._package.claims.AWAITED_PATH}", self._get_awaited)
             app.router.add_get(f"{prefix}{self._package.handoffs.SCHEDULER_PATH}", self._get_scheduler)
             for path, handler in handlers.items():
                 app.router.add_route(self._package.handoffs.METHOD, f"{prefix}{path}", handler)
 
     async def _get_claim(self, request: web.Request) -> web.Response:
         return web.Response(text=self._package.claims.read_claim(request.match_info["id"]).value)
+
+    async def _get_awaited(self, _: web.Request) -> web.Response:
+        return web.Response(text=str(self._package.claims.count_awaited()))
 
     async def _get_scheduler(self, _: web.Request) -> web.Response:
         return web.Response()

@@ -48,6 +48,7 @@ from yrnode.programs.vllm.client.engine_metrics import (
     count_unfinished_requests,
     read_engines,
 )
+from yrnode.programs.vllm.client.stage_calls import count_awaited_handoffs
 from yrnode.programs.vllm.spec.decode_ranks import list_decode_groups
 
 if TYPE_CHECKING:
@@ -213,9 +214,16 @@ class Draining:
 
     async def _count_by_rank(self, groups: Iterable[str]) -> dict[str, int | None]:
         lost = self._list_lost_nodes()
-        urls = {r.rank: r.url for name in groups for r in self._list_remaining_ranks(name) if r.node not in lost}
-        counting = (count_unfinished_requests(self._access.http, url, REQUEST_TIMEOUT_S) for url in urls.values())
-        return dict(zip(urls, await asyncio.gather(*counting), strict=True))
+        ranks = {r.rank: r for name in groups for r in self._list_remaining_ranks(name) if r.node not in lost}
+        return dict(zip(ranks, await asyncio.gather(*map(self._count_on_rank, ranks.values())), strict=True))
+
+    async def _count_on_rank(self, rank: Backend) -> int | None:
+        """The relay chooses decode before the prefill begins, so the requests that are still there count too."""
+        http = self._access.http
+        router = self._node_state.router_layout
+        is_decode = router.hands_off and rank.group in router.decode
+        awaited = await count_awaited_handoffs(http, rank.url, REQUEST_TIMEOUT_S) if is_decode else 0
+        return _sum_counts([awaited, await count_unfinished_requests(http, rank.url, REQUEST_TIMEOUT_S)])
 
     def _list_lost_nodes(self) -> list[str]:
         """Their ranks would never report that they are idle."""

@@ -28,10 +28,3 @@ def awaits_handoff(rank: ComponentView, snapshot: Snapshot) -> bool:
     peers = (name for name in layouts[rank.restart_unit].peers if name in layouts and layouts[name].hands_off)
     phases = {report.phase for name in peers for report in snapshot.cluster.phase_reports(name).values()}
     return not phases.isdisjoint((Phase.STARTING, Phase.READY)) and snapshot.now - (rank.ready_at or 0.0) < MAX_WAIT_S
-
-
-def list_failed_groups(snapshot: Snapshot) -> set[str]:
-    """Return the groups with a failed proof on any node."""
-    problems = (problem for node in snapshot.cluster.nodes.values() for problem in node.health.problems)
-    published = {problem.interrupts for problem in problems if problem.cause.reason is Reason.HANDOFF_FAILED}
-    return published | {rank.restart_unit for rank in snapshot.components.values() if find_failed_handoff(rank)}

@@ -5,12 +5,15 @@ from __future__ import annotations
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy.ranks.failed_handoffs import find_failed_handoff
 
 
 def list_rank_faults(group: str, snapshot: Snapshot) -> list[Cause]:
     """Those of this node are first. They are also known without etcd."""
     members = snapshot.list_members(snapshot.groups[group]) if group in snapshot.groups else []
     own = [rank.cause for rank in members if rank.state is ComponentState.UNHEALTHY and rank.cause]
+    if snapshot.router_layout.hands_off:
+        own += filter(None, (find_failed_handoff(rank) for rank in members if rank.state is ComponentState.READY))
     nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
     problems = (p for name, node in nodes.items() if name != snapshot.node_name for p in node.health.problems)
     return own + [problem.cause for problem in problems if problem.interrupts == group]

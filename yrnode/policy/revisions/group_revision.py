@@ -11,13 +11,14 @@ from dataclasses import dataclass, replace
 from yrnode.model.action import WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupOperation
-from yrnode.model.layout import GroupLayout
+from yrnode.model.layout import ROUTER, GroupLayout
 from yrnode.model.revision import RolloutState, get_number, name_revision
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.components.cached_blocks import collides
 from yrnode.policy.revisions import trial
+from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.joined_groups import (
     find_joined_groups,
     get_group_rollout,
@@ -109,7 +110,19 @@ def _return_to_good(group: GroupView, restart: WriteRecords | None, snapshot: Sn
 
     joined = find_joined_groups(group.name, lambda name: get_next(name).revision, snapshot)
     states = {name: get_next(name) for name in (group.name, *joined)}
+    if any(_loses_needed_handoff(name, state.revision, snapshot) for name, state in states.items()):
+        return None
     return RevisionChange(cause, states) if _can_run(states, snapshot) else None
+
+
+def _loses_needed_handoff(name: str, revision: str, snapshot: Snapshot) -> bool:
+    """A router that has become `kind: relay` does not return with the group, and could no longer use it."""
+    layout = snapshot.revisions.get_layout(revision, name)
+    if layout is None or layout.hands_off or not snapshot.group_layouts[name].hands_off:
+        return False
+    reports = list_component_rollouts(ROUTER, snapshot).values()
+    others = (snapshot.revisions.get_router_layout(report.rollout.revision) for report in reports)
+    return any(router and router.hands_off and name in router.groups for router in (snapshot.router_layout, *others))
 
 
 def _can_run(states: Mapping[str, RolloutState], snapshot: Snapshot) -> bool:

@@ -24,7 +24,14 @@ READD_DELAY_S = 3.0
 """A backend that was removed by its own node or an operator is not added again before: the node may be about to
 stop."""
 NOT_DELIVERING = frozenset(
-    {Reason.NOT_ANSWERING, Reason.ASLEEP, Reason.HUNG, Reason.CHECK_FAILED, Reason.MODEL_COLLAPSED}
+    {
+        Reason.NOT_ANSWERING,
+        Reason.ASLEEP,
+        Reason.HUNG,
+        Reason.CHECK_FAILED,
+        Reason.MODEL_COLLAPSED,
+        Reason.HANDOFF_FAILED,
+    }
 )
 """A group with such a rank leaves the router, if another replica serves."""
 REQUIRED_IDLE_POLLS = 2

@@ -47,7 +47,8 @@ def list_deadly_requests(snapshot: Snapshot) -> list[DeadlyRequest]:
 
 def _list_groups_lacking_stage(snapshot: Snapshot) -> Iterator[str]:
     layout = snapshot.router_layout
-    if not layout.decode:
+    # A custom router may have servers that yrnode does not run.
+    if not layout.decode or (snapshot.router is not None and snapshot.router.kind == "command"):
         return
     for groups in layout.models or (layout.groups,):
         remaining = {name for name in groups if name not in layout.encoders and not _is_down(name, snapshot)}

@@ -14,7 +14,6 @@ from yrnode.model.routing import Desired
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components import routers
-from yrnode.policy.ranks.failed_handoffs import list_failed_groups
 from yrnode.policy.ranks.rank_faults import list_rank_faults
 from yrnode.policy.routing.stage_pairs import pair_stages
 
@@ -27,9 +26,13 @@ def find_route(snapshot: Snapshot) -> RequestRoute | None:
 
 def list_tested_routes(snapshot: Snapshot) -> list[RequestRoute]:
     """With an earlier API key or a failed handoff, the router would fail its test, and no restart would help."""
-    failed = list_failed_groups(snapshot) if snapshot.router_layout.hands_off else set()
     routes = [] if snapshot.has_outdated_router else list_routes(snapshot)
-    return [route for route in routes if failed.isdisjoint(route.groups)]
+    return [route for route in routes if not any(_fails_handoff(name, snapshot) for name in route.groups)]
+
+
+def _fails_handoff(group: str, snapshot: Snapshot) -> bool:
+    faults = list_rank_faults(group, snapshot) if snapshot.router_layout.hands_off else ()
+    return any(cause.reason is Reason.HANDOFF_FAILED for cause in faults)
 
 
 def list_routes(snapshot: Snapshot) -> list[RequestRoute]:

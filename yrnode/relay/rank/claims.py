@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
 import time
 from enum import Enum
@@ -17,6 +18,7 @@ import aiohttp
 from yrnode.relay.rank import switch
 
 PATH = "/yrnode/claims/"
+AWAITED_PATH = "/yrnode/awaited-handoffs"
 ID_PATTERN = re.compile("[0-9a-f]{32}")
 ENDED_PEERS_LIFE_S = 10.0
 """The daemon writes its list more often, so an older one is that of a dead daemon."""
@@ -32,6 +34,22 @@ class ClaimState(Enum):
 
 def add_claim(handoff_id: str) -> None:
     _get_path(handoff_id).touch(exist_ok=False)
+
+
+def mark_arrived(handoff_id: str) -> None:
+    """Decode's claim is an empty file only while its request is still in prefill."""
+    with contextlib.suppress(OSError):
+        os.truncate(_get_path(handoff_id), 1)
+
+
+def count_awaited() -> int:
+    """Count decode's requests that are still in prefill. A drain needs that, and vLLM does not know them yet."""
+    count = 0
+    for path in Path(switch.read_settings()["run_dir"]).glob("claim-*"):
+        with contextlib.suppress(OSError):
+            if not path.stat().st_size:
+                count += 1
+    return count
 
 
 def remove_claim(handoff_id: str) -> None:

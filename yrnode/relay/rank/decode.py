@@ -44,6 +44,7 @@ class DecodeExchange(Exchange):
             self._valid_s = min(self._valid_s, handoff["valid_s"])
             self._renewal_s = handoff["renewal_s"]
         self._has_handoffs.set()
+        claims.mark_arrived(self._handoff_id)
         return body
 
     def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:

@@ -39,6 +39,8 @@ class ExchangeLayer:
         if method == "GET" and claims.PATH in scope["path"]:
             state = claims.read_claim(scope["path"].rpartition("/")[2])
             await asgi.send_response(send, 200, {"content-type": "text/plain"}, state.value.encode())
+        elif method == "GET" and scope["path"].endswith(claims.AWAITED_PATH):
+            await asgi.send_response(send, 200, {"content-type": "text/plain"}, b"%d" % claims.count_awaited())
         elif method == "GET" and scope["path"].endswith(handoffs.SCHEDULER_PATH):
             self._hook_engine(scope)
             has_plugin = self._engine is not None and await self._engine.describe([]) is not None

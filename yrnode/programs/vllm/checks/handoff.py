@@ -36,7 +36,9 @@ MAX_RETRY_DELAY_S = 3600.0
 """Between two rounds. A failed attempt may hold a block of prefill for minutes, or end a server."""
 _REQUESTS_PER_ROUND = 2 * ATTEMPTS + 2
 """With room for the pauses."""
-_DIED = "the previous server has died in this test; a restart of its group repeats the test"
+MAX_DEATHS = 2
+"""A single one may have another cause, such as the end of another rank of the group."""
+_DIED = "the previous servers have died in this test; a restart of its group repeats the test"
 
 
 class HandoffCheck(PromptCheck):
@@ -74,7 +76,8 @@ class HandoffCheck(PromptCheck):
         return self.spec.timeout_s / _REQUESTS_PER_ROUND
 
     async def _schedule_first_round(self, directory: Path) -> float:
-        if await self.lane.run(read_rank_file, directory / HANDOFF_DIED_FILE) != self.params["command"].encode():
+        deaths = await self.lane.run(read_rank_file, directory / HANDOFF_DIED_FILE) or b""
+        if deaths.count(self.params["command"].encode()) < MAX_DEATHS:
             return self.get_time()
         self._result = fail(_DIED, hook_fails=1)
         return self.get_time() + MAX_RETRY_DELAY_S

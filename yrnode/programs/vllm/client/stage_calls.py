@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,12 +11,14 @@ from typing import Any
 import aiohttp
 
 from yrnode.model.json_text import decode_body
-from yrnode.programs.base.checks.http import describe_request_error
+from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.relay.handoff import HandoffCall, StageRank
+from yrnode.relay.rank.claims import AWAITED_PATH
 from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER, HandoffStage
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, open_session, read_at_most
+from yrnode.timing import run_with_timeout
 
 
 class PrefillError(aiohttp.ClientError):
@@ -66,6 +69,16 @@ async def _read_response(call: HandoffCall, pair: StagePair, request: Mapping[st
         answered = of_decode if call.stage is HandoffStage.DECODE else of_prefill
         answered.record_response(response.status, completion.read_usage(body, "completion_tokens"))
     return StageResponse(call.stage, response.status, body, response.headers.get(INTERRUPTION_HEADER, ""))
+
+
+async def count_awaited_handoffs(http: aiohttp.ClientSession, url: str, timeout_s: float) -> int:
+    """Count the requests of a decode rank that are still in prefill. 0 if it does not report them."""
+    try:
+        request = send_request(http, "GET", url + AWAITED_PATH + completion.PROBE_QUERY)
+        _, body = await run_with_timeout(request, timeout_s)
+        return int(body)
+    except (aiohttp.ClientError, asyncio.TimeoutError, ValueError):
+        return 0
 
 
 def _describe_rank(server: ModelServer) -> StageRank:

@@ -31,7 +31,7 @@ PROVING_FILE = "resumption.proving"
 HANDOFF_PROVING_FILE = "handoff.proving"
 """The same for the proof of the handoff. It has the hash of the rank's command."""
 HANDOFF_DIED_FILE = "handoff.died"
-"""That file, for the one start after a server has not survived."""
+"""Has that hash once for each start in a row whose server has not survived."""
 DIED = "a server has died in it"
 _FOLDER = "python"
 _ENDED_BY_ITSELF = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT)
@@ -71,9 +71,12 @@ def _has_died(fault: Cause | None) -> bool:
 
 def _record_death_in_handoff(directory: Path, fault: Cause | None) -> None:
     proving = directory / HANDOFF_PROVING_FILE
-    (directory / HANDOFF_DIED_FILE).unlink(missing_ok=True)
-    if _has_died(fault) and find_status(proving):
-        proving.replace(directory / HANDOFF_DIED_FILE)
+    died = directory / HANDOFF_DIED_FILE
+    if _has_died(fault) and (command := read_rank_file(proving)):
+        hashes = (read_rank_file(died) or b"") + command
+        write_rank_file(died, hashes.decode(errors="replace"))
+    else:
+        died.unlink(missing_ok=True)
     proving.unlink(missing_ok=True)
 
 
