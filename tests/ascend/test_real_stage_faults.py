@@ -50,7 +50,7 @@ async def test_cancels_and_kills_lose_no_stream_and_no_block(lab, tmp_path):
             await faults.run_round(100, {"decode": API_SERVER})
             await faults.run_round(100, {"prefill": ENGINE})
             print(node.read_counts())
-            assert node.read_counts()["resumed"]
+            assert node.read_counts()["delayed"]
             await faults.run_round_with_killed_relay()
             await faults.assert_that_misuse_is_detected("prefill", "decode")
             prefill, decode = map(faults.connect, groups)
