@@ -1,7 +1,7 @@
 """`make bench ONLY=stages`: what a turn through prefill and decode costs in the relay, and in the sample proxy.
 
 Both stand before the same two ranks of the fake vLLM, and take turns. The fake runs the handoff and the marks,
-but not the middleware's rewriting of the body.
+but not the middleware's parsing of the body.
 """
 
 from __future__ import annotations
