@@ -39,8 +39,8 @@ def client_errors(seconds, **facts):
     return fail("all requests of clients have failed", failing_s=seconds, stall_limit_s=180.0, **facts)
 
 
-def reported(unreported_s):
-    return fail("3 requests", **backlog(300, stalled_s=300).measurements, unreported_s=unreported_s)
+def reported(unreported_s, seconds=300, **facts):
+    return fail("3 requests", **backlog(seconds, stalled_s=seconds).measurements, unreported_s=unreported_s, **facts)
 
 
 def held(seconds, running=0):
@@ -91,6 +91,8 @@ CASES = {
     "stuck requests that a relay will repeat": ({"progress": reported(0)}, None, ""),
     "further ones without a relay": ({"progress": reported(12)}, WAITS, "answers only tests"),
     "further ones at the limit": ({"progress": reported(180)}, HUNG, "several requests"),
+    "new ones stall too": ({"progress": reported(0, stalls_new_requests=1)}, WAITS, "answers only tests"),
+    "for two limits": ({"progress": reported(0, 360, stalls_new_requests=1)}, HUNG, "several requests"),
     "stuck repetitions": ({"progress": fail("several requests", stuck_again_s=360)}, HUNG, "also new attempts"),
     "sleep": ({"sleep": ASLEEP, "progress": stalled(9000), "canary": missed(9)}, Reason.ASLEEP, "/wake_up"),
     "frozen": ({"engine": FROZEN, "canary": missed(1)}, HUNG, "frozen"),

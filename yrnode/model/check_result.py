@@ -57,6 +57,7 @@ class Measurements(TypedDict, total=False):
     requests_stalled_s: float  # `progress`: how long clients have waited while only test requests were answered
     backlog_s: float  # `progress`: how long there have always been several unfinished requests
     unreported_s: float  # `progress`: the same without the requests that a relay will repeat, if that is shorter
+    stalls_new_requests: float  # flag of `progress`: later requests stall too, and no client is served
     stuck_again_s: float  # `progress`: how long no client was served, once repeating stuck requests has not helped
     failing_s: float  # `progress`: how long all requests of clients have failed
     succeeded_before: float  # flag of `progress`: until shortly before that, they succeeded

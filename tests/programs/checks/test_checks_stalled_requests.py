@@ -56,6 +56,31 @@ def test_when_the_rank_is_to_blame(bodies, attempts, others, blamed_at):
     assert all(each["unreported_s"] == 0 for each in facts.values() if "backlog_s" in each)
 
 
+@pytest.mark.parametrize(
+    ("bodies", "attempts", "served_until", "flagged_at"),
+    [
+        pytest.param("ab", [(at, 2000) for at in range(0, 20, 2)], 0, 12, id="steady arrivals"),
+        pytest.param("abc", [(at, at + 8) for at in range(0, 100, 8)], 0, 14, id="clients that give up and retry"),
+        pytest.param("abcdefgh", [(0, 700)], 0, None, id="slow loads that began together"),
+        pytest.param("abc", [(0, 180), (40, 220)], 60, None, id="others were served after them"),
+        pytest.param("aaa", AGAIN_AND_AGAIN, 0, None, id="copies of one request"),
+    ],
+)
+def test_a_rank_that_stalls_new_requests_too_is_not_excused(bodies, attempts, served_until, flagged_at):
+    results = run_checks(bodies, attempts, Obstacle.LOAD, served_until=served_until)
+    assert next((now for now in results if "stalls_new_requests" in results[now].measurements), None) == flagged_at
+
+
+def test_the_idle_time_of_an_engine_does_not_count_against_it():
+    history = StallHistory()
+    busy, idle = engines = [EngineActivity(client_requests=1), EngineActivity()]
+    for now in range(0, 1200, 2):
+        busy.client_success_at = busy.worked_for_clients_at = now
+        idle.client_requests = int(now >= 1100)
+        history.add_report([StalledRequest(str(now), "id", Obstacle.TRANSFER, 1)], LIMITS, engines, now)
+        assert history.extend_result(ok("fine"), engines, now) == ok("fine")
+
+
 @pytest.mark.parametrize("bodies", ["", "abc"])
 def test_requests_that_the_rank_does_not_report_are_not_excused(bodies):
     assert run_checks(bodies, TWICE, direct=2)[200].measurements == {"backlog_s": 200}

@@ -230,9 +230,15 @@ def _find_failing_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | 
 
 
 def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
-    """Several requests wait, and only tests are answered, even if not all of them. No relay will repeat them."""
+    """Several requests wait, and only tests are answered, even if not all of them.
+
+    Requests that a relay will repeat count only if new ones stall too. The restart then waits for the repetitions.
+    """
     progress = _get_progress(rank)
-    backlog_s = progress.get("unreported_s", progress.get("backlog_s", 0.0))
+    backlog_s = progress.get("backlog_s", 0.0)
+    awaits_repetitions = "stalls_new_requests" in progress
+    if not awaits_repetitions:
+        backlog_s = progress.get("unreported_s", backlog_s)
     lasted_s = min(progress.get("requests_stalled_s", 0.0), backlog_s)
     canary = rank.get_result("canary")
     if not lasted_s or not (canary.status is CheckStatus.OK or "missed" in canary.measurements):
@@ -242,7 +248,7 @@ def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
     detail = rank.get_result("progress").detail + hint
     cause = Cause(Reason.HUNG, f"hangs: {message}", detail, rank.name, still_answers=True)
     cause = _find_lost_cache_connection(rank, snapshot) or cause
-    limit_s = progress["stall_limit_s"]
+    limit_s = progress["stall_limit_s"] * (2 if awaits_repetitions else 1)
     return Symptom(f"answers only tests: {message}", cause, lasted_s, limit_s, ("progress", "canary"))
 
 

@@ -73,6 +73,10 @@ class StallHistory:
         self._several_since: dict[Obstacle, float] = {}
         self._explained_at = -math.inf
         """When the reported requests last explained the backlog."""
+        self._newcomers: set[str] = set()
+        """The requests that have stalled after several others, while no client was served."""
+        self._demand: dict[int, tuple[float, float]] = {}
+        """By engine: since when it has had clients without a long pause, and when it last had one."""
 
     def add_report(
         self, requests: Sequence[StalledRequest], limits: StallLimits, engines: Sequence[EngineActivity], now: float
@@ -87,17 +91,38 @@ class StallHistory:
         self._several_since = {obstacle: self._several_since.get(obstacle, now) for obstacle in shared}
         if requests and sum(engine.client_requests for engine in engines) - len(requests) < BACKLOG_REQUESTS:
             self._explained_at = now
+        self._record_demand(engines, now)
+        self._record_newcomers(engines, now)
+
+    def _record_demand(self, engines: Sequence[EngineActivity], now: float) -> None:
+        pause_s = GAP_SHARE * min(self._limits.values(), default=0.0)
+        self._demand = {index: times for index, times in self._demand.items() if now - times[1] < pause_s}
+        for index, engine in enumerate(engines):
+            if engine.client_requests:
+                since, _ = self._demand.get(index, (now, now))
+                self._demand[index] = since, now
+
+    def _record_newcomers(self, engines: Sequence[EngineActivity], now: float) -> None:
+        several_s = now - min(self._several_since.values(), default=now)
+        lasted_s = min(several_s, self._measure_unserved_s(engines, now))
+        if lasted_s < 2 * REPORT_DELAY_S:
+            self._newcomers.clear()
+        for request in self._requests:
+            if REPORT_DELAY_S <= request.stalled_s <= lasted_s - REPORT_DELAY_S:
+                self._newcomers.add(request.fingerprint)
 
     def extend_result(self, result: CheckResult, engines: Sequence[EngineActivity], now: float) -> CheckResult:
         threshold_s = engines[0].stall_threshold_s
         facts = result.measurements.copy()
         if (unreported_s := now - self._explained_at) < facts.get("backlog_s", 0.0):
             facts["unreported_s"] = unreported_s if unreported_s >= max(threshold_s, REPORT_DELAY_S) else 0.0
+            if len(self._newcomers) >= BACKLOG_REQUESTS:
+                facts["stalls_new_requests"] = 1
         result = replace(result, measurements=facts)
         if result.status is CheckStatus.UNKNOWN or facts.keys() & {"stalled_s", "failing_s"}:
             return result
         for obstacle, since in self._several_since.items():
-            lasted_s = min(now - since, _measure_unserved_s(engines, now))
+            lasted_s = min(now - since, self._measure_unserved_s(engines, now))
             if lasted_s >= ATTEMPTS * self._limits[obstacle]:
                 facts["stuck_again_s"] = lasted_s
                 return replace(result, status=CheckStatus.FAIL, detail=f"several requests are {obstacle.value}")
@@ -117,16 +142,17 @@ class StallHistory:
         oldest = ", ".join(names[:NAMED_REQUESTS])
         return f"{subject} {first.obstacle.value} ({first.stalled_s:.0f} s); {outlook}; oldest: {oldest}"
 
+    def _measure_unserved_s(self, engines: Sequence[EngineActivity], now: float) -> float:
+        """Return for how long clients have not been served. A report names no engine, so the worst one counts.
 
-def _measure_unserved_s(engines: Sequence[EngineActivity], now: float) -> float:
-    """Return for how long no client has been served. A report names no engine, so the worst one with clients counts.
+        Earlier work without a response does not count, because a repetition may compute its prompt before it stalls.
+        """
 
-    Earlier work without a response does not count, because a repetition may compute its prompt before it stalls.
-    """
+        def measure(index: int) -> float:
+            engine = engines[index]
+            if now - engine.worked_for_clients_at < max(engine.stall_threshold_s, engine.get_step_limit_s(now)):
+                return 0.0
+            since, _ = self._demand[index]
+            return now - max(engine.client_success_at, since)
 
-    def measure(engine: EngineActivity) -> float:
-        is_working = now - engine.worked_for_clients_at < max(engine.stall_threshold_s, engine.get_step_limit_s(now))
-        return 0.0 if is_working else now - engine.client_success_at
-
-    with_clients = [engine for engine in engines if engine.client_requests]
-    return max(map(measure, with_clients), default=min(map(measure, engines)))
+        return max(map(measure, self._demand), default=0.0)
