@@ -71,6 +71,7 @@ ADVICE = {
         "引擎异常",
         "it restarts by itself; the logs of its ranks show the fault",
         "无需处理：将自动重启，异常详情见各 rank 的日志。",
+        _LOGS,
     ),
     Reason.RECOVERING: _wait(
         "引擎内恢复中",
