@@ -96,6 +96,27 @@ async def test_retry_after_closes_only_the_rank_that_has_sent_it(capfd):
     assert "refused: 503 wait_exceeded; last failure: the rank was busy" in capfd.readouterr().out
 
 
+async def test_an_empty_answer_to_a_test_does_not_make_requests_bad():
+    attempts = []
+
+    async def rank(request):
+        if not request.query:
+            attempts.append(request)
+        return web.json_response({}) if len(attempts) > 2 else web.Response()
+
+    async def send_test():
+        await post(relay, "test", "?probe=yrnode")
+        if len(attempts) == 2:
+            await asyncio.wait([answer], timeout=1)
+            await relay.publish(departures={"blue 2": {"group": "blue", "cause": "other", "incident": ""}})
+        return answer.done()
+
+    async with relay_before_ranks(rank, groups=("blue",)) as relay:
+        answer = asyncio.create_task(post(relay, "a"))
+        await until(send_test)
+        assert answer.result().status == 200
+
+
 @pytest.mark.parametrize("query", ["", "?probe=yrnode"], ids=["another request", "a test"])
 async def test_the_second_error_is_passed_on_when_its_rank_answers(query, capfd):
     seen = []

@@ -176,7 +176,7 @@ class RelayAttempt:
         if status == HTTPStatus.OK:
             if not body and not client.writes:
                 # The sample proxies answer so when a rank fails.
-                return AttemptOutcome.ROUTER_ERROR
+                return AttemptOutcome.RANK_ERROR if self.is_direct else AttemptOutcome.ROUTER_ERROR
             self._record_progress()
         return client.response if client.writes else await client.end_with(answer)
 

@@ -49,10 +49,12 @@ async def _send_to_reachable_target(context: RelayContext, client: RelayClient) 
 async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Upstream) -> None:
     sent_at = time.monotonic()
     async with upstream.open() as response:
-        if response.status == 200 and client.is_inference and is_test_request(client.request):
-            context.answers.record_answer(list_possible_ranks(upstream.target, "", context.updates.state), sent_at)
         client.take_headers(response.status, response.headers)
         client.response.content_length = response.content_length
         await client.response.prepare(client.request)
         async for data in response.content.iter_any():
+            # An empty body is no answer, whatever its status.
+            if response.status == 200 and client.is_inference and is_test_request(client.request):
+                ranks = list_possible_ranks(upstream.target, "", context.updates.state)
+                context.answers.record_answer(ranks, sent_at)
             await client.write(data)
