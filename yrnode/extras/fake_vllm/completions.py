@@ -120,6 +120,8 @@ class Completions:
         if any(isinstance(value, dict) for value in (body.get("vllm_xargs") or {}).values()):
             raise BadRequest("vllm_xargs: Input should be a valid string")
         earlier = []
+        if journal:
+            journal.is_handed_off = request.method != "POST"
         if journal and journal.is_marked and journal.earlier_steps:
             journal.set_prompt(tokens)
             earlier = [bytes(step).decode() for step in journal.earlier_steps]

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from yrnode.relay.rank import marks, switch
+from yrnode.relay.rank.handoffs import hash_prompt
 
 _HEAD = re.compile(rb'^data: \{"id": ?"(?:[^"\\]|\\.)*",(?: ?"object": ?"[^"]*",)? ?"created": ?\d+')
 _RANDOM_FIELD = re.compile(
@@ -77,6 +78,8 @@ class StreamJournal:
         self.is_marked = is_marked
         self.earlier_steps: list[list[int]] = [step for mark in earlier for step in mark[1]]
         self.earlier_tokens = [token for step in self.earlier_steps for token in step]
+        self.is_handed_off = False
+        """Only decode ranks of `kind: relay` can continue this stream."""
         self.refusal = ""
         self.is_aborted = False
         self.has_generation_error = False
@@ -100,7 +103,9 @@ class StreamJournal:
 
     def set_prompt(self, tokens: Sequence[int]) -> None:
         self._has_prompt = True
-        origin = [switch.read_identity()[1], zlib.crc32(repr(tokens).encode())]
+        # Ranks of earlier releases know only the second form, which is nine times slower.
+        prompt = hash_prompt(tokens) if self.is_handed_off else repr(tokens)
+        origin = [switch.read_identity()[1], zlib.crc32(prompt.encode())]
         if self._origin not in ([], origin):
             self.refusal = f"the model's {'template has' if origin[0] == self._origin[0] else 'weights have'} changed"
         self._origin = origin

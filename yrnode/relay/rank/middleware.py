@@ -9,6 +9,7 @@ from typing import Any
 from yrnode.relay.rank import asgi, marks, switch
 from yrnode.relay.rank.asgi import Application, Message, Receive, Send
 from yrnode.relay.rank.exchange_layer import ExchangeLayer
+from yrnode.relay.rank.handoffs import STAGE_HEADER
 from yrnode.relay.rank.journal import StreamJournal, take_ticket
 from yrnode.relay.rank.preemption import withhold_preempted
 from yrnode.relay.rank.prefill import PrefillExchange
@@ -69,7 +70,10 @@ class _ReplayLayer:
         journal = take_ticket(body, marks.find_api(scope["path"]))
         if has_steps:
             message["body"] = json.dumps(body).encode()
-        return Replay(self._engine, journal) if journal and self._engine is not None else None
+        if journal is None or self._engine is None:
+            return None
+        journal.is_handed_off = bool(asgi.read_header(scope, STAGE_HEADER))
+        return Replay(self._engine, journal)
 
 
 class _MarkedAnswer:
