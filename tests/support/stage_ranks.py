@@ -111,8 +111,11 @@ class StageRank:
     def _process(self, outputs):
         for output in outputs:
             if state := self._states.pop(output.request_id, None):
-                state.num_cached_tokens = output.prefill_stats.num_cached_tokens
-                state.result.set_result(state.make_request_output(bytes(output.new_token_ids).decode()))
+                # As in vLLM 0.18, each step sets the count again.
+                for text in ("", bytes(output.new_token_ids).decode()):
+                    state.num_cached_tokens = output.prefill_stats.num_cached_tokens
+                    result = state.make_request_output(text)
+                state.result.set_result(result)
 
     async def _abort(self, request_ids, internal):
         for request_id in request_ids:

@@ -7,6 +7,7 @@ import contextlib
 import copy
 import logging
 import math
+import weakref
 from collections.abc import Mapping
 from contextvars import ContextVar
 from typing import Any
@@ -138,17 +139,21 @@ def remove_stop_conditions(sampling: Any) -> None:
 
 
 def _replace_cache_counts(state: Any, counts: Mapping[str, int]) -> None:
-    """vLLM sets its own counts just before it makes the first output. Its metrics keep them."""
+    """vLLM sets its own counts just before it makes the first output, and before 0.23 each one."""
+    make_output = type(state).make_request_output
+    # A reference cycle would keep the prompt in memory until the next garbage collection.
+    get_state = weakref.ref(state)
+    parent = state.parent_req
 
-    def make_first_output(*args: Any, **kwargs: Any) -> Any:
-        del state.make_request_output
-        for owner in (state, getattr(state, "parent_req", None)):
-            for name in CACHE_COUNTS:
-                if name in counts and hasattr(owner, name):
-                    setattr(owner, name, counts[name])
-        return state.make_request_output(*args, **kwargs)
+    def make_output_with_counts(*args: Any, **kwargs: Any) -> Any:
+        for name in CACHE_COUNTS:
+            if name in counts:
+                setattr(get_state(), name, counts[name])
+                if hasattr(parent, name):
+                    setattr(parent, name, counts[name])
+        return make_output(get_state(), *args, **kwargs)
 
-    state.make_request_output = make_first_output
+    state.make_request_output = make_output_with_counts
 
 
 def _read_output(output: Any) -> SequenceOutput:
