@@ -325,7 +325,10 @@ CONTRADICTIONS = {
     FILE + "router: {node: n7, kind: vllm-router}\n": "4: router.node: there is no node n7; known: n0, n1",
     FILE + "router: {node: n0, kind: vllm-router, groups: [x]}\n": "4: router.groups[0]: there is no group x; "
     "known: serve",
-    FILE + "router: {node: n0}\n": "4: router: ascend-proxy needs script; write the path of vllm-ascend's proxy",
+    FILE + "router: {node: n0}\n": (
+        "4: router: ascend-proxy needs script; write the path of vllm-ascend's proxy, "
+        "or kind: relay, which needs none"
+    ),
     FILE + "router: {node: n0, kind: command}\n": "4: router: kind: command needs argv; write the command's words",
     FILE
     + "router: {node: n0, kind: vllm-router, argv: [x]}\n": "4: router.argv: only kind: command has it; remove it",

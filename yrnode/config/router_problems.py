@@ -113,7 +113,8 @@ def _check_roles(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
 
 def _check_program(router: Router) -> Iterator[KeyProblem]:
     if router.is_sample_proxy and router.script is None:
-        yield ("router",), f"{router.kind} needs script; write the path of vllm-ascend's proxy"
+        alternative = ", or kind: relay, which needs none" if router.kind == "ascend-proxy" else ""
+        yield ("router",), f"{router.kind} needs script; write the path of vllm-ascend's proxy{alternative}"
     if not router.is_sample_proxy and router.script is not None:
         yield ("router", "script"), "only the kinds ascend-proxy and layerwise-proxy have it; remove it"
     if router.kind == "ascend-proxy" and not router.prefill and len(router.groups) < 2:
