@@ -96,6 +96,26 @@ async def test_retry_after_closes_only_the_rank_that_has_sent_it(capfd):
     assert "refused: 503 wait_exceeded; last failure: the rank was busy" in capfd.readouterr().out
 
 
+async def test_too_long_a_context_gets_400_without_a_retry_although_the_rank_gives_500():
+    messages = [
+        "This model's maximum context length is 2048 tokens.",
+        "The decoder prompt (length 3000) is longer than the maximum model length of 2048.",
+        "max_completion_tokens=9000 cannot be greater than max_model_len=max_total_tokens=2048.",
+    ]
+    seen = []
+
+    async def rank(request):
+        seen.append(await read_prompt(request))
+        return create_error(message=seen[-1])
+
+    async with relay_before_ranks(rank) as relay:
+        for message in messages:
+            answer = await relay.http.post(f"{relay.url}/v1/messages", json={"prompt": message, "stream": True})
+            error = (await answer.json())["error"]
+            assert (answer.status, error["type"], error["message"]) == (400, "invalid_request_error", message)
+    assert seen == messages
+
+
 async def test_an_empty_answer_to_a_test_does_not_make_requests_bad():
     attempts = []
 

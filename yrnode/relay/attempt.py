@@ -16,6 +16,7 @@ from aiohttp import web
 from yrnode.relay.backoff import parse_retry_after
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
+from yrnode.relay.errors import refuse_context_error
 from yrnode.relay.event_stream import EventStreamReader
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.messages import RemovedBackend
@@ -172,6 +173,8 @@ class RelayAttempt:
         body = await self._hold_body(upstream)
         answer = web.Response(status=status, headers=copy_headers(upstream.headers), body=body)
         if is_retriable(status):
+            if not self._is_replay:
+                refuse_context_error(body)
             return self._record_error(answer)
         if status == HTTPStatus.OK:
             if not body and not client.writes:

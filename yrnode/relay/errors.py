@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 from aiohttp import web
@@ -23,6 +24,11 @@ _ANTHROPIC_TYPES = {
     503: "overloaded_error",
 }
 _STATUS_BY_TYPE = {name: status for status, name in _ANTHROPIC_TYPES.items()}
+_CONTEXT_ERROR = re.compile(
+    r"This model's maximum context length is"
+    r"|The \w+ prompt \(length \d+\) .*longer than the maximum model length"
+    r"|max_\w+=\d+ ?cannot be greater than max_model_len"
+)
 
 
 class RelayError(Exception):
@@ -47,6 +53,16 @@ class RelayError(Exception):
             # Otherwise the packages of OpenAI and Anthropic would have the answer computed again.
             response.headers["X-Should-Retry"] = "false"
         return response
+
+
+def refuse_context_error(body: bytes) -> None:
+    """Raise RelayError if this body of a 500 reports too long a context, as on /v1/messages of vLLM 0.23.
+
+    An agent shortens its conversation only after a 400.
+    """
+    message = _find_error(body).get("message")
+    if isinstance(message, str) and _CONTEXT_ERROR.match(message):
+        raise RelayError(400, "context_length_exceeded", message)
 
 
 def format_error_event(path: str, answer: web.Response, sequence_number: int) -> bytes:
