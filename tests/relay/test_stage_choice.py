@@ -1,4 +1,4 @@
-"""Which prefill and decode ranks get a request, and what the connectors of its blocks are told."""
+"""Which prefill and decode ranks get a request, and which messages release its blocks."""
 
 import sys
 from collections import Counter

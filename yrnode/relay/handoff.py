@@ -21,7 +21,7 @@ from yrnode.relay.rank.handoffs import HandoffStage
 
 
 class StageUnavailable(aiohttp.ClientError):
-    """The rank of this stage has not taken the request. The message says why."""
+    """The rank of this stage has not taken the request. The message has the reason."""
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ class HandoffCall:
         yield body
 
     async def _wait_beside(self, decode: asyncio.Task[aiohttp.ClientResponse], step: asyncio.Future[Any]) -> None:
-        """Wait for the step, unless decode fails first. Then nobody would fetch the blocks."""
+        """Wait for the step, unless decode fails first. Then no rank would fetch the blocks."""
         events: list[asyncio.Future[Any]] = [decode, self._removal, step]
         await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
         if decode.done() or self._removal.done():

@@ -21,7 +21,7 @@ _TOO_LARGE = "the sequences of this request do not fit into prefill's KV cache t
 
 
 class PrefillExchange(Exchange):
-    """Without `decode_url`, as in a test of this rank alone, nobody fetches the blocks."""
+    """Without `decode_url`, no rank will fetch the blocks, so they are released at once."""
 
     def __init__(self, engine: RankEngine, handoff_id: str, decode_url: str) -> None:
         super().__init__(engine)
