@@ -32,6 +32,24 @@ with exit_signals.exit_on_signals():
         {cleanup}
         print("clean")
 """
+SIGNAL_IN_WORKER = """\
+import signal, threading, types
+from yrnode.cli.exit_signals import exit_on_signals
+from yrnode.extras.deploy.fleet import run_on_all
+
+closed = threading.Event()
+
+def work(host):
+    closed.wait(0.2)  # lets the main thread begin its wait
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+    closed.wait()
+
+with exit_on_signals():
+    try:
+        run_on_all([types.SimpleNamespace(name="a")], work)
+    finally:
+        closed.set()
+"""
 
 
 @pytest.mark.parametrize(
@@ -70,3 +88,9 @@ async def test_a_terminated_command_leaves_no_temporary_file(tmp_path, command, 
         _, errors = await asyncio.wait_for(process.communicate(), scale(60))
     assert os.listdir(temporary) == []
     assert (process.returncode, errors) == (128 + number, b"")
+
+
+def test_a_signal_to_a_worker_thread_ends_the_wait_for_the_hosts():
+    argv = [sys.executable, "-c", SIGNAL_IN_WORKER]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=scale(30), check=False)
+    assert (done.returncode, done.stderr) == (128 + signal.SIGTERM, "")

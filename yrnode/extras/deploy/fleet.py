@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import resource
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Protocol, TypeVar
 
 from yrnode.extras.deploy.machine import StagedMachine
@@ -14,6 +14,7 @@ from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.grouping import group_pairs
 
 MAX_PARALLEL = 64
+SIGNAL_PERIOD_S = 0.5
 
 
 class Named(Protocol):
@@ -43,6 +44,9 @@ def run_on_all(hosts: Sequence[H], work: Callable[[H], T]) -> dict[str, T]:
     pool = ThreadPoolExecutor(MAX_PARALLEL)
     try:
         futures = {host.name: pool.submit(work, host) for host in hosts}
+        # A signal that reaches another thread does not interrupt a wait, and is handled only after it.
+        while wait(futures.values(), SIGNAL_PERIOD_S).not_done:
+            pass
         errors = {name: future.exception() for name, future in futures.items()}
     finally:
         # After Ctrl-C, the threads end when their connections are closed.
