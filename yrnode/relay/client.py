@@ -38,7 +38,7 @@ class RelayClient:
         self.may_repeat = self.is_inference and not (is_background or is_test_request(request))
         self.is_stream = fields.get("stream") is True
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
-        self.response = web.StreamResponse(headers={"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache"})
+        self.response = _create_response(200, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache"})
         self.steps = bytearray()
         """The step marks of all that it has received."""
         self.writes = 0
@@ -73,7 +73,7 @@ class RelayClient:
 
     def take_headers(self, status: int, headers: Mapping[str, str]) -> None:
         if not self.response.prepared:
-            self.response = web.StreamResponse(status=status, headers=copy_headers(headers))
+            self.response = _create_response(status, headers)
 
     async def write(self, data: bytes) -> None:
         """Waits while the client does not read, so that the rank's connection is not read either."""
@@ -115,6 +115,14 @@ class RelayClient:
         """Otherwise half an answer would look complete."""
         if self.request.transport is not None:
             self.request.transport.close()
+
+
+def _create_response(status: int, headers: Mapping[str, str]) -> web.StreamResponse:
+    response = web.StreamResponse(status=status, headers=copy_headers(headers))
+    if response.content_type == EVENT_STREAM:
+        # Otherwise nginx holds events and comments back until its buffer is full.
+        response.headers["X-Accel-Buffering"] = "no"
+    return response
 
 
 def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
