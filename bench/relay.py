@@ -15,7 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from functools import partial
 from pathlib import Path
 
@@ -134,20 +134,21 @@ async def is_listening(port: int) -> bool:
     return False
 
 
-def build_earlier_command(settings: RelaySettings) -> list[str]:
-    """Return the command of 0.3.0's relay, which has only the settings without a default."""
-    programs = build_release(VERSION_0_3_0)
-    known = {field.name: getattr(settings, field.name) for field in fields(settings) if field.default is MISSING}
+def build_earlier_command(settings: RelaySettings, commit: str = VERSION_0_3_0) -> list[str]:
+    """Return the command of a release's relay. It leaves out the settings at their default, which 0.3.0 lacks."""
+    programs = build_release(commit)
+    defaults = {field.name: field.default for field in fields(settings)}
+    known = {name: value for name, value in asdict(settings).items() if value != defaults[name]}
     variables = map("=".join, {**ALLOCATOR, "PYTHONPATH": ""}.items())
     script = programs.parent / "source/yrnode/relay/__main__.py"
     return ["env", *variables, str(programs / "python"), "-s", str(script), json.dumps(known)]
 
 
-async def announce_rank(settings: RelaySettings, url: str) -> None:
+async def announce_rank(settings: RelaySettings, url: str, **further: object) -> None:
     """Send what the daemon sends with `router.kind: relay`."""
     state = {"departures": {}, "groups": ["serve"], "is_complete": True, "has_substitute": False, "refused": []}
     routes = {"router_kind": "relay", "models": {"serve": ["demo"]}, "backends": [{"url": url, "group": "serve"}]}
-    await exchange_state(settings.list_sockets()[0], state | routes)
+    await exchange_state(settings.list_sockets()[0], state | routes | further)
 
 
 async def measure_programs(vllm_router: str, lab: Path, directory: str) -> dict[str, Cost]:
