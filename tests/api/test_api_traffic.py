@@ -1,5 +1,6 @@
 """From the readings of engines to the figures of a cluster, and the targets for Prometheus."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,8 +9,8 @@ from yrnode.api.scrape_targets import list_scrape_targets
 from yrnode.api.traffic import build_history, build_traffic
 from yrnode.cli.status_tables import format_tables, list_traffic_tables
 from yrnode.config.load import parse_cluster_file
-from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
-from yrnode.model.traffic import STEPS, Flow, NodeTraffic, Traffic
+from yrnode.explain.status.traffic_history import RelayErrorHistory, TrafficHistory, TrafficSample
+from yrnode.model.traffic import STEPS, Flow, NodeTraffic, RelayCounts, RelayErrors, Traffic
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
@@ -114,6 +115,39 @@ def test_a_request_through_prefill_and_decode_counts_once():
 def test_figures_that_need_a_missing_node_are_unknown():
     assert format_traffic(a=PREFILL, b="is off")[-2:] == ["all - - - 1 4 - - 90 %", "b is off"]
     assert format_traffic(a="is off", b=DECODE)[-2:] == ["all 1 50 0 2 0 - 20 ms 30 %", "a is off"]
+
+
+def add_relay(report, errors):
+    return replace(report, relay=RelayCounts(), relay_errors=errors)
+
+
+FAILING = NodeTraffic({"d": Traffic(Flow(1, 50, 7), 0, 0, 0)}, {"d": ((1, 50, 7),)})
+DIRECT = NodeTraffic({"other": Traffic(Flow(errors=4), 0, 0, 0)}, {"other": ((0, 0, 4),)})
+
+
+@pytest.mark.parametrize(
+    ("other", "row", "history"),
+    [
+        (add_relay(PREFILL, RelayErrors(0)), "clients 1 50 0 ", [0]),
+        (add_relay(PREFILL, RelayErrors(2, (2, 3))), "clients 1 50 2 ", [2, 3]),
+        (add_relay(PREFILL, None), "all 1 50 7 ", [None]),
+        (DIRECT, "clients 1 50 4 ", [4]),
+        ("is off", "clients 1 50 0 ", [0]),
+    ],
+)
+def test_the_total_has_the_errors_of_the_relays_unless_one_is_too_old(other, row, history):
+    reports = {"a": other, "b": add_relay(FAILING, RelayErrors(0))}
+    assert format_traffic(**reports)[3].startswith(row)
+    assert build_traffic(CLUSTER, reports)["total"]["errors_per_s"] == 7
+    assert [step["error_responses_per_s"] for step in build_history(CLUSTER, reports)] == history
+
+
+def test_the_error_rate_of_a_relay_that_is_adopted_restarts_and_ends():
+    history = RelayErrorHistory()
+    for at, count in {0: 900, 20: 930, 40: 30, 60: 30}.items():
+        history.add_reading(count, at)
+    assert history.build_report(60) == RelayErrors(1, (1, 1))
+    assert history.build_report(90) is None
 
 
 def test_only_a_prometheus_on_the_node_gets_its_loopback_addresses():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
-from itertools import zip_longest
 from typing import TYPE_CHECKING, cast
 
 from yrnode.config import layout
@@ -12,7 +11,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.routed_groups import list_encoders, list_roles
 from yrnode.config.served_models import collect_served_names
 from yrnode.model.grouping import group_pairs
-from yrnode.model.traffic import STEP_S, WINDOW_S, Flow, NodeTraffic, Traffic, sum_traffic
+from yrnode.model.traffic import STEP_S, WINDOW_S, Flow, NodeTraffic, RelayErrors, Traffic, sum_traffic
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, list_decode_groups
 
 if TYPE_CHECKING:
@@ -56,11 +55,13 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
         routed = layout.list_router_groups(cluster)
         for figures in (total, *(groups[name] for name in groups if name in routed)):
             figures["first_token_s"] = None
+    errors = _list_error_responses(cluster, reports)
     return {
         "endpoints": list(_list_endpoints(cluster)),
         "window_s": WINDOW_S,
         "total": total,
         "groups": groups,
+        "error_responses_per_s": _round(sum(part.rate for part in errors)) if errors else None,
         "relays": build_relays(reports),
         "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
     }
@@ -69,6 +70,23 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
 def build_relays(reports: Reports) -> Relays:
     known = ((node, report.relay) for node, report in sorted(reports.items()) if not isinstance(report, str))
     return {node: cast("RelayCountsJson", asdict(counts)) for node, counts in known if counts}
+
+
+def _list_error_responses(cluster: Cluster, reports: Reports) -> list[RelayErrors]:
+    """Return the errors of each relay, and of each group that clients call directly.
+
+    Empty unless all relays that report count their errors, because the one with the clients may be an older one.
+    """
+    known = list(_list_known(reports))
+    parts = [report.relay_errors for report in known if report.relay_errors]
+    if not parts or any(report.relay and not report.relay_errors for report in known):
+        return []
+    routed = layout.list_router_groups(cluster)
+    for report in known:
+        for name in report.groups.keys() - routed:
+            history = tuple(errors for _, _, errors in report.history.get(name, ()))
+            parts.append(RelayErrors(report.groups[name].rates.errors, history))
+    return parts
 
 
 def _list_known(reports: Reports) -> Iterator[NodeTraffic]:
@@ -125,10 +143,19 @@ def _list_endpoints(cluster: Cluster) -> Iterator[EndpointJson]:
 def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
     earlier = {name for name in cluster.groups if list_later_groups(cluster, name)}
     series = [steps for r in _list_known(reports) for name, steps in r.history.items() if name not in earlier]
+    responses = [part.history for part in _list_error_responses(cluster, reports)]
     history: list[TrafficStepJson] = []
-    for number, parts in enumerate(zip_longest(*series, fillvalue=(0.0, 0.0, 0.0)), 1):
+    for index in range(max(map(len, (*series, *responses)), default=0)):
+        parts = [steps[index] for steps in series if index < len(steps)] or [(0.0, 0.0, 0.0)]
         requests, tokens, errors = (round(sum(values), 4) for values in zip(*parts, strict=True))
+        error_responses = sum(steps[index] for steps in responses if index < len(steps))
         history.append(
-            {"age_s": number * STEP_S, "requests_per_s": requests, "tokens_per_s": tokens, "errors_per_s": errors}
+            {
+                "age_s": (index + 1) * STEP_S,
+                "requests_per_s": requests,
+                "tokens_per_s": tokens,
+                "errors_per_s": errors,
+                "error_responses_per_s": _round(error_responses) if responses else None,
+            }
         )
     return history

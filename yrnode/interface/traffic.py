@@ -39,11 +39,18 @@ Relays = Annotated[
 ]
 
 
+ErrorResponses = Annotated[
+    float | None,
+    Doc("the errors that clients have got, counted at the relays. Null without a relay, or with one before 0.5.0"),
+]
+
+
 class TrafficJson(TypedDict):
     endpoints: Annotated[list[EndpointJson], Doc("where clients send their requests")]
     window_s: Annotated[float, Doc("the period of the rates and times")]
     total: Annotated[TrafficFiguresJson, Doc("all groups. A request through prefill and decode counts once")]
     groups: Annotated[dict[str, TrafficFiguresJson], Doc("by group")]
+    error_responses_per_s: ErrorResponses
     relays: Relays
     missing_nodes: Annotated[dict[str, str], Doc("by node whose ranks are not counted, why not")]
 
@@ -52,7 +59,8 @@ class TrafficStepJson(TypedDict):
     age_s: Annotated[float, Doc("how long ago the step began")]
     requests_per_s: Annotated[float, Doc("answered requests")]
     tokens_per_s: Annotated[float, Doc("output tokens")]
-    errors_per_s: Annotated[float, Doc("failed requests")]
+    errors_per_s: Annotated[float, Doc("requests that have failed at a rank")]
+    error_responses_per_s: ErrorResponses
 
 
 class TrafficHistoryJson(TrafficJson):

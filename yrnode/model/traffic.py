@@ -119,9 +119,19 @@ def sum_relay_counts(parts: Sequence[Mapping[str, int]]) -> RelayCounts:
 
 
 @dataclass(frozen=True)
+class RelayErrors:
+    """The errors per second that a relay's clients have got: in the last `WINDOW_S`, and by step, newest first."""
+
+    rate: float
+    history: tuple[float, ...] = ()
+
+
+@dataclass(frozen=True)
 class NodeTraffic:
     """What one node has measured, by group. `history`: requests, tokens and errors per second, newest step first."""
 
     groups: Mapping[str, Traffic]
     history: Mapping[str, tuple[tuple[float, float, float], ...]]
     relay: RelayCounts | None = None
+    relay_errors: RelayErrors | None = None
+    """None if the relay does not report, or if it or its daemon is older than 0.5.0."""

@@ -16,7 +16,8 @@ from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
 from yrnode.relay.keep_alive import KeepAlive
-from yrnode.relay.messages import BlockedRequest, RelayReport, RelaySettings
+from yrnode.relay.messages import NODE_HEADER, BlockedRequest, RelayReport, RelaySettings
+from yrnode.relay.outcome import is_retriable
 from yrnode.relay.permits import Permits
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
@@ -35,6 +36,7 @@ class RelayContext:
     http: aiohttp.ClientSession
     updates: StateUpdates = field(default_factory=StateUpdates)
     counts: Counter[str] = field(default_factory=Counter)
+    errors: int = 0
     blocked_requests: deque[tuple[float, BlockedRequest]] = field(
         default_factory=lambda: deque(maxlen=MAX_BLOCKED_REQUESTS)
     )
@@ -75,12 +77,20 @@ class RelayContext:
         """Count and log a request that is refused on arrival."""
         if not is_test_request(request):
             self.counts["refused"] += 1
+        self.count_if_error(request, error.status)
         self.log.record_request(request, "refused", error.status, error.code)
+
+    def count_if_error(self, request: web.Request, status: int, *, is_cut_short: bool = False) -> None:
+        """Count a final response if the service has failed a client. Health checks and daemons are not clients."""
+        is_client = request.method == "POST" and not is_test_request(request) and NODE_HEADER not in request.headers
+        if is_client and (is_cut_short or is_retriable(status)):
+            self.errors += 1
 
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
         return {
             "counts": {**self.counts, "waiting": len(self.waiting)},
+            "errors": self.errors,
             "is_overloaded": time.monotonic() < self.overloaded_until,
             "has_certificate": self.tls.has_certificate,
             "convictions": [found for at, found in self.blocked_requests if at > oldest],

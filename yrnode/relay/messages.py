@@ -153,6 +153,8 @@ class BlockedRequest(TypedDict):
 class RelayReport(TypedDict):
     counts: dict[str, int]
     """See `RelayCounts`."""
+    errors: int
+    """The errors that clients have got since its start. A relay of 0.4.0 does not send this."""
     convictions: list[BlockedRequest]
     is_overloaded: bool
     """Requests wait because the ranks are full. A relay of 0.3.0 does not send this."""

@@ -21,10 +21,13 @@ async def pass_through(context: RelayContext, client: RelayClient) -> web.Stream
         context.refuse_if_blocked(client)
         await _send_to_reachable_target(context, client)
     except RelayError as e:
+        context.count_if_error(client.request, e.status)
         context.log.record_request(client.request, "lost" if e.status == 502 else "refused", e.status, e.code)
         if not client.response.prepared:
             return e.create_response(client.request.path)
         client.cut_off()
+    else:
+        context.count_if_error(client.request, client.response.status)
     return client.response
 
 
@@ -41,6 +44,10 @@ async def _send_to_reachable_target(context: RelayContext, client: RelayClient) 
         except CONNECT_ERRORS:
             unreachable.append(upstream.target)
         except TRANSFER_ERRORS:
+            transport = client.request.transport
+            if transport is None or transport.is_closing():
+                # A write to a client that has left raises the same errors.
+                return None
             raise RelayError(502, "no_answer", f"the {'rank' if target.group else 'router'} gave no answer") from None
     is_router = target is not None and not target.group
     raise RelayError(503, NO_ROUTER, "the router does not run" if is_router else "no rank is available")

@@ -16,7 +16,7 @@ from yrnode.compat.deprecated.metrics import add_deprecated_metrics
 from yrnode.config.certificates import read_expiry
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheHistory
-from yrnode.explain.status.traffic_history import TrafficHistory
+from yrnode.explain.status.traffic_history import RelayErrorHistory, TrafficHistory
 from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
@@ -54,6 +54,7 @@ class Metrics:
         self._create_snapshot = create_snapshot
         self.cache_history = CacheHistory()
         self.traffic = TrafficHistory()
+        self.relay_errors = RelayErrorHistory()
         self._formatted: dict[str, tuple[list[Sample], bytes]] = {}
         self._registry = registry = CollectorRegistry()
         component = ("node", "component", "tier")

@@ -30,10 +30,11 @@ function drawTrafficPlot(key, history, incidents, now) {
     h("div", {class: "facts ends"}, h("span", {}, "−60 " + t("minutes")), h("span", {}, t("now"))));
 }
 
-function drawTrafficTable({groups, total}) {
+function drawTrafficTable({groups, total, error_responses_per_s: errors = null}) {
   const columns = Object.entries(TRAFFIC_COLUMNS);
   const rows = Object.entries(groups);
-  if (rows.length > 1) rows.push([t("total"), total]);
+  if (errors !== null) rows.push([t("clients"), {...total, errors_per_s: errors}]);
+  else if (rows.length > 1) rows.push([t("total"), total]);
   return h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num"},
     h("tr", {}, ["in the last minute", ...columns.map(([, [title]]) => title)].map((title) => h("th", {scope: "col"}, t(title)))),
     rows.map(([name, figures]) => h("tr", {}, h("td", {class: "mono"}, name),
@@ -45,6 +46,7 @@ function drawTraffic(traffic, incidents, now) {
   const missing = Object.keys(traffic.missing_nodes);
   const names = missing.length > MAX_LISTED_NODES ? t("{0} nodes", missing.length) : missing.join(comma());
   const more = traffic.endpoints.length - MAX_LISTED_ENDPOINTS;
+  const history = traffic.history.map((step) => ({...step, errors_per_s: step.error_responses_per_s ?? step.errors_per_s}));
   return drawSection("Traffic", h("div", {class: "card traffic"},
     traffic.endpoints.slice(0, MAX_LISTED_ENDPOINTS).map(({url, models}) =>
       h("p", {class: "facts"}, h("span", {class: "mono url"}, url), t("model") + colon() + models.join(comma()))),
@@ -55,6 +57,6 @@ function drawTraffic(traffic, incidents, now) {
     missing.length > 0 && h("p", {class: "warn"}, t("without {0}", names) + colon() +
       [...new Set(Object.values(traffic.missing_nodes))].map((reason) => t(reason)).join("; ")),
     h("ul", {class: "two"}, ["requests_per_s", "tokens_per_s", "errors_per_s"].map((key) =>
-      drawTrafficPlot(key, traffic.history, incidents ?? [], now))),
+      drawTrafficPlot(key, history, incidents ?? [], now))),
     incidents?.length > 0 && h("p", {class: "soft"}, t("shaded: incidents"))));
 }

@@ -1,4 +1,4 @@
-"""Keep the traffic of this node's engines: in detail for a minute, and in steps for an hour."""
+"""Keep the traffic of this node's engines and relay: in detail for a minute, and in steps for an hour."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 
 from yrnode.model.grouping import group_pairs
-from yrnode.model.traffic import STEP_S, STEPS, WINDOW_S, Flow, NodeTraffic, Traffic, sum_traffic
+from yrnode.model.layout import RELAY
+from yrnode.model.traffic import STEP_S, STEPS, WINDOW_S, Flow, NodeTraffic, RelayErrors, Traffic, sum_traffic
 
 _NO_FLOW = Flow()
 MAX_AGE_S = 25.0
@@ -57,6 +58,30 @@ class TrafficHistory:
     def build_report(self, now: float) -> NodeTraffic:
         history = {group: _list_steps(steps, int(now // STEP_S)) for group, steps in self._steps.items()}
         return NodeTraffic(self.sum_groups(now), history)
+
+
+@dataclass
+class RelayErrorHistory:
+    """Turns the readings of the relay's error counter into rates."""
+
+    _history: TrafficHistory = field(default_factory=TrafficHistory)
+    _count: int = 0
+    _read_at: float | None = None
+
+    def add_reading(self, count: int, now: float) -> None:
+        """The first reading adds no errors, because an adopted relay may have counted them long ago."""
+        if self._read_at is not None and now > self._read_at:
+            has_restarted = count < self._count
+            errors = count if has_restarted else count - self._count
+            self._history.add_sample(RELAY, RELAY, TrafficSample(self._read_at, now, Flow(errors=errors)))
+        self._count = count
+        self._read_at = now
+
+    def build_report(self, now: float) -> RelayErrors | None:
+        report = self._history.build_report(now)
+        if RELAY not in report.groups:
+            return None
+        return RelayErrors(report.groups[RELAY].rates.errors, tuple(errors for _, _, errors in report.history[RELAY]))
 
 
 def _compute_rates(samples: deque[TrafficSample]) -> Traffic:

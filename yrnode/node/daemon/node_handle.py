@@ -71,8 +71,11 @@ class NodeHandle:
 
     def report_traffic(self) -> NodeTraffic:
         """Of this node alone."""
+        now = time.monotonic()
         return replace(
-            self.metrics.traffic.build_report(time.monotonic()), relay=self.supervisor.node_state.relay_counts
+            self.metrics.traffic.build_report(now),
+            relay=self.supervisor.node_state.relay_counts,
+            relay_errors=self.metrics.relay_errors.build_report(now),
         )
 
     def create_snapshot(self) -> Snapshot:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from yrnode.config.cluster import Cluster
+from yrnode.explain.status.traffic_history import RelayErrorHistory
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
@@ -32,6 +33,7 @@ class RelayLink:
     state: NodeState
     events: EventLog
     get_cluster: Callable[[], Cluster]
+    errors: RelayErrorHistory = field(default_factory=RelayErrorHistory)
 
     def build_relay_state(self) -> RelayClusterState:
         snapshot = self.state.create_snapshot(time.monotonic())
@@ -65,6 +67,8 @@ class RelayLink:
         state = self.state
         if not reports:
             self._record_router_key(is_outdated=False)
+        elif "errors" in reports[0]:
+            self.errors.add_reading(sum(report["errors"] for report in reports), time.monotonic())
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
         self._record_overload(reports)
         found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
