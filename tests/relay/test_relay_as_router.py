@@ -113,7 +113,9 @@ def test_the_list_of_ranks(blue, green, saved, previous, is_synced, expected):
     view.relay_backends = previous and tuple(ranks[name] for name in previous)
     desired = {ranks["blue"].url: blue, ranks["green"].url: green}
     routes = build_routes(cluster, select_relay_backends(ranks.values(), desired, view.create_snapshot(0.0)))
-    assert routes.get("backends") == (expected and [{"url": ranks[name].url, "group": name} for name in expected])
+    properties = {"capacity": 128, "has_external_cache": True}
+    backends = expected and [{"url": ranks[name].url, "group": name, **properties} for name in expected]
+    assert routes.get("backends") == backends
     assert routes["models"] == {"blue": ["m"], "green": ["m"]}
 
 

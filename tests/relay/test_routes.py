@@ -134,7 +134,7 @@ def test_a_state_without_ranks_keeps_the_last_ones():
     assert describe_targets(balancer, BIG) == "wait"
 
 
-def test_a_conversation_returns_when_the_load_has_ended():
+def test_a_conversation_stays_with_its_prompt_when_the_load_has_ended():
     balancer = create_balancer("relay", ONE)
     demand = Demand("POST", CHAT, conversation=b"1")
     home = balancer.choose(demand, OPEN)
@@ -142,7 +142,8 @@ def test_a_conversation_returns_when_the_load_has_ended():
         for _ in range(5):
             attempts.enter_context(balancer.count_load(home))
         assert balancer.choose(demand, OPEN) != home
-    assert balancer.choose(demand, OPEN) == home
+    assert balancer.choose(demand, OPEN) != home
+    assert not any(balancer.loads.read(balancer.table.ranks).values())
 
 
 def test_the_model_of_a_form_is_read():

@@ -67,9 +67,9 @@ def test_a_failure_moves_only_its_own_stage():
     second = choose(balancer, failed=[first.prefill])
     assert second == first
     assert second.prefill.group != first.prefill.group
-    second = choose(balancer, failed=[first])
-    assert second.group != first.group
-    assert second.prefill == first.prefill
+    third = choose(balancer, failed=[second])
+    assert third.group != second.group
+    assert third.prefill == second.prefill
 
 
 def test_counting_tokens_needs_no_prefill():

@@ -16,6 +16,7 @@ from pathlib import Path
 # This directory is missing where it is the user's own or was named by PYTHONPATH.
 sys.path.append(str(Path(__file__).absolute().parents[2]))
 
+from yrnode.relay.balancer import Balancer
 from yrnode.relay.messages import RelaySettings
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.server import serve
@@ -39,11 +40,13 @@ def main(settings: RelaySettings) -> int:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     quarantine = Quarantine()
+    balancer = Balancer(settings)
     shrink_tls_buffers()
     gc.freeze()
 
     def work(control_socket: str) -> None:
-        asyncio.run(serve(settings, quarantine, control_socket))
+        balancer.loads.select_row(settings.list_sockets().index(control_socket))
+        asyncio.run(serve(settings, quarantine, balancer, control_socket))
 
     def stop(*_: object) -> None:
         for worker in workers:

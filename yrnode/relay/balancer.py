@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -11,8 +10,17 @@ from dataclasses import replace
 from yrnode.relay.access import Access
 from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError
+from yrnode.relay.last_ranks import LastRanks
 from yrnode.relay.messages import RelayClusterState, RelaySettings
-from yrnode.relay.rank_choice import MIN_PREFILL_MARGIN, Target, choose_least_loaded, choose_rank
+from yrnode.relay.rank_choice import (
+    CachedPrompt,
+    Target,
+    WaitEstimator,
+    choose_least_loaded,
+    choose_rank,
+    estimate_prefill_waits,
+    estimate_replica_waits,
+)
 from yrnode.relay.routes import (
     RouteTable,
     can_router_deliver,
@@ -21,20 +29,25 @@ from yrnode.relay.routes import (
     read_ranks,
     select_groups,
 )
+from yrnode.relay.shared_loads import SharedLoads
 from yrnode.relay.stages import may_reach_engine, require_both_stages
 
-MAX_QUOTED_LENGTH = 200
+MAX_NAME_LENGTH = 200
 
 
 class Balancer:
-    """The load balancer of one process. It never tests a rank, and keeps its table while the daemon is away."""
+    """The load balancer. It never tests a rank, and keeps its table while the daemon is away.
+
+    It is created before the processes fork. They share the loads and the last ranks, and each has its own table.
+    """
 
     def __init__(self, settings: RelaySettings) -> None:
         self.table = RouteTable()
         self.router = Target(settings.router_url) if settings.router_url else None
         """None with `router.kind: relay`."""
-        self._loads: Counter[Target] = Counter()
+        self.loads = SharedLoads(settings.processes)
         """The open requests of each rank. For a prefill rank, it is the bytes of their bodies."""
+        self._last_ranks = LastRanks()
 
     def update(self, state: RelayClusterState) -> None:
         ranks, prefill_ranks = self.table.ranks, self.table.prefill_ranks
@@ -56,6 +69,7 @@ class Balancer:
         """Return a rank, the router, or None if no rank can take the request now. RelayError if waiting is futile.
 
         `failed`: the targets of the request's earlier attempts, oldest first. `kept`: is chosen while it serves.
+        Call `count_load` before the event loop runs again, or a burst of requests would all see the same loads.
         """
         table = self.table
         groups = select_groups(table, demand, access.may_use)
@@ -73,23 +87,37 @@ class Balancer:
     def _choose_ranks(
         self, demand: Demand, ranks: Sequence[Target], failed: Sequence[Target], kept: Target | None
     ) -> Target:
-        conversation = demand.conversation or os.urandom(8)
-        choose = choose_least_loaded if self.table.prefill_ranks else choose_rank
-        rank = choose(conversation, _prefer(kept, ranks), self._loads, failed)
+        ranks = _prefer(kept, ranks)
+        if not self.table.prefill_ranks:
+            return self._place_prompt(demand, ranks, failed, estimate_replica_waits)
+        rank = choose_least_loaded(demand.conversation or os.urandom(8), ranks, self.loads.read(ranks), failed)
         if rank.group not in self.table.prefill_ranks or not may_reach_engine(demand):
             return rank
         candidates = _prefer(kept, self.table.prefill_ranks[rank.group])
-        # Another rank has to compute the whole prompt, which pays only if a longer queue is ahead of it.
-        margin = max(demand.size, MIN_PREFILL_MARGIN)
-        return replace(rank, prefill=choose_rank(conversation, candidates, self._loads, failed, margin))
+        return replace(rank, prefill=self._place_prompt(demand, candidates, failed, estimate_prefill_waits))
+
+    def _place_prompt(
+        self, demand: Demand, ranks: Sequence[Target], failed: Sequence[Target], estimate_waits: WaitEstimator
+    ) -> Target:
+        """Choose the rank that computes the prompt, and record it for the next turn."""
+        conversation = demand.conversation or os.urandom(8)
+        # A conversation with two models has a rank for each.
+        key = conversation + demand.model[:MAX_NAME_LENGTH].encode(errors="replace")
+        last_rank = self._last_ranks.find(key, ranks)
+        cached = CachedPrompt(last_rank, demand.size) if last_rank else None
+        rank = choose_rank(conversation, ranks, self.loads.read(ranks), failed, cached, estimate_waits)
+        if demand.conversation and may_reach_engine(demand):
+            self._last_ranks.record(key, rank)
+        return rank
 
     @contextmanager
     def count_load(self, target: Target, amount: int = 1) -> Iterator[None]:
-        self._loads[target] += amount
+        is_counted = self.loads.add(target, amount)
         try:
             yield
         finally:
-            self._loads[target] -= amount
+            if is_counted:
+                self.loads.add(target, -amount)
 
 
 def _prefer(kept: Target | None, ranks: Sequence[Target]) -> Sequence[Target]:
@@ -98,7 +126,7 @@ def _prefer(kept: Target | None, ranks: Sequence[Target]) -> Sequence[Target]:
 
 def _explain_refusal(table: RouteTable, demand: Demand, access: Access) -> RelayError:
     own = ", ".join(_list_own_models(table, access))
-    model = demand.model[:MAX_QUOTED_LENGTH]
+    model = demand.model[:MAX_NAME_LENGTH]
     if demand.model in list_model_names(table, table.models):
         return RelayError(401, "invalid_api_key", f"the API key is not valid for model {model!r}; it opens: {own}")
     return RelayError(404, "model_not_found", f"the model {model!r} does not exist; use one of: {own}")

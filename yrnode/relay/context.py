@@ -33,6 +33,7 @@ MAX_BLOCKED_REQUESTS = 16
 class RelayContext:
     settings: RelaySettings
     quarantine: Quarantine
+    balancer: Balancer
     http: aiohttp.ClientSession
     updates: StateUpdates = field(default_factory=StateUpdates)
     counts: Counter[str] = field(default_factory=Counter)
@@ -47,13 +48,11 @@ class RelayContext:
     keep_alive: KeepAlive = field(default_factory=KeepAlive)
     log: RequestLog = field(default_factory=RequestLog)
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
-    balancer: Balancer = field(init=False)
     budget: RetryBudget = field(init=False)
     permits: Permits = field(init=False)
     _background: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self.balancer = Balancer(self.settings)
         self.budget = RetryBudget(self.settings.processes, time.monotonic())
         self.permits = Permits(self.settings, self.quarantine)
 

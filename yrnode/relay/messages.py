@@ -17,6 +17,8 @@ NODE_HEADER = "x-yrnode-secret"
 """The header in which a daemon sends its credential to the relay of another node."""
 NO_KEY = ""
 """In a list of API keys, it stands for every client."""
+DEFAULT_CAPACITY = 128
+"""The lowest of vLLM's defaults for `max-num-seqs`."""
 MAX_MESSAGE_BYTES = 1 << 20
 RemovalCause = Literal[
     "unknown",  # the logs of the ranks are still being compared
@@ -95,7 +97,16 @@ class RemovedBackend(TypedDict):
     incident: str
 
 
-class RelayBackend(TypedDict):
+class BackendProperties(TypedDict, total=False):
+    """A daemon of 0.4.0 does not send these."""
+
+    capacity: int
+    """The sum of `max-num-seqs` over the engines behind the URL."""
+    has_external_cache: bool
+    """It can load a prompt that another rank has computed."""
+
+
+class RelayBackend(BackendProperties):
     url: str
     group: str
 

@@ -1,20 +1,28 @@
-"""Choose a rank for a conversation: rendezvous hashing with bounded loads.
+"""Choose a rank for a conversation: it stays with its prompt, unless waiting there costs more than moving.
 
-Each conversation orders the ranks by a hash of itself and the rank's URL. So all relays find the same order, and a
-rank that leaves or joins does not change the order of the others.
+Both costs are times, expressed as the bytes of a body whose prompt takes as long to compute.
+
+A new conversation orders the ranks by a hash of itself and the rank's URL (rendezvous hashing). So all relays find
+the same order, and a rank that leaves or joins does not change the order of the others.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from yrnode.relay.messages import DEFAULT_CAPACITY
+
+RESPONSE_COST = 1_000_000
+"""The time of a typical response: in 30 s, a rank computes about 250,000 prompt tokens."""
+STEP_COST = 32_000
+"""The time of about one step of prefill."""
+EXTERNAL_CACHE_SPEEDUP = 10
+"""Loading a prompt from the external cache is assumed to be this much faster than computing it."""
 LOAD_FACTOR = 1.25
-LOAD_MARGIN = 4
-"""With few requests, a large ratio between two ranks is chance, and costs less than computing a prompt again."""
-MIN_PREFILL_MARGIN = 32_000
-"""The bytes of a body whose prompt takes about one step."""
+SMALL_BATCH = 5
+"""So many requests hardly slow each other down, so they may share a rank while the others are idle."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +33,42 @@ class Target:
     group: str = ""
     prefill: Target | None = field(default=None, compare=False)
     """The rank that computes the prompt, if this is a decode rank."""
+    capacity: int = field(default=DEFAULT_CAPACITY, compare=False)
+    """How many requests it computes at once."""
+    has_external_cache: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True)
+class CachedPrompt:
+    """The rank that got a conversation's last turn, and the bytes of the conversation's body."""
+
+    rank: Target
+    size: int
+
+
+WaitEstimator = Callable[[Mapping[Target, int]], dict[Target, float]]
+"""From the loads of two or more ranks, it returns how long a further request would wait at each."""
+
+
+def estimate_replica_waits(loads: Mapping[Target, int]) -> dict[Target, float]:
+    """A load is a number of requests. A rank that runs N requests finishes one in 1/N of the time of a response."""
+    total_load = sum(loads.values())
+    total_capacity = sum(rank.capacity for rank in loads)
+    waits = {}
+    for rank, load in loads.items():
+        utilization_of_others = (total_load - load) / (total_capacity - rank.capacity)
+        # Memory may fill long before a large capacity does, so a rank far ahead of the others counts as full too.
+        fair_load = int(LOAD_FACTOR * utilization_of_others * rank.capacity) + SMALL_BATCH
+        limit = min(rank.capacity, fair_load)
+        waits[rank] = RESPONSE_COST * max(0, load + 1 - limit) / limit
+    return waits
+
+
+def estimate_prefill_waits(loads: Mapping[Target, int]) -> dict[Target, float]:
+    """A load is the bytes of the bodies. Much of them may be cached, so only a clear lead over the others counts."""
+    total = sum(loads.values())
+    leads = {rank: load - LOAD_FACTOR * (total - load) / (len(loads) - 1) for rank, load in loads.items()}
+    return {rank: lead if lead > STEP_COST else 0 for rank, lead in leads.items()}
 
 
 def choose_rank(
@@ -32,21 +76,44 @@ def choose_rank(
     ranks: Sequence[Target],
     loads: Mapping[Target, int],
     failed: Sequence[Target] = (),
-    margin: int = LOAD_MARGIN,
+    cached: CachedPrompt | None = None,
+    estimate_waits: WaitEstimator = estimate_replica_waits,
 ) -> Target:
-    """Return the conversation's first rank that has not clearly more load than the others.
+    """Return the conversation's rank, or the one with the shortest wait if that saves more than the move costs.
 
     `failed`: the targets of the request's earlier attempts, oldest first.
     """
     candidates = _avoid_failed(ranks, failed)
-    return max(_avoid_overloaded(candidates, loads, margin), key=lambda rank: _score_rank(conversation, rank))
+    if len(candidates) == 1:
+        return candidates[0]
+    if cached is None or cached.rank not in candidates:
+        cached = CachedPrompt(max(candidates, key=lambda rank: _score_rank(conversation, rank)), size=0)
+    waits = estimate_waits({rank: loads.get(rank, 0) for rank in candidates})
+    shortest = min(waits.values())
+    saving = waits[cached.rank] - shortest
+    if not saving:
+        return cached.rank
+    other = choose_least_loaded(conversation, [rank for rank in candidates if waits[rank] == shortest], loads)
+    return other if saving > _estimate_move(cached, other) else cached.rank
 
 
 def choose_least_loaded(
     conversation: bytes, ranks: Sequence[Target], loads: Mapping[Target, int], failed: Sequence[Target] = ()
 ) -> Target:
-    """Among equals, it is the conversation's first rank, which may still have a part of its blocks."""
-    return max(_avoid_failed(ranks, failed), key=lambda rank: (-loads.get(rank, 0), _score_rank(conversation, rank)))
+    """Return the rank that uses the least of its capacity.
+
+    Among equals, it is the conversation's first rank, which may still have a part of its blocks.
+    """
+    candidates = _avoid_failed(ranks, failed)
+    return max(candidates, key=lambda rank: (-loads.get(rank, 0) / rank.capacity, _score_rank(conversation, rank)))
+
+
+def _estimate_move(cached: CachedPrompt, destination: Target) -> float:
+    # A larger body mostly consists of images or audio, which have far fewer tokens for their size.
+    cost = min(cached.size, RESPONSE_COST)
+    if cached.rank.has_external_cache and destination.has_external_cache:
+        return cost / EXTERNAL_CACHE_SPEEDUP
+    return cost
 
 
 def _avoid_failed(ranks: Sequence[Target], failed: Sequence[Target]) -> list[Target]:
@@ -56,19 +123,6 @@ def _avoid_failed(ranks: Sequence[Target], failed: Sequence[Target]) -> list[Tar
     last_failures = {rank: (by_group.get(rank.group, 0), by_rank.get(rank, 0)) for rank in ranks}
     earliest = min(last_failures.values())
     return [rank for rank, last_failure in last_failures.items() if last_failure == earliest]
-
-
-def _avoid_overloaded(ranks: list[Target], loads: Mapping[Target, int], margin: int) -> list[Target]:
-    """Keep the ranks within the bound. The one with the least load always is."""
-    if len(ranks) == 1:
-        return ranks
-    total = sum(loads.get(rank, 0) for rank in ranks)
-
-    def is_within_bound(load: int) -> bool:
-        mean_of_others = (total - load) / (len(ranks) - 1)
-        return load <= LOAD_FACTOR * mean_of_others + margin
-
-    return [rank for rank in ranks if is_within_bound(loads.get(rank, 0))]
 
 
 def _score_rank(conversation: bytes, rank: Target) -> bytes:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.relay.demand import Demand
-from yrnode.relay.messages import ANY_MODEL, RelayRoutes
+from yrnode.relay.messages import ANY_MODEL, DEFAULT_CAPACITY, RelayBackend, RelayRoutes
 from yrnode.relay.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
 
@@ -38,13 +38,22 @@ class RouteTable:
 
 def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:
     """Return `ranks` and `prefill_ranks` of a table. A decode rank counts only while it has a prefill rank."""
-    replicas = [Target(backend["url"], backend["group"]) for backend in routes["backends"]]
-    staged = [Target(backend["url"], backend["group"]) for backend in routes.get("stage_backends", ())]
+    replicas = [_read_rank(backend) for backend in routes["backends"]]
+    staged = [_read_rank(backend) for backend in routes.get("stage_backends", ())]
     prefill_ranks = {
         decode: [rank for rank in staged if rank.group in groups]
         for decode, groups in routes.get("prefill_groups", {}).items()
     }
     return replicas + [rank for rank in staged if prefill_ranks.get(rank.group)], prefill_ranks
+
+
+def _read_rank(backend: RelayBackend) -> Target:
+    return Target(
+        backend["url"],
+        backend["group"],
+        capacity=backend.get("capacity", DEFAULT_CAPACITY),
+        has_external_cache=backend.get("has_external_cache", False),
+    )
 
 
 def select_groups(table: RouteTable, demand: Demand, may_use: Callable[[str], bool]) -> list[str]:

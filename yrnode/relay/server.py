@@ -14,6 +14,7 @@ import time
 import aiohttp
 from aiohttp import web
 
+from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.delivery import RelayDelivery
@@ -169,7 +170,7 @@ def _listen(settings: RelaySettings) -> socket.socket:
     return listener
 
 
-async def serve(settings: RelaySettings, quarantine: Quarantine, control_socket: str) -> None:
+async def serve(settings: RelaySettings, quarantine: Quarantine, balancer: Balancer, control_socket: str) -> None:
     async with aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=ROUTER_IDLE_S, ssl=False),
         timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
@@ -179,4 +180,4 @@ async def serve(settings: RelaySettings, quarantine: Quarantine, control_socket:
         max_field_size=MAX_HEADER_BYTES,
         read_bufsize=READ_BUFFER_BYTES,
     ) as http:
-        await RelayServer(RelayContext(settings, quarantine, http)).run(control_socket)
+        await RelayServer(RelayContext(settings, quarantine, balancer, http)).run(control_socket)

@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.connector_kinds import ConnectorKind
+from yrnode.config.layout import Server, get_server_url, list_group_servers
 from yrnode.config.routed_groups import list_roles
 from yrnode.config.router import Router
 from yrnode.config.served_models import list_request_names
 from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
+from yrnode.programs.vllm.spec.capacity import compute_capacity
+from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
 from yrnode.relay.messages import RelayBackend, RelayRoutes
 
 VLLM_ROUTER_TIMEOUT_S = 1800
@@ -21,14 +25,36 @@ def build_routes(cluster: Cluster, backends: Collection[Backend] | None) -> Rela
     routes = _describe_groups(cluster)
     if backends is None:
         return routes
-    routes = {**routes, "backends": _describe_backends(backends, Role.REGULAR)}
+    routes = {**routes, "backends": _describe_backends(cluster, backends, Role.REGULAR)}
     if cluster.router is not None and cluster.router.hands_off:
-        routes["stage_backends"] = _describe_backends(backends, Role.PREFILL, Role.DECODE)
+        routes["stage_backends"] = _describe_backends(cluster, backends, Role.PREFILL, Role.DECODE)
     return routes
 
 
-def _describe_backends(backends: Collection[Backend], *roles: Role) -> list[RelayBackend]:
-    return [{"url": backend.url, "group": backend.group} for backend in backends if backend.role in roles]
+def _describe_backends(cluster: Cluster, backends: Collection[Backend], *roles: Role) -> list[RelayBackend]:
+    servers = _describe_servers(cluster)
+    selected = (backend for backend in backends if backend.role in roles)
+    # A rank that leaves may be missing from the revisions that run.
+    return [servers.get((each.group, each.url)) or {"url": each.url, "group": each.group} for each in selected]
+
+
+@derive_once
+def _describe_servers(cluster: Cluster) -> dict[tuple[str, str], RelayBackend]:
+    """Describe each server with a port, by its group and URL."""
+    servers = (server for name, group in cluster.groups.items() for server in list_group_servers(name, group))
+    backends = (_describe_server(cluster, server) for server in servers if server.port)
+    return {(backend["group"], backend["url"]): backend for backend in backends}
+
+
+def _describe_server(cluster: Cluster, server: Server) -> RelayBackend:
+    group = cluster.groups[server.group]
+    stores = (connector for connector in list_group_connectors(group) if connector.kind is ConnectorKind.STORE)
+    return {
+        "url": get_server_url(cluster, server),
+        "group": server.group,
+        "capacity": compute_capacity(server, group),
+        "has_external_cache": any(store.reads_cache for store in stores),
+    }
 
 
 @derive_once

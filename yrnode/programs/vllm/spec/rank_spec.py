@@ -58,6 +58,7 @@ from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks
 from yrnode.programs.vllm.spec.relay_checks import build_relay_checks
 from yrnode.programs.vllm.spec.resumption import add_resumption
+from yrnode.relay.messages import DEFAULT_CAPACITY
 
 SHUTDOWN_TIMEOUT_S = 10
 DEFAULT_MEMORY_SHARE = 0.9
@@ -68,8 +69,6 @@ STALL_TIMEOUT_S = 180.0
 """An engine that uses CPU without progress may be compiling for this long."""
 ABORT_TIMEOUT_S = 480
 """vLLM's default for how long prefill keeps the blocks that no decode rank fetches."""
-DEFAULT_SEATS = 128
-"""The lowest of vLLM's defaults for `max-num-seqs`."""
 # Between them, an idle group gets one canary a second.
 MIN_CANARY_PERIOD_S = 5.0
 MAX_CANARY_PERIOD_S = 30.0
@@ -346,7 +345,7 @@ def _get_seats(args: Mapping[str, Any]) -> int:
     """With how many running requests a rank may keep the others from admitting any."""
     if _BALANCE_SCHEDULING.search(to_json(parse_flags(args).get("additional-config"))):
         return 1
-    return _get_number(args, "max-num-seqs", 0) or DEFAULT_SEATS
+    return _get_number(args, "max-num-seqs", 0) or DEFAULT_CAPACITY
 
 
 def _has_several_api_servers(server: Server, group: Group, args: Mapping[str, Any]) -> bool:
