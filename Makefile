@@ -235,6 +235,10 @@ else ifeq ($(ONLY),stages)
 # A turn through prefill and decode, beside the sample proxy.
 bench: $(VENV)/.dev etcd $(NEWEST_LAB)
 	@$(PY) -m bench.stages $(dir $(NEWEST_LAB))
+else ifeq ($(ONLY),routing)
+# TTFT on simulated ranks, beside 0.4.0 and vllm-router. `ARGS=--help` lists the options.
+bench: $(VENV)/.dev $(ROUTER)/bin/vllm-router
+	@$(PY) -m bench.routing $(ROUTER)/bin/vllm-router $(ARGS)
 else ifeq ($(ONLY),affinity)
 bench: $(VENV)/.dev etcd $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
 	@$(WITH_VLLM) $(PY) -m bench.affinity $(ROUTER)/bin/vllm-router
