@@ -37,7 +37,8 @@ def create_balancer(**properties):
 
 
 def choose(balancer, size=SHORT, path=CHAT, model="m"):
-    return balancer.choose(Demand("POST", path, model, b"one", size=size), Access())
+    with balancer.assign(Demand("POST", path, model, b"one", size=size), Access()) as target:
+        return target
 
 
 @pytest.mark.parametrize(
@@ -89,6 +90,28 @@ def test_a_new_conversation_has_no_prompt_to_wait_for():
     assert choose(balancer, path="/v1/messages/count_tokens") == home
     with balancer.count_load(home, 2):
         assert choose(balancer, LONG) != home
+
+
+def test_a_new_conversation_avoids_a_rank_that_is_half_full():
+    ranks = [Target(name, capacity=8) for name in "ab"]
+    for load_of_first, expected in ((3, ranks), (4, ranks[1:])):
+        loads = {ranks[0]: load_of_first, ranks[1]: 2}
+        assert {choose_rank(bytes([n]), ranks, loads) for n in range(20)} == set(expected)
+
+
+def test_the_choice_is_repeated_if_another_process_has_filled_the_rank(monkeypatch):
+    home = choose(create_balancer())
+    balancer = create_balancer(capacity=2)
+
+    def choose_and_fill(*arguments):
+        monkeypatch.undo()
+        target = balancer.choose(*arguments)
+        balancer.loads.add(target, 2)
+        return target
+
+    monkeypatch.setattr(balancer, "choose", choose_and_fill)
+    assert choose(balancer, LONG) != home
+    assert +Counter(balancer.loads.read(balancer.table.ranks)) == {home: 2}
 
 
 def test_another_model_does_not_make_a_conversation_lose_its_rank():

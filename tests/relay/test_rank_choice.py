@@ -99,10 +99,10 @@ def test_any_json_has_a_demand(seed):
     ("ranks", "loads", "failed", "chosen"),
     [
         ([A], {A: 1000}, [A], {A}),
-        ([A, B], {A: 4}, [], {A, B}),
-        ([A, B], {A: 5}, [], {B}),
-        ([A, B], {A: 104, B: 80}, [], {A, B}),
-        ([A, B], {A: 105, B: 80}, [], {B}),
+        ([A, B], {A: 2}, [], {A, B}),
+        ([A, B], {A: 3}, [], {B}),
+        ([A, B], {A: 52, B: 40}, [], {A, B}),
+        ([A, B], {A: 53, B: 40}, [], {B}),
         ([A, B], {A: 5, C: 100}, [], {B}),
         ([A, B, C], {A: 50, B: 50}, [], {C}),
         ([A, B, C], {}, [A], {B, C}),
@@ -114,7 +114,7 @@ def test_any_json_has_a_demand(seed):
         ([A, B], {}, [Target("http://router")], {A, B}),
     ],
 )
-def test_which_ranks_get_conversations(ranks, loads, failed, chosen):
+def test_which_ranks_get_new_conversations(ranks, loads, failed, chosen):
     assert {choose_rank(bytes([n]), ranks, loads, failed) for n in range(50)} == chosen
 
 

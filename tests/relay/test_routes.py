@@ -140,8 +140,8 @@ def test_a_conversation_stays_with_its_prompt_when_the_load_has_ended():
     home = balancer.choose(demand, OPEN)
     with ExitStack() as attempts:
         for _ in range(5):
-            attempts.enter_context(balancer.count_load(home))
-        assert balancer.choose(demand, OPEN) != home
+            assert attempts.enter_context(balancer.assign(demand, OPEN)) == home
+        assert attempts.enter_context(balancer.assign(demand, OPEN)) != home
     assert balancer.choose(demand, OPEN) != home
     assert not any(balancer.loads.read(balancer.table.ranks).values())
 

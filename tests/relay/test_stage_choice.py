@@ -27,7 +27,8 @@ def create_balancer(pairs=PAIRS):
 
 
 def choose(balancer, conversation=b"one", size=1000, model="m", path="/v1/messages", failed=()):
-    return balancer.choose(Demand("POST", path, model, conversation, size=size), Access(), failed)
+    with balancer.assign(Demand("POST", path, model, conversation, size=size), Access(), failed) as target:
+        return target
 
 
 def test_a_conversation_keeps_its_prefill_rank_while_decode_follows_the_load():

@@ -103,7 +103,7 @@ class RelayAttempt:
 
         self._context.updates.on_silence.add(leave_group)
         try:
-            with upstream.count_load():
+            with upstream.count_prefill_load():
                 result = await self._await_exchange(exchange)
         finally:
             exchange.cancel()

@@ -33,6 +33,7 @@ from yrnode.relay.shared_loads import SharedLoads
 from yrnode.relay.stages import may_reach_engine, require_both_stages
 
 MAX_NAME_LENGTH = 200
+MAX_CHOICES = 3
 
 
 class Balancer:
@@ -63,13 +64,31 @@ class Balancer:
             has_custom_router=state.get("has_custom_router", self.table.has_custom_router),
         )
 
+    @contextmanager
+    def assign(
+        self, demand: Demand, access: Access, failed: Sequence[Target] = (), kept: Target | None = None
+    ) -> Iterator[Target | None]:
+        """Yield the result of `choose`, count the request there meanwhile, and record the rank for the next turn."""
+        for choices_left in reversed(range(MAX_CHOICES)):
+            target = self.choose(demand, access, failed, kept)
+            if target is None or target is self.router:
+                yield target
+                return
+            with self.count_load(target):
+                # Another process may have filled the rank between the choice and the count.
+                if choices_left and self.loads.read([target])[target] > target.capacity:
+                    continue
+                if demand.conversation and may_reach_engine(demand):
+                    self._last_ranks.record(_build_key(demand), target.prefill or target)
+                yield target
+                return
+
     def choose(
         self, demand: Demand, access: Access, failed: Sequence[Target] = (), kept: Target | None = None
     ) -> Target | None:
         """Return a rank, the router, or None if no rank can take the request now. RelayError if waiting is futile.
 
         `failed`: the targets of the request's earlier attempts, oldest first. `kept`: is chosen while it serves.
-        Call `count_load` before the event loop runs again, or a burst of requests would all see the same loads.
         """
         table = self.table
         groups = select_groups(table, demand, access.may_use)
@@ -89,26 +108,21 @@ class Balancer:
     ) -> Target:
         ranks = _prefer(kept, ranks)
         if not self.table.prefill_ranks:
-            return self._place_prompt(demand, ranks, failed, estimate_replica_waits)
+            return self._choose_for_prompt(demand, ranks, failed, estimate_replica_waits)
         rank = choose_least_loaded(demand.conversation or os.urandom(8), ranks, self.loads.read(ranks), failed)
         if rank.group not in self.table.prefill_ranks or not may_reach_engine(demand):
             return rank
         candidates = _prefer(kept, self.table.prefill_ranks[rank.group])
-        return replace(rank, prefill=self._place_prompt(demand, candidates, failed, estimate_prefill_waits))
+        return replace(rank, prefill=self._choose_for_prompt(demand, candidates, failed, estimate_prefill_waits))
 
-    def _place_prompt(
+    def _choose_for_prompt(
         self, demand: Demand, ranks: Sequence[Target], failed: Sequence[Target], estimate_waits: WaitEstimator
     ) -> Target:
-        """Choose the rank that computes the prompt, and record it for the next turn."""
+        """Choose the rank that computes the prompt."""
         conversation = demand.conversation or os.urandom(8)
-        # A conversation with two models has a rank for each.
-        key = conversation + demand.model[:MAX_NAME_LENGTH].encode(errors="replace")
-        last_rank = self._last_ranks.find(key, ranks)
+        last_rank = self._last_ranks.find(_build_key(demand), ranks)
         cached = CachedPrompt(last_rank, demand.size) if last_rank else None
-        rank = choose_rank(conversation, ranks, self.loads.read(ranks), failed, cached, estimate_waits)
-        if demand.conversation and may_reach_engine(demand):
-            self._last_ranks.record(key, rank)
-        return rank
+        return choose_rank(conversation, ranks, self.loads.read(ranks), failed, cached, estimate_waits)
 
     @contextmanager
     def count_load(self, target: Target, amount: int = 1) -> Iterator[None]:
@@ -118,6 +132,11 @@ class Balancer:
         finally:
             if is_counted:
                 self.loads.add(target, -amount)
+
+
+def _build_key(demand: Demand) -> bytes:
+    """Return the request's key in `LastRanks`. A conversation with two models has a rank for each."""
+    return (demand.conversation or b"") + demand.model[:MAX_NAME_LENGTH].encode(errors="replace")
 
 
 def _prefer(kept: Target | None, ranks: Sequence[Target]) -> Sequence[Target]:

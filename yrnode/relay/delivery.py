@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from contextlib import AbstractContextManager
 
 from aiohttp import web
 
@@ -75,8 +76,11 @@ class RelayDelivery:
             self._wait.check_admission()
             await self._await_next_attempt()
         while True:
-            attempt = RelayAttempt(self._context, self._client, self._choose_target(), self._record_progress)
-            result = await self._send(attempt)
+            with self._assign_target() as target:
+                attempt = RelayAttempt(
+                    self._context, self._client, self._screen_target(target), self._record_progress
+                )
+                result = await self._send(attempt)
             if not isinstance(result, AttemptOutcome):
                 self._context.counts.update(self._counted_as)
                 return result
@@ -88,10 +92,19 @@ class RelayDelivery:
                 return await self._client.end_with(error)
 
     def _choose_target(self) -> Target | None:
-        balancer = self._context.balancer
-        demand = self._client.demand
-        target = balancer.choose(demand, self._client.access, self._backoff.failed_targets, self._kept_target)
-        if target is balancer.router and self._context.updates.lacks_stage(demand.model):
+        """Return the target that an attempt would get now."""
+        client = self._client
+        failed = self._backoff.failed_targets
+        target = self._context.balancer.choose(client.demand, client.access, failed, self._kept_target)
+        return self._screen_target(target)
+
+    def _assign_target(self) -> AbstractContextManager[Target | None]:
+        client = self._client
+        failed = self._backoff.failed_targets
+        return self._context.balancer.assign(client.demand, client.access, failed, self._kept_target)
+
+    def _screen_target(self, target: Target | None) -> Target | None:
+        if target is self._context.balancer.router and self._context.updates.lacks_stage(self._client.demand.model):
             # The router would prefill each attempt, whose blocks then stay held until the connector's timeout.
             return None
         return target

@@ -34,21 +34,23 @@ async def pass_through(context: RelayContext, client: RelayClient) -> web.Stream
 async def _send_to_reachable_target(context: RelayContext, client: RelayClient) -> None:
     balancer = context.balancer
     unreachable: list[Target] = []
-    while target := balancer.choose(client.demand, client.access, unreachable):
-        if target in unreachable or target.prefill in unreachable:
-            break
-        upstream = Upstream(context, client, target)
-        try:
-            with upstream.count_load():
-                return await _copy_answer(context, client, upstream)
-        except CONNECT_ERRORS:
-            unreachable.append(upstream.target)
-        except TRANSFER_ERRORS:
-            transport = client.request.transport
-            if transport is None or transport.is_closing():
-                # A write to a client that has left raises the same errors.
-                return None
-            raise RelayError(502, "no_answer", f"the {'rank' if target.group else 'router'} gave no answer") from None
+    while True:
+        with balancer.assign(client.demand, client.access, unreachable) as target:
+            if target is None or target in unreachable or target.prefill in unreachable:
+                break
+            upstream = Upstream(context, client, target)
+            try:
+                with upstream.count_prefill_load():
+                    return await _copy_answer(context, client, upstream)
+            except CONNECT_ERRORS:
+                unreachable.append(upstream.target)
+            except TRANSFER_ERRORS:
+                transport = client.request.transport
+                if transport is None or transport.is_closing():
+                    # A write to a client that has left raises the same errors.
+                    return None
+                kind = "rank" if target.group else "router"
+                raise RelayError(502, "no_answer", f"the {kind} gave no answer") from None
     is_router = target is not None and not target.group
     raise RelayError(503, NO_ROUTER, "the router does not run" if is_router else "no rank is available")
 

@@ -20,6 +20,8 @@ STEP_COST = 32_000
 """The time of about one step of prefill."""
 EXTERNAL_CACHE_SPEEDUP = 10
 """Loading a prompt from the external cache is assumed to be this much faster than computing it."""
+NEW_CONVERSATION_WEIGHT = 2
+"""A new conversation counts each load twice, which leaves room for the conversations that are between two turns."""
 LOAD_FACTOR = 1.25
 SMALL_BATCH = 5
 """So many requests hardly slow each other down, so they may share a rank while the others are idle."""
@@ -86,9 +88,11 @@ def choose_rank(
     candidates = _avoid_failed(ranks, failed)
     if len(candidates) == 1:
         return candidates[0]
+    weight = 1
     if cached is None or cached.rank not in candidates:
         cached = CachedPrompt(max(candidates, key=lambda rank: _score_rank(conversation, rank)), size=0)
-    waits = estimate_waits({rank: loads.get(rank, 0) for rank in candidates})
+        weight = NEW_CONVERSATION_WEIGHT
+    waits = estimate_waits({rank: weight * loads.get(rank, 0) for rank in candidates})
     shortest = min(waits.values())
     saving = waits[cached.rank] - shortest
     if not saving:

@@ -42,9 +42,9 @@ class Upstream:
         return self.chosen
 
     @contextmanager
-    def count_load(self) -> Iterator[None]:
+    def count_prefill_load(self) -> Iterator[None]:
         balancer = self._context.balancer
-        with balancer.count_load(self.chosen), self._prefill_load:
+        with self._prefill_load:
             if self.chosen.prefill:
                 self._prefill_load.enter_context(balancer.count_load(self.chosen.prefill, self._client.demand.size))
             yield
