@@ -14,6 +14,7 @@ from yrnode.relay.access import Access
 from yrnode.relay.demand import read_demand
 from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.headers import copy_headers
+from yrnode.relay.json_body import encode_body, parse_body
 from yrnode.relay.rank import marks
 from yrnode.relay.request_log import is_test_request
 
@@ -44,10 +45,13 @@ class RelayClient:
         self.writes = 0
         self.events = 0
         self._body = body
-        self._arguments: dict[str, Any] | None = None
+        self._open_arguments = b""
+        """The member `vllm_xargs` up to the place of the ticket. It is empty if the body gets no ticket."""
         self._arguments_at = 0
         if sends_tickets and self.may_repeat and self.api:
-            self._make_room_for_ticket(fields)
+            # A body that is nested too deeply to be encoded passes unchanged.
+            with contextlib.suppress(RecursionError):
+                self._make_room_for_ticket(fields)
 
     def _make_room_for_ticket(self, fields: dict[str, Any]) -> None:
         """Keep the body as a JSON object in UTF-8 without `vllm_xargs`, which each attempt adds at its end."""
@@ -55,10 +59,13 @@ class RelayClient:
         others = {name: value for name, value in fields.items() if name != marks.ARGUMENTS}
         if not (others and isinstance(arguments, dict)):
             return
-        self._arguments = arguments
-        if marks.ARGUMENTS in fields or not (self._body.startswith(b"{") and self._body.endswith(b"}")):
-            self._body = _encode(others)
-        self._arguments_at = len(self._body) - len(b"}")
+        opening = encode_body({marks.ARGUMENTS: arguments}).removeprefix(b"{").removesuffix(b"}}")
+        body = self._body.strip()
+        if marks.ARGUMENTS in fields or not (body.startswith(b"{") and body.endswith(b"}")):
+            body = encode_body(others)
+        self._body = body
+        self._arguments_at = len(body) - len(b"}")
+        self._open_arguments = opening + b"," if arguments else opening
 
     @property
     def can_continue(self) -> bool:
@@ -66,9 +73,10 @@ class RelayClient:
 
     def build_body(self) -> bytes:
         """Return the body with the present ticket. It replaces the previous one, so that a prompt is held once."""
-        if self._arguments is not None:
-            added = _encode({marks.ARGUMENTS: self._arguments | marks.create_ticket(self.steps)})
-            self._body = b",".join((memoryview(self._body)[: self._arguments_at], added[1:]))
+        if self._open_arguments:
+            others = memoryview(self._body)[: self._arguments_at]
+            ticket = encode_body(marks.create_ticket(self.steps)).removeprefix(b"{")
+            self._body = b"".join((others, b",", self._open_arguments, ticket, b"}"))
         return self._body
 
     def take_headers(self, status: int, headers: Mapping[str, str]) -> None:
@@ -128,11 +136,15 @@ def _create_response(status: int, headers: Mapping[str, str]) -> web.StreamRespo
 def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
     """Return the fields of a JSON object. Any other body has none, and is refused where inference needs JSON."""
     try:
-        fields = json.loads(body)
+        fields = parse_body(body)
     except json.JSONDecodeError as e:
         problem = f"is not valid JSON: {e}"
+    except UnicodeDecodeError:
+        problem = "is not valid JSON: it is not UTF-8"
     except (ValueError, RecursionError):
-        problem = "is not valid JSON: it is not UTF-8, is nested too deeply, or has too long a number"
+        # It is refused whatever its headers are, because a rank with higher limits could find a ticket in it.
+        message = "the body of the request is not valid JSON: it is nested too deeply, or has too long a number"
+        raise RelayError(400, "invalid_json", message) from None
     else:
         if isinstance(fields, dict):
             return fields
@@ -147,7 +159,3 @@ def _needs_json(request: web.Request) -> bool:
         return False
     is_declared = request.content_type == "application/json"
     return request.path.endswith(_INFERENCE if is_declared else marks.APIS)
-
-
-def _encode(value: object) -> bytes:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")

@@ -1,0 +1,21 @@
+"""Parse and encode the JSON of a request with the meaning that it has for vLLM, which uses `json.loads`."""
+
+from __future__ import annotations
+
+import json
+
+from pydantic_core import from_json
+
+
+def parse_body(body: bytes) -> object:
+    """Return or raise what `json.loads` does, in about half its time."""
+    try:
+        return from_json(body, allow_inf_nan=True, cache_strings="keys")
+    except ValueError:
+        # Only this parser accepts a BOM, UTF-16, UTF-32, lone surrogates and more than 200 levels.
+        return json.loads(body)
+
+
+def encode_body(value: object) -> bytes:
+    """Return UTF-8, in which a lone surrogate is escaped."""
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
