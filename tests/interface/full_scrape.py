@@ -19,7 +19,7 @@ from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import StartTimes
 from yrnode.model.standby import StandbyState, StandbyStatus
-from yrnode.model.traffic import RelayCounts
+from yrnode.model.traffic import RelayCounts, RelayUsage
 from yrnode.model.weights import WeightStatus
 from yrnode.telemetry.metrics import Metrics
 
@@ -33,6 +33,7 @@ def list_snapshots():
         resources=(ResourceUse(Resource.HOST_TASKS, 10, 100, "the host"),),
         notify=NotifyStatus(attempts={("ops", "sent"): 1}),
         relay_counts=RelayCounts(),
+        relay_usage=(RelayUsage(1024, 1.5, {"too_many_bytes": 1}),),
         weights={"serve": WeightStatus(1024, 512)},
         start_times=StartTimes(ranks={R0: (RankStart("r1", position=StartMarker(StartPhase.WEIGHTS, 50)),)}),
     )

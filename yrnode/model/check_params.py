@@ -123,5 +123,6 @@ class HandoffParams(ResumeParams):
 
 class RelayParams(TypedDict):
     sockets: list[str]
+    progress_socket: str
     tls_files: list[str]
     """The certificate and its key, or nothing."""

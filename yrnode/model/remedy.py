@@ -79,3 +79,5 @@ class RequestRoute:
     clients_succeed: bool = field(default=False, compare=False)
     is_overloaded: bool = field(default=False, compare=False)
     """The ranks have no room for the relay's requests, and none of them has a fault."""
+    is_relay_busy: bool = field(default=False, compare=False)
+    """A test passes a relay that has too little CPU time for its load."""

@@ -30,7 +30,7 @@ from yrnode.model.routing import Backend, DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
 from yrnode.model.start_history import StartHistory
-from yrnode.model.traffic import RelayCounts
+from yrnode.model.traffic import RelayCounts, RelayUsage
 from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 
@@ -398,6 +398,10 @@ class NodeView:
     delivered_backends: frozenset[str] | None = None
     """The URLs of the `relay_backends` that the relay has last received from this daemon."""
     relay_counts: RelayCounts | None = None
+    relay_usage: tuple[RelayUsage, ...] = ()
+    """One for each process. A relay of 0.4.0 reports none."""
+    is_relay_busy: bool = False
+    """A process of this node's relay transfers data, but has too little CPU time for its load."""
     is_overloaded: bool = False
     """Requests wait in this node's relay, because the ranks have no room."""
     deadly_requests: tuple[DeadlyRequest, ...] = ()

@@ -127,6 +127,17 @@ class RelayErrors:
 
 
 @dataclass(frozen=True)
+class RelayUsage:
+    """How close one process of a relay is to its limits."""
+
+    buffered_bytes: int
+    """The size of the request bodies that it holds."""
+    cpu_s: float
+    refusals: Mapping[str, int]
+    """The refused requests since its start, by error code."""
+
+
+@dataclass(frozen=True)
 class NodeTraffic:
     """What one node has measured, by group. `history`: requests, tokens and errors per second, newest step first."""
 

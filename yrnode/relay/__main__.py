@@ -1,4 +1,4 @@
-"""`python -s …/yrnode/relay/__main__.py SETTINGS`: the relay. Its first process only watches the others."""
+"""`python -s …/yrnode/relay/__main__.py SETTINGS`: the relay. Its first process watches the others."""
 
 import asyncio
 import gc
@@ -7,6 +7,7 @@ import logging
 import multiprocessing
 import resource
 import signal
+import socket
 import sys
 import traceback
 import warnings
@@ -18,6 +19,7 @@ sys.path.append(str(Path(__file__).absolute().parents[2]))
 
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.messages import RelaySettings
+from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.server import serve
 from yrnode.relay.tls import shrink_tls_buffers
@@ -41,26 +43,32 @@ def main(settings: RelaySettings) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     quarantine = Quarantine()
     balancer = Balancer(settings)
+    progress = ProgressCounters(settings.processes)
+    Path(settings.progress_socket).unlink(missing_ok=True)
+    listener = socket.create_server(settings.progress_socket, family=socket.AF_UNIX)
     shrink_tls_buffers()
     gc.freeze()
 
-    def work(control_socket: str) -> None:
-        balancer.loads.select_row(settings.list_sockets().index(control_socket))
-        asyncio.run(serve(settings, quarantine, balancer, control_socket))
+    def work(number: int) -> None:
+        listener.close()
+        balancer.loads.select_row(number)
+        asyncio.run(serve(settings, quarantine, balancer, progress, number))
 
     def stop(*_: object) -> None:
         for worker in workers:
             worker.terminate()
 
-    workers = [multiprocessing.get_context("fork").Process(target=work, args=[s]) for s in settings.list_sockets()]
+    workers = [multiprocessing.get_context("fork").Process(target=work, args=[n]) for n in range(settings.processes)]
     for worker in workers:
         worker.start()
     signal.signal(signal.SIGTERM, stop)
     print(f"relaying {settings.host}:{settings.port} to {settings.router_url or 'the ranks'}", flush=True)
     running = {worker.sentinel: worker for worker in workers}
     while running:
-        ended = wait(running)
-        for worker in [running.pop(sentinel) for sentinel in list(running) if sentinel in ended]:
+        ready = wait([*running, listener])
+        if listener in ready:
+            progress.answer_daemon(listener)
+        for worker in [running.pop(sentinel) for sentinel in list(running) if sentinel in ready]:
             worker.join()
             if worker.exitcode:
                 print(f"a process of the relay ended with code {worker.exitcode}", flush=True)

@@ -23,6 +23,7 @@ from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.request_log import RequestLog, get_request_id, is_test_request
 from yrnode.relay.retry_budget import RetryBudget
+from yrnode.relay.saturation import LIMITS_BY_CODE, RelaySaturation
 from yrnode.relay.state_updates import StateUpdates
 from yrnode.relay.tls import RenewableContext
 
@@ -44,6 +45,10 @@ class RelayContext:
     waiting: set[object] = field(default_factory=set)
     """The waits of all requests that have failed and have made no progress since."""
     overloaded_until: float = 0.0
+    held_bytes: int = 0
+    refusals: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(LIMITS_BY_CODE, 0)))
+    """By error code. Prometheus would miss the first increase of a counter that does not begin at 0."""
+    saturation: RelaySaturation = field(default_factory=RelaySaturation)
     answers: RankAnswers = field(default_factory=RankAnswers)
     keep_alive: KeepAlive = field(default_factory=KeepAlive)
     log: RequestLog = field(default_factory=RequestLog)
@@ -75,7 +80,7 @@ class RelayContext:
     def record_refusal(self, request: web.Request, error: RelayError) -> None:
         """Count and log a request that is refused on arrival."""
         if not is_test_request(request):
-            self.counts["refused"] += 1
+            self.count_refusal(error.code)
         self.count_if_error(request, error.status)
         self.log.record_request(request, "refused", error.status, error.code)
 
@@ -85,6 +90,11 @@ class RelayContext:
         if is_client and (is_cut_short or is_retriable(status)):
             self.errors += 1
 
+    def count_refusal(self, code: str) -> None:
+        self.counts["refused"] += 1
+        self.refusals[code] += 1
+        self.saturation.record_refusal(code, time.monotonic())
+
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
         return {
@@ -92,5 +102,9 @@ class RelayContext:
             "errors": self.errors,
             "is_overloaded": time.monotonic() < self.overloaded_until,
             "has_certificate": self.tls.has_certificate,
+            "reached_limits": self.saturation.list_reached_limits(time.monotonic()),
+            "buffered_bytes": self.held_bytes,
+            "cpu_s": time.process_time(),
+            "refusals": self.refusals,
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
         }

@@ -254,8 +254,11 @@ class RelayDelivery:
         client = self._client
         end = "lost" if is_lost else "refused"
         detail = self._last_failure and f"last failure: {self._last_failure}"
-        self._context.counts[end] += 1
         self._context.count_if_error(client.request, status, is_cut_short=client.writes > 0)
+        if is_lost:
+            self._context.counts["lost"] += 1
+        else:
+            self._context.count_refusal(code)
         self._context.log.record_request(client.request, end, status, code, client.fingerprint, detail)
         self._leave_queues()
 

@@ -1,7 +1,7 @@
 """What the daemon and a relay send each other. A relay outlives upgrades, so keys may only be added.
 
 The daemon connects to the socket of each process, writes a `RelayClusterState` as one line of JSON, and reads a
-`RelayReport`.
+`RelayReport`. At the progress socket, it reads one line with the list of the `ProgressCounters`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ NO_KEY = ""
 DEFAULT_CAPACITY = 128
 """The lowest of vLLM's defaults for `max-num-seqs`."""
 MAX_MESSAGE_BYTES = 1 << 20
+RelayLimit = Literal["processes", "max_bytes", "max_waiting"]
+"""The keys of `router.relay` that limit how much load a relay takes."""
 RemovalCause = Literal[
     "unknown",  # the logs of the ranks are still being compared
     "raised",  # an engine has raised an exception
@@ -53,6 +55,11 @@ class RelaySettings:
 
     def list_sockets(self) -> list[str]:
         return [f"{self.run_dir}/{number}.sock" for number in range(self.processes)]
+
+    @property
+    def progress_socket(self) -> str:
+        """The socket of the first process. Its path is as short as the others, because the length is limited."""
+        return f"{self.run_dir}/p.sock"
 
     def divide(self, limit: int) -> int:
         """Return the share of one process."""
@@ -170,3 +177,8 @@ class RelayReport(TypedDict):
     is_overloaded: bool
     """Requests wait because the ranks are full. A relay of 0.3.0 does not send this."""
     has_certificate: bool
+    reached_limits: list[RelayLimit]
+    """A relay of 0.4.0 sends neither this nor the next three keys, which `RelayUsage` describes."""
+    buffered_bytes: int
+    cpu_s: float
+    refusals: dict[str, int]

@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import gc
 import json
+import select
 import signal
 import socket
 import time
@@ -24,8 +25,9 @@ from yrnode.relay.headers import MAX_HEADER_BYTES
 from yrnode.relay.messages import MAX_MESSAGE_BYTES, RelaySettings
 from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
+from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.quarantine import Quarantine
-from yrnode.relay.request_log import add_logged_id
+from yrnode.relay.request_log import add_logged_id, is_test_request
 
 CLIENT_TIMEOUT_S = 60
 """For a client that neither sends its body nor reads its answer."""
@@ -38,20 +40,24 @@ CONNECT_TIMEOUT_S = 5.0
 PERIOD_S = 0.25
 MIN_PEAK = 50
 BACKLOG = 4096
+ACCEPTS_PER_ITERATION = 16
+"""The rest of a burst waits in the kernel's backlog, so that open streams keep flowing."""
+MAX_TEST_BYTES = 4096
 READ_BUFFER_BYTES = 1 << 16
 
 
 class RelayServer:
-    def __init__(self, context: RelayContext) -> None:
+    def __init__(self, context: RelayContext, progress: ProgressCounters, number: int) -> None:
         self._context = context
+        self._progress = progress
+        self._number = number
         self._guard = EntryGuard(awaits_rules=context.settings.awaits_rules)
-        self._held_bytes = 0
         self._active = 0
         self._peak = 0
         self._answered_at = 0.0
         self._is_stopping = False
 
-    async def run(self, control_socket: str) -> None:
+    async def run(self) -> None:
         """Until SIGTERM, and then until the last request has ended."""
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", self._handle_request, expect_handler=_postpone_continue)
@@ -62,7 +68,9 @@ class RelayServer:
         )
         await runner.setup()
         tls = self._context.tls if self._context.settings.has_tls else None
-        site = web.SockSite(runner, _listen(self._context.settings), backlog=BACKLOG, ssl_context=tls)
+        listener = self._progress.create_socket_class(self._number)(fileno=_listen(self._context.settings).detach())
+        site = web.SockSite(runner, listener, backlog=ACCEPTS_PER_ITERATION, ssl_context=tls)
+        control_socket = self._context.settings.list_sockets()[self._number]
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, setattr, self, "_is_stopping", True)
         async with await asyncio.start_unix_server(self._answer_daemon, control_socket, limit=MAX_MESSAGE_BYTES):
             # Meanwhile, new connections wait in the kernel's backlog.
@@ -71,13 +79,24 @@ class RelayServer:
                     return
                 await asyncio.sleep(PERIOD_S)
             await site.start()
+            # asyncio has one parameter for the accepts of an iteration and for the kernel's backlog.
+            listener.listen(BACKLOG)
             while not self._is_stopping:
-                await asyncio.sleep(PERIOD_S)
+                await self._sample_load(listener)
                 self._return_memory()
             await site.stop()
             while self._active or time.monotonic() - self._answered_at < LINGER_S:  # noqa: ASYNC110
                 await asyncio.sleep(PERIOD_S)
         await runner.cleanup()
+
+    async def _sample_load(self, listener: socket.socket) -> None:
+        """Sleep for one period, and record whether this process keeps up with its clients."""
+        due_at = time.monotonic() + PERIOD_S
+        await asyncio.sleep(PERIOD_S)
+        now = time.monotonic()
+        pending, _, _ = select.select([listener], [], [], 0)
+        progress = self._progress.get_count(self._number)
+        self._context.saturation.record_sample(now, now - due_at, progress, has_backlog=bool(pending))
 
     async def _handle_request(self, request: web.Request) -> web.StreamResponse:
         context = self._context
@@ -100,12 +119,13 @@ class RelayServer:
             )
         finally:
             self._active -= 1
-            self._held_bytes -= sum(sizes)
+            context.held_bytes -= sum(sizes)
             self._answered_at = time.monotonic()
 
     async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
         """`sizes` gets what has been added to the held bytes."""
         settings = self._context.settings
+        max_held = max(settings.divide(settings.max_bytes), settings.max_body)
         _send_continue(request)
         body = bytearray()
         while max(len(body), request.content_length or 0) <= settings.max_body:
@@ -117,9 +137,11 @@ class RelayServer:
                 )
             except asyncio.TimeoutError:
                 raise RelayError(408, "body_timeout", "the body of the request did not arrive") from None
-            if self._held_bytes + len(data) > max(settings.divide(settings.max_bytes), settings.max_body):
+            # A full relay that refused the daemon's test would be restarted.
+            is_exempt = is_test_request(request) and len(body) + len(data) <= MAX_TEST_BYTES
+            if self._context.held_bytes + len(data) > max_held and not is_exempt:
                 raise RelayError(503, "too_many_bytes", "the relay has no room for the request")
-            self._held_bytes += len(data)
+            self._context.held_bytes += len(data)
             sizes.append(len(data))
             body += data
         raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")
@@ -164,15 +186,27 @@ def _trim_heap() -> None:
 
 def _listen(settings: RelaySettings) -> socket.socket:
     family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
-    listener = socket.create_server((settings.host, settings.port), family=family, reuse_port=settings.processes > 1)
+    listener = socket.create_server(
+        (settings.host, settings.port), family=family, backlog=BACKLOG, reuse_port=settings.processes > 1
+    )
     # The kernel then closes a connection whose client does not read.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, CLIENT_TIMEOUT_S * 1000)
     return listener
 
 
-async def serve(settings: RelaySettings, quarantine: Quarantine, balancer: Balancer, control_socket: str) -> None:
+async def serve(
+    settings: RelaySettings, quarantine: Quarantine, balancer: Balancer, progress: ProgressCounters, number: int
+) -> None:
+    socket_class = progress.create_socket_class(number)
+
+    def create_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+        family, kind, protocol, _, _ = address
+        return socket_class(family, kind, protocol)
+
     async with aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=ROUTER_IDLE_S, ssl=False),
+        connector=aiohttp.TCPConnector(
+            limit=0, keepalive_timeout=ROUTER_IDLE_S, ssl=False, socket_factory=create_socket
+        ),
         timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,
@@ -180,4 +214,4 @@ async def serve(settings: RelaySettings, quarantine: Quarantine, balancer: Balan
         max_field_size=MAX_HEADER_BYTES,
         read_bufsize=READ_BUFFER_BYTES,
     ) as http:
-        await RelayServer(RelayContext(settings, quarantine, balancer, http)).run(control_socket)
+        await RelayServer(RelayContext(settings, quarantine, balancer, http), progress, number).run()

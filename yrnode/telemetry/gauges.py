@@ -57,6 +57,7 @@ GAUGES = {
     "router_ready": ("router_node", "1 while the router of that node serves, as this node sees it, otherwise 0."),
     "router_address_held": ("", "1 while this node has `router.address`, otherwise 0. Only with keepalived."),
     "relay_waiting_requests": ("", "Number of requests that wait in this node's relay."),
+    "relay_buffered_bytes": ("process", "Size of the request bodies that a process of this node's relay holds."),
     "node_ready": ("", "1 while every component that should run on this node is ready, otherwise 0."),
     "component_ready": ("component tier", "1 while the component is ready, otherwise 0."),
     "component_should_run": (
@@ -144,6 +145,8 @@ COUNTERS = {
         "group",
         "Number of recoveries inside the engines that the group has begun since its last restart.",
     ),
+    "relay_cpu_seconds": ("process", "CPU time of a process of this node's relay. At a rate of 1, it is saturated."),
+    "relay_refusals": ("reason", "Requests that this node's relay has refused, by the code of the error."),
     "relay_requests": (
         "outcome",
         "Requests of this node's relay: answered, refused or lost. Of the answered, delayed and resumed.",
@@ -220,6 +223,13 @@ class Gauges:
             self.set("relay_waiting_requests", counts.pop("waiting"))
             for outcome, count in counts.items():
                 self.set("relay_requests", count, outcome)
+        refusals: Counter[str] = Counter()
+        for number, usage in enumerate(snapshot.relay_usage):
+            self.set("relay_buffered_bytes", usage.buffered_bytes, str(number))
+            self.set("relay_cpu_seconds", usage.cpu_s, str(number))
+            refusals.update(usage.refusals)
+        for reason, count in refusals.items():
+            self.set("relay_refusals", count, reason)
         if KEEPALIVED in snapshot.components:
             self.set("router_address_held", snapshot.holds_router_address)
         for summary in overview.incidents:

@@ -108,6 +108,21 @@ async def test_an_overload_excuses_a_test_that_full_ranks_reject(service, status
     assert any(map(is_confirmed, await service.run(25))) == fails
 
 
+@pytest.mark.parametrize(("status", "fails"), [(503, False), (500, True), (200, True)])
+async def test_a_busy_relay_excuses_no_wrong_response(service, status, fails):
+    service.route = replace(service.route, is_relay_busy=True)
+    service.router.status, service.router.body = status, None
+    assert any(map(is_confirmed, await service.run(25))) == fails
+
+
+async def test_silence_is_excused_only_while_the_relay_is_busy(service, monkeypatch):
+    silence(service, monkeypatch)
+    service.route = replace(service.route, is_relay_busy=True)
+    assert FAIL not in {result.status for result in await service.run(70)}
+    service.route = replace(service.route, is_relay_busy=False)
+    assert any(map(is_confirmed, await service.run(13)))
+
+
 async def test_silence_with_idle_ranks_is_confirmed_after_two_timeouts(service, monkeypatch):
     silence(service, monkeypatch)
     results = await service.run(13)

@@ -11,14 +11,15 @@ from yrnode.explain.status.traffic_history import RelayErrorHistory
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
-from yrnode.model.traffic import sum_relay_counts
+from yrnode.model.traffic import RelayUsage, sum_relay_counts
 from yrnode.node.problems import report_problems
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
 from yrnode.policy.routing.relay_state import build_relay_state
-from yrnode.relay.messages import RelayClusterState, RelayReport
+from yrnode.relay.messages import RelayClusterState, RelayLimit, RelayReport
+from yrnode.relay.saturation import OVERLOAD_LASTS_S
 from yrnode.store import codec
 from yrnode.telemetry.events import EventLog
 
@@ -26,14 +27,21 @@ MAX_PUBLISHED = 16
 OVERLOAD = Cause(
     Reason.OVERLOAD, "the service is overloaded", "requests get status 429 or 503, and wait in the relay"
 )
+LIMIT_DETAILS: dict[RelayLimit, str] = {
+    "processes": "requests are delayed, because its processes lack CPU time",
+    "max_bytes": "requests get status 503, because it has no room for their bodies",
+    "max_waiting": "requests get status 503, because too many wait for a rank",
+}
 
 
-@dataclass(frozen=True)
+@dataclass
 class RelayLink:
     state: NodeState
     events: EventLog
     get_cluster: Callable[[], Cluster]
     errors: RelayErrorHistory = field(default_factory=RelayErrorHistory)
+    _reports: Sequence[RelayReport] = ()
+    _late_until: float = 0.0
 
     def build_relay_state(self) -> RelayClusterState:
         snapshot = self.state.create_snapshot(time.monotonic())
@@ -65,12 +73,19 @@ class RelayLink:
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
         """Those of all processes. There are none after the end of the relay."""
         state = self.state
+        self._reports = reports
         if not reports:
+            self._late_until = 0.0
             self._record_router_key(is_outdated=False)
         elif "errors" in reports[0]:
             self.errors.add_reading(sum(report["errors"] for report in reports), time.monotonic())
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
-        self._record_overload(reports)
+        state.relay_usage = tuple(
+            RelayUsage(report["buffered_bytes"], report["cpu_s"], report["refusals"])
+            for report in reports
+            if "cpu_s" in report
+        )
+        self._record_overload()
         found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
         if (requests := tuple(found[-MAX_PUBLISHED:])) != state.deadly_requests:
             state.deadly_requests = requests
@@ -80,11 +95,26 @@ class RelayLink:
             report_problems(state, self.events, "relay", problems)
             state.wake.set()
 
-    def _record_overload(self, reports: Sequence[RelayReport]) -> None:
-        is_overloaded = any(report.get("is_overloaded") for report in reports)
-        if is_overloaded != self.state.is_overloaded:
-            self.state.is_overloaded = is_overloaded
-            problems = {"overload": OVERLOAD} if is_overloaded else {}
+    def record_late_report(self) -> None:
+        """Record that a process is too busy to report in time."""
+        self._late_until = time.monotonic() + OVERLOAD_LASTS_S
+        self._record_overload()
+
+    def _record_overload(self) -> None:
+        limits = {limit for report in self._reports for limit in report.get("reached_limits", ())}
+        if time.monotonic() < self._late_until:
+            limits.add("processes")
+        # With a component in its cause, the problem would count as a fault of the router.
+        problems: dict[str, Cause] = {
+            limit: Cause(Reason.OVERLOAD, f"the relay has reached its limit router.relay.{limit}", detail)
+            for limit, detail in LIMIT_DETAILS.items()
+            if limit in limits
+        }
+        if any(report.get("is_overloaded") for report in self._reports):
+            problems["overload"] = OVERLOAD
+        if problems.keys() != self.state.problems.get("overload", {}).keys():
+            self.state.is_overloaded = "overload" in problems
+            self.state.is_relay_busy = "processes" in problems
             report_problems(self.state, self.events, "overload", problems)
             self.state.wake.set()
 

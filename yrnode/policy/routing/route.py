@@ -54,7 +54,11 @@ def _create_route(groups: tuple[str, ...], snapshot: Snapshot) -> RequestRoute:
     others = (node for name, node in snapshot.cluster.nodes.items() if name != snapshot.node_name)
     answered = {*list_answering_groups(snapshot), *(name for node in others for name in node.ladder.answering_groups)}
     is_overloaded = snapshot.is_overloaded and not any(list_rank_faults(name, snapshot) for name in groups)
-    return RequestRoute(groups, answering, generation, not answered.isdisjoint(answering), is_overloaded)
+    # Another router is tested at its own port, behind the relay.
+    is_relay_busy = snapshot.is_relay_busy and snapshot.router_layout.is_relay
+    return RequestRoute(
+        groups, answering, generation, not answered.isdisjoint(answering), is_overloaded, is_relay_busy
+    )
 
 
 def lacks_group(snapshot: Snapshot) -> bool:

@@ -61,6 +61,9 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         **{key: value for key, value in router.relay if key not in ("processes", "router_port", "tls")},
     )
     tls_files = [str(router.tls.cert), str(router.tls.key)] if router.tls else []
+    params = RelayParams(
+        sockets=settings.list_sockets(), progress_socket=settings.progress_socket, tls_files=tls_files
+    )
     spec = ComponentSpec(
         name,
         name,
@@ -69,7 +72,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         environment.filter_environment(host.caller_env) | ALLOCATOR,
         host.get_working_dir(name),
         host.get_log_file(name),
-        checks=_build_checks(host, router, RelayParams(sockets=settings.list_sockets(), tls_files=tls_files)),
+        checks=_build_checks(host, router, params),
         required_ports=(RequiredPort(settings.host, router.port, "router.port"),),
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
@@ -101,7 +104,8 @@ PROGRAM = Program(
         CheckDescription(
             name="health",
             create=RelayHealthCheck,
-            passes_if="each of its processes takes the state of the groups, and reports its requests",
+            passes_if="each of its processes takes the state of the groups and reports its requests, "
+            "or is [busy](../explanation/relay.md#overload)",
             added_in=THIRD_VERSION,
         ),
     ),

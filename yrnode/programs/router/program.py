@@ -43,7 +43,8 @@ CHECKS = (
     CheckDescription(
         name="relay",
         create=RelayHealthCheck,
-        passes_if="with `kind: relay`, instead of `health`: each process takes the list of ranks, and reports",
+        passes_if="with `kind: relay`, instead of `health`: each process takes the list of ranks and reports, "
+        "or is [busy](../explanation/relay.md#overload)",
         added_in=FOURTH_VERSION,
     ),
     CheckDescription(

@@ -1,7 +1,7 @@
 """Test the service through the router. Only a valid body is a success: the sample proxy answers 200 if decode fails.
 
 A request that waits is followed over several probes. Its timeout runs only while no rank has a request: otherwise it
-may be in a queue, and the rank's own checks decide whether that moves.
+may be in a queue, and the rank's own checks decide whether that moves. The same holds for a busy relay.
 """
 
 from __future__ import annotations
@@ -143,6 +143,10 @@ class RouterCompletionCheck(Check):
 
     async def _evaluate_answer(self, result: CheckResult, route: RequestRoute) -> CheckResult | None:
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
+        # Only a request that got a response has a duration.
+        is_unserved = "unavailable" in result.measurements or not result.waited_s
+        if route.is_relay_busy and result.status is CheckStatus.FAIL and is_unserved:
+            return not_tested(f"the relay is overloaded ({result.detail})", queued=1)
         busy = await self._find_busy_rank(route) if result.status is CheckStatus.FAIL else None
         if busy and route.is_overloaded and "unavailable" in result.measurements:
             return not_tested(f"the ranks are overloaded; the test got no place ({result.detail})", queued=1)
@@ -165,7 +169,7 @@ class RouterCompletionCheck(Check):
         busy = await self._find_busy_rank(route)
         now = self.get_time()
         timeout_s = self.params["answer_s"]
-        self._silent_s += 0.0 if busy else now - self._sampled_at
+        self._silent_s += 0.0 if busy or route.is_relay_busy else now - self._sampled_at
         self._sampled_at = now
         waited_s = now - self._sent_at
         if self._request is None or self._request.done() or waited_s < timeout_s:
@@ -176,6 +180,8 @@ class RouterCompletionCheck(Check):
             return fail(f"completion: no answer within {timeout_s:g} s, and no rank has the request")
         if waited_s >= MAX_WAIT_S:
             self._withdraw_request()
+        if route.is_relay_busy:
+            return not_tested(f"the relay is overloaded; the test has waited for {waited_s:.0f} s", queued=1)
         if await self._works_for_clients(busy):
             return self._excuse(f"the test has waited for {waited_s:.0f} s")
         self._working_since = None

@@ -1,0 +1,113 @@
+"""A burst of new TLS connections restarts nothing and loses no stream. With `-s`, the test prints its figures."""
+
+import asyncio
+import contextlib
+import os
+import resource
+import signal
+import ssl
+import threading
+import time
+from itertools import pairwise
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from tests.support.certs import make_certs
+from tests.support.relay import open_client, read_stream
+from tests.support.relayed_node import relayed
+from tests.support.waiting import scale, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.asyncio]
+CONNECTIONS = 3000
+STREAMS = 100
+QUOTA_PERIOD_S = 0.1
+GROUP = {"model": "tiny", "args": {"fake-token-time": 0.2, "max-num-seqs": 1024}}
+STREAM = {"prompt": "a", "max_tokens": 25}
+BODY = b'{"prompt": "a", "max_tokens": 1}'
+HEADERS = b"POST /v1/completions HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(BODY)
+
+
+@pytest.fixture(autouse=True)
+def many_files():
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@contextlib.contextmanager
+def limiting_cpu(pid, share):
+    """Stop and continue the process, as a CPU quota does."""
+
+    def throttle():
+        with contextlib.suppress(ProcessLookupError):
+            while share < 1 and not done.wait(QUOTA_PERIOD_S * share):
+                os.kill(pid, signal.SIGSTOP)
+                time.sleep(QUOTA_PERIOD_S * (1 - share))
+                os.kill(pid, signal.SIGCONT)
+
+    done = threading.Event()
+    thread = threading.Thread(target=throttle)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+async def connect_and_request(url, tls):
+    address = urlsplit(url)
+    reader, writer = await asyncio.open_connection(
+        address.hostname, address.port, ssl=tls, ssl_handshake_timeout=scale(300)
+    )
+    with contextlib.closing(writer):
+        writer.write(HEADERS + BODY)
+        return (await reader.read()).partition(b"\r\n")[0].decode()
+
+
+@pytest.mark.parametrize("share", [1, 0.1], ids=["unlimited", "starved"])
+async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
+    certs = make_certs(tmp_path)
+    files = {"cert": str(certs.cert("server")), "key": str(certs.key("server"))}
+    tls = ssl.create_default_context(cafile=certs.ca)
+    tls.check_hostname = False
+    arrivals = [[] for _ in range(STREAMS)]
+    states = set()
+    done = asyncio.Event()
+
+    async def repeat_stream(times):
+        while not done.is_set():
+            assert await read_stream(http, url, STREAM, lambda _: times.append(time.monotonic()), ssl=tls) == whole
+
+    async def watch_status():
+        while not done.is_set():
+            states.add((await asyncio.to_thread(node.status))["service"]["state"])
+            await asyncio.sleep(0.5)
+
+    with relayed({"serve": GROUP}, relay={"processes": 1, "tls": files}) as node:
+        node.wait_for_state()
+        url, before = node.url, node.pids()
+        worker = int(Path(f"/proc/{before['router']}/task/{before['router']}/children").read_text())
+        async with open_client() as http:
+            whole = await read_stream(http, url, STREAM, ssl=tls)
+            assert whole.parts["finish"] == "length"
+            streams = asyncio.gather(watch_status(), *map(repeat_stream, arrivals), return_exceptions=True)
+            await until(lambda: all(arrivals))
+            began_at = time.monotonic()
+            with limiting_cpu(worker, share):
+                burst = (connect_and_request(url, tls) for _ in range(CONNECTIONS))
+                responses = await asyncio.wait_for(asyncio.gather(*burst, return_exceptions=True), scale(600))
+            burst_s = time.monotonic() - began_at
+            done.set()
+            errors = [error for error in await streams if error]
+        pause_s = max(later - earlier for times in arrivals for earlier, later in pairwise(times))
+        print(f"burst: {burst_s:.1f} s, longest pause of a client's events: {pause_s:.1f} s, lost: {len(errors)}")
+        assert node.pids() == before
+        assert (errors, states) == ([], {"serving"})
+        assert set(map(str, responses)) == {"HTTP/1.0 200 OK"}
+        assert not node.find_events("incident-opened")
+        assert share == 1 or "router.relay.processes" in str(node.find_events("check-failed"))
+        node.wait("the end of the problem", lambda: "router.relay.processes" not in str(node.status()["problems"]))

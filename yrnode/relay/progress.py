@@ -1,0 +1,54 @@
+"""Count the socket operations of each process, so that the daemon can distinguish a busy one from a hung one.
+
+The counters are in shared memory. The first process, which has no clients, sends them to the daemon.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import mmap
+import socket
+import struct
+from collections.abc import Callable
+from typing import Any
+
+
+class ProgressCounters:
+    """One counter for each process. This is created before they fork."""
+
+    def __init__(self, processes: int) -> None:
+        self._counts = memoryview(mmap.mmap(-1, processes * struct.calcsize("Q"))).cast("Q")
+
+    def get_count(self, process: int) -> int:
+        return self._counts[process]
+
+    def answer_daemon(self, listener: socket.socket) -> None:
+        with contextlib.suppress(OSError), listener.accept()[0] as connection:
+            connection.sendall(json.dumps(self._counts.tolist()).encode() + b"\n")
+
+    def create_socket_class(self, process: int) -> type[socket.socket]:
+        """Return a class whose successful operations count for the process. They include those of TLS handshakes."""
+        counts = self._counts
+
+        def count_calls(operation: Callable[..., Any]) -> Any:
+            def call(*args: Any) -> Any:
+                result = operation(*args)
+                counts[process] += 1
+                return result
+
+            return call
+
+        class CountingSocket(socket.socket):
+            __slots__ = ()
+            recv = count_calls(socket.socket.recv)
+            recv_into = count_calls(socket.socket.recv_into)
+            send = count_calls(socket.socket.send)
+            sendmsg = count_calls(socket.socket.sendmsg)
+
+            def accept(self) -> tuple[socket.socket, Any]:
+                plain, address = super().accept()
+                counts[process] += 1
+                return CountingSocket(fileno=plain.detach()), address
+
+        return CountingSocket

@@ -1,0 +1,36 @@
+"""Track which of its own limits one process of the relay has reached lately."""
+
+from __future__ import annotations
+
+import math
+
+from yrnode.relay.messages import RelayLimit
+
+OVERLOAD_AFTER_S = 2.0
+"""A shorter wait for a busy rank or a busy process is not reported."""
+OVERLOAD_LASTS_S = 10.0
+MAX_LAG_S = 0.1
+"""A request needs about 20 iterations of the event loop, so more lag delays it by seconds."""
+LIMITS_BY_CODE: dict[str, RelayLimit] = {"too_many_bytes": "max_bytes", "too_many_waiting": "max_waiting"}
+
+
+class RelaySaturation:
+    def __init__(self) -> None:
+        self._reached_at: dict[RelayLimit, float] = {}
+        self._behind_since = math.inf
+        self._progress = 0
+
+    def record_refusal(self, code: str, now: float) -> None:
+        if code in LIMITS_BY_CODE:
+            self._reached_at[LIMITS_BY_CODE[code]] = now
+
+    def record_sample(self, now: float, lag_s: float, progress: int, *, has_backlog: bool) -> None:
+        """`lag_s`: how late a timer was. `progress`: the process's counter. `has_backlog`: new connections wait."""
+        is_behind = (has_backlog or lag_s > MAX_LAG_S) and progress != self._progress
+        self._progress = progress
+        self._behind_since = min(self._behind_since, now) if is_behind else math.inf
+        if now - self._behind_since >= OVERLOAD_AFTER_S:
+            self._reached_at["processes"] = now
+
+    def list_reached_limits(self, now: float) -> list[RelayLimit]:
+        return [limit for limit, at in self._reached_at.items() if now - at < OVERLOAD_LASTS_S]
