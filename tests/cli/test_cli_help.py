@@ -25,6 +25,8 @@ def test_each_command_has_a_valid_example(name):
         ("groups.standby", ["Default: false"]),
         ("A node is lost", ["yrnode fence NODE", "(docs/guides/machine-died.md)"]),
         ("YrnodeDown", ["(yrnode help a-node-is-lost)"]),
+        ("overload", ["The service is overloaded"]),
+        ("handoff-failed", ["The handoff fails"]),
         ("节点丢失", ["备用节点"]),
     ],
 )

@@ -122,6 +122,18 @@ def test_the_status_names_those_that_arise_now() -> None:
     assert list_risks(add_replica(cluster(), record(GroupState.FAILED)))["last-replica"] == list(NODES)
 
 
+@pytest.mark.parametrize(("can_fail_over", "cure"), [(True, "give each role a second group"), (False, "list spares")])
+def test_the_advice_for_prefill_and_decode_suits_the_router(can_fail_over: bool, cure: str) -> None:
+    router = replace(ROUTERS, replica_sets=(), decode=("green",), can_fail_over=can_fail_over)
+    (point,) = find_single_points(replace(SAFE, router=router))
+    assert point.cure.startswith(cure)
+    assert "layerwise" not in point.cure
+
+
+def test_the_status_does_not_advise_more_npus() -> None:
+    assert any(line.endswith("there is no replica of serve") for line in format_summary(get_status(cluster())))
+
+
 def test_they_change_neither_the_headline_nor_the_readiness() -> None:
     status = get_status(add_replica(cluster()))
     lines = format_summary(status)

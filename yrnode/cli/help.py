@@ -67,7 +67,7 @@ usage: yrnode COMMAND [options]
 yrnode supervises etcd, the openYuanrong datasystem worker, vLLM ranks and a router on each node.
 Begin with demo, or with init and deploy. If something is wrong, run status."""
 _END = """\
-yrnode help NAME explains a command, a key of the cluster file, or a section of the runbook.
+yrnode help NAME explains a command, a key of the cluster file, a problem, or a section of the runbook.
 Exit codes: 0 success, 1 failure, 2 wrong usage."""
 
 
@@ -81,15 +81,23 @@ def format_overview(descriptions: Mapping[str, str]) -> str:
 
 
 def explain_name(name: str) -> Iterator[str]:
-    """Yield a text for each key that ends with this name, and for such a section of the runbook."""
+    """Yield a text for each key that ends with this name, and for the section of the runbook that it stands for."""
     keys = list_keys()
     for path, schema in keys.items():
         patterns = (re.escape(path).replace("NAME", "[^.]+"), re.escape(path.replace(".NAME", "")))
         if path.endswith(f".{name}") or re.fullmatch("|".join(patterns), name):
             below = [key.rpartition(".")[2] for key in keys if key.rpartition(".")[0] in (path, f"{path}.NAME")]
             yield _format_key(path, schema, below)
-    if section := runbook.read_runbook("en") if name == "runbook" else runbook.find_section(name):
+    heading = list_problem_sections().get(name, name)
+    if section := runbook.read_runbook("en") if name == "runbook" else runbook.find_section(heading):
         yield re.sub(r"\[([^\]]+)\]\(#([^)]+)\)", r"\1 (yrnode help \2)", section).replace("**", "").strip()
+
+
+def list_problem_sections() -> dict[str, str]:
+    """Return the runbook's heading for each kind of problem or incident, such as `overload`."""
+    from yrnode.explain.incidents.advice import ADVICE
+
+    return {reason.value: advice.runbook for reason, advice in ADVICE.items()}
 
 
 def list_keys() -> dict[str, dict[str, Any]]:

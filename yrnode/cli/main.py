@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 from yrnode import __version__
 from yrnode.cli.command_place import HOST_COMMAND, belongs_in_container, find_remote_cluster
-from yrnode.cli.help import EXAMPLES, explain_name, format_overview, list_keys
+from yrnode.cli.help import EXAMPLES, explain_name, format_overview, list_keys, list_problem_sections
 from yrnode.compat.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, SeveralFailures, UsageError
 from yrnode.model.text import sanitize_text
@@ -184,9 +184,10 @@ def _format_help(name: str) -> str:
         from difflib import get_close_matches
 
         keys = list_keys()
-        similar = get_close_matches(name, {*COMMANDS, *keys, *(key.rpartition(".")[2] for key in keys)}, 1)
+        names = {*COMMANDS, *list_problem_sections(), *keys, *(key.rpartition(".")[2] for key in keys)}
+        similar = get_close_matches(name, names, 1)
         advice = f"did you mean {similar[0]}?" if similar else "see yrnode --help"
-        raise UsageError(f'yrnode help: "{name}" is no command, key or section of the runbook; {advice}')
+        raise UsageError(f'yrnode help: "{name}" is not a command, key, problem or section of the runbook; {advice}')
     return "\n\n".join(parts)
 
 

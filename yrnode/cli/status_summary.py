@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.card_text import format_block, format_cards
 from yrnode.api.cards import MAX_OF_ONE_KIND, CardWriter
+from yrnode.explain.availability.single_points import NEEDING_MORE_NPUS
 from yrnode.model.cause import Reason
 from yrnode.model.text import sanitize_text, shorten_names
 from yrnode.model.versions import is_before
 
 if TYPE_CHECKING:
+    from yrnode.interface.availability import SinglePointJson
     from yrnode.interface.cards import CardJson
     from yrnode.interface.status import StatusJson, VersionsJson
 
@@ -32,10 +34,15 @@ def format_summary(status: StatusJson) -> list[str]:
     notices = WRITER.list_notices(status["config"]["notices"])
     lines += format_cards((*findings, *list_repetitions(status), *notices), status["at"])
     # A daemon of version 0.1.0 has neither of these keys.
-    lines += format_block("risk", (f"{point['text']}; {point['cure']}" for point in status.get("single_points", ())))
+    lines += format_block("risk", map(_describe_risk, status.get("single_points", ())))
     versions = describe_versions(status["versions"]) if "versions" in status else [_OLD_DAEMON]
     lines += format_block("version", versions)
     return lines + format_block(f"on {status['node']}", _describe_own_node(status))
+
+
+def _describe_risk(point: SinglePointJson) -> str:
+    """The advice to add NPUs is left to `yrnode check`, because most operators cannot follow it."""
+    return point["text"] if point["kind"] in NEEDING_MORE_NPUS else f"{point['text']}; {point['cure']}"
 
 
 def list_repetitions(status: StatusJson, target: str = "") -> list[CardJson]:

@@ -39,7 +39,8 @@ def build_router_layout(cluster: Cluster) -> RouterLayout:
     groups = list_router_groups(cluster)
     roles = [divide_by_model(cluster, names) for names in list_roles(cluster)]
     # The layerwise proxy prefers a dead server, which has the least load, and offers no way to remove it.
-    pools = () if router.kind == "layerwise-proxy" else (pool for role in roles for pool in role.values())
+    can_fail_over = router.kind != "layerwise-proxy"
+    pools = (pool for role in roles for pool in role.values()) if can_fail_over else ()
     has_models = len(roles[-1]) > 1 and all(role.keys() == roles[-1].keys() for role in roles)
     return RouterLayout(
         router.all_nodes,
@@ -51,4 +52,5 @@ def build_router_layout(cluster: Cluster) -> RouterLayout:
         models=tuple(divide_by_model(cluster, groups).values()) if has_models else (),
         is_relay=router.is_relay,
         has_tls=router.tls is not None,
+        can_fail_over=can_fail_over,
     )

@@ -120,6 +120,8 @@ class RouterLayout:
     is_relay: bool = False
     """`router.kind` is `relay`."""
     has_tls: bool = False
+    can_fail_over: bool = True
+    """The router can move requests from a failed group to another one of its role."""
 
     @property
     def hands_off(self) -> bool:

@@ -15,16 +15,18 @@ const SINGLE_POINTS_ZH = {
   "last-router": "{nodes} 故障将导致服务中断：{down} 上的路由已不可用；请将其恢复，或更换该节点。",
   "no-address": "{nodes} 中任一节点故障后，其客户端不会切换到其他路由；若前端没有负载均衡器，请设置 router.address。",
   "only-replica": "{nodes} 故障将导致服务中断：{name} 没有副本；请在其他节点上增加一个组，并将两者列入 router.groups。",
-  "prefill-decode": "{nodes} 故障将导致服务中断：请求依赖 {name}；请在 router.prefill 和 router.decode 中各配置第二个组；使用 layerwise-proxy 时只能依靠 spares。",
+  "prefill-decode": "{nodes} 故障将导致服务中断：请求依赖 {name}；请在 router.prefill 和 router.decode 中各配置第二个组。",
   "shared-node": "{nodes} 故障将导致服务中断：所有副本都依赖它；请将 {name} 之一迁移到独立的节点。",
   "last-replica": "{nodes} 故障将导致服务中断：目前只有 {name} 在提供服务；请等待或恢复 {down}。",
   "only-service": "{nodes} 故障后将无法自愈：组依赖的 {name} 只在此运行；请为该服务再配置一个节点。",
   "last-service": "{nodes} 故障后将无法自愈：{down} 上的 {name} 已不可用；请将其恢复，或更换该节点。",
   "no-breaker": "{nodes} 故障将导致服务中断：没有 etcd 时，{name} 会因丢失的 worker 而停顿；请为 rank 启用熔断器，或保持三个 etcd 成员运行。",
 };
+const ONLY_SPARES_ZH = "{nodes} 故障将导致服务中断：请求依赖 {name}；此类路由无法切换到第二个组，请配置 spares 以缩短中断时间。";
 
 function describeSinglePoint({kind, text, cure, values}) {
-  return lang === "zh" ? SINGLE_POINTS_ZH[kind].replace(/\{(\w+)\}/g, (_, name) => values[name]) : text + "; " + cure;
+  const chinese = values.cure === "spares" ? ONLY_SPARES_ZH : SINGLE_POINTS_ZH[kind];
+  return lang === "zh" ? chinese.replace(/\{(\w+)\}/g, (_, name) => values[name]) : text + "; " + cure;
 }
 
 function drawSinglePoints({single_points: points}) {

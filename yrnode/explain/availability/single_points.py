@@ -63,8 +63,7 @@ RISK_TEXTS = {
     Risk.PREFILL_DECODE: RiskText(
         RiskEffect.OUTAGE,
         "requests need {name}",
-        "list a second group of each role in router.prefill and router.decode; "
-        "behind layerwise-proxy, only spares help",
+        "give each role a second group in router.prefill and router.decode",
     ),
     Risk.SHARED_NODE: RiskText(RiskEffect.OUTAGE, "all replicas need it", "move one of {name} to nodes of its own"),
     Risk.LAST_REPLICA: RiskText(
@@ -82,6 +81,8 @@ RISK_TEXTS = {
         "give the ranks a circuit breaker, or keep three members of etcd running",
     ),
 }
+SPARES_CURE = "list spares to shorten it, because this kind of router cannot fail over to a second group"
+NEEDING_MORE_NPUS = (Risk.ONLY_REPLICA, Risk.PREFILL_DECODE)
 EFFECT_TEXTS = {
     RiskEffect.OUTAGE: "is an outage",
     RiskEffect.SOME_CLIENTS: "cuts off the clients of its router",
@@ -98,6 +99,8 @@ class SinglePoint:
     nodes: tuple[str, ...]
     names: tuple[str, ...] = ()
     down: tuple[str, ...] = ()
+    can_fail_over: bool = True
+    """See `RouterLayout`."""
 
     @property
     def effect(self) -> RiskEffect:
@@ -105,7 +108,8 @@ class SinglePoint:
 
     @property
     def values(self) -> dict[str, str]:
-        return {"nodes": _shorten(self.nodes), "name": _shorten(self.names), "down": _shorten(self.down)}
+        names = {"nodes": _shorten(self.nodes), "name": _shorten(self.names), "down": _shorten(self.down)}
+        return names if self.can_fail_over else names | {"cure": "spares"}
 
     @property
     def reason(self) -> str:
@@ -113,7 +117,7 @@ class SinglePoint:
 
     @property
     def cure(self) -> str:
-        return RISK_TEXTS[self.risk].cure.format_map(self.values)
+        return RISK_TEXTS[self.risk].cure.format_map(self.values) if self.can_fail_over else SPARES_CURE
 
     @property
     def text(self) -> str:
@@ -165,7 +169,8 @@ def _find_groups(roles: Roles, failures: Failures) -> Iterator[SinglePoint]:
     # Without a router, every group is needed.
     names = tuple(name for name in router.groups or roles.groups if name not in router.replicas)
     nodes = tuple(dict.fromkeys(node for name in names for node in roles.groups[name]))
-    yield SinglePoint(Risk.PREFILL_DECODE if router.decode else Risk.ONLY_REPLICA, nodes, names)
+    risk = Risk.PREFILL_DECODE if router.decode else Risk.ONLY_REPLICA
+    yield SinglePoint(risk, nodes, names, can_fail_over=router.can_fail_over)
     for replicas in router.replica_sets:
         shared = _list_common_nodes(replicas, roles)
         yield SinglePoint(Risk.SHARED_NODE, shared, replicas)
