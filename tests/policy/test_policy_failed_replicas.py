@@ -61,6 +61,7 @@ def list_removed(failures: list[ReplicaFailure], known: str = "abcd", absent: st
         ([A_REFUSES], {"absent": "a"}, "ab"),
         ([A_REFUSES], NO_ETCD, "ab"),
         ([A_NEVER_ANSWERED], {}, ""),
+        ([replace(A_NEVER_ANSWERED, is_api_port=True)], {}, "ab"),
         ([A_NEVER_ANSWERED], NO_ETCD, "ab"),
     ],
 )

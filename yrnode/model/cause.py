@@ -79,7 +79,7 @@ class Reason(OpenEnum):
     # Further problems, which version 0.1.0 reads as `CHECK_WARNING`. Add a new one at the end.
     NOT_ANSWERING = "not-answering"  # a rank gives no answers or only errors, and is not restarted yet
     ASLEEP = "asleep"  # an operator has put the engines of a rank to sleep, or has paused them
-    RESOURCE_LOW = "resource-low"  # open files, threads, memory or another resource is nearly used up
+    RESOURCE_LOW = "resource-low"  # open files, memory, disk space or another resource is nearly used up
     WRONG_ANSWERS = "wrong-answers"  # a rank fails probes that its model has passed, or has used a failed cache load
     HOST_FAULT = "host-fault"  # a component cannot start, and a check of the host has found a possible cause
     HOST_CHANGED = "host-changed"  # a periodic check of the host has found what will end or prevent the service
@@ -97,6 +97,7 @@ class Reason(OpenEnum):
     RESTART_WITHHELD = "restart-withheld"  # a restart is due, and `restarts.only_exits` leaves it to an operator
     NO_BREAKER = "no-breaker"  # a rank uses the external cache without the circuit breaker that it should have
     HANDOFF_FAILED = "handoff-failed"  # the relay cannot hand a prompt from prefill to decode
+    RANK_UNREACHABLE = "rank-unreachable"  # a router cannot connect to a rank that is healthy on its own node
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

@@ -104,7 +104,7 @@ class NodeHealth:
     revisions: RevisionReport = field(default_factory=RevisionReport)
     holds_router_address: bool = False
     unreachable_replicas: tuple[Name, ...] = ()
-    """Those that its router lacks because they fail this node's probes."""
+    """Those that fail this node's probes. One that its router still has is named only if the failure lasts."""
     lost_machines: tuple[IncidentSummary, ...] = ()
     """Only one node publishes them."""
     deadly_requests: tuple[DeadlyRequest, ...] = ()

@@ -17,6 +17,8 @@ class Resource(str, Enum):
     GROUP_MEMORY = "cgroup-memory"
     HOST_MEMORY = "host-memory"
     SHARED_MEMORY = "dev-shm"
+    DISK_SPACE = "disk-space"  # of one file system with directories of the node
+    DISK_INODES = "disk-inodes"
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,7 @@ class ResourceUse:
 
     `holder`: what the limit applies to, such as a process. `note`: what uses most of it. `reserved`: the part of
     `used` that is taken on purpose and does not grow. `low_since`: monotonic seconds, while it is nearly used up.
+    `instance`: that of the component, or the device of a file system.
     """
 
     resource: Resource

@@ -251,6 +251,15 @@ class ReplicaFailure:
     connection: Connection
     has_answered: bool = True
     """False if it has not answered since this daemon started, which a firewall may explain."""
+    address: str = ""
+    """The probed address and port."""
+    is_api_port: bool = False
+    """The router sends requests to this port. Otherwise the port only stands for the node."""
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether requests are affected. A firewall may always have closed a port that they do not need."""
+        return self.has_answered or self.is_api_port
 
 
 @dataclass(frozen=True)
@@ -409,6 +418,9 @@ class NodeView:
     # DirectoryMonitor
     mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
     """The latest of each directory."""
+    disk_uses: tuple[ResourceUse, ...] = ()
+    full_disks: frozenset[str] = frozenset()
+    """The devices that have the problem `disk-full`."""
     # EngineMonitor
     engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
     """By group, if vLLM runs with fault tolerance."""
@@ -461,6 +473,8 @@ class NodeView:
     """The beginnings of open incidents. They are converted once, so that setting a clock changes no duration."""
     unrouted_since: Mapping[str, float] = field(default_factory=dict)
     """By node: since when its router has lacked a group that is ready."""
+    unreachable_since: Mapping[str, float] = field(default_factory=dict)
+    """By replica: since when it has failed this node's probes although it is ready."""
     repetitions: Mapping[str, Repetition] = field(default_factory=dict)
     """By incident, oldest first. Only shown."""
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 
 from yrnode.explain.incidents.breaker_evidence import detect_hidden_failures, detect_missing_breakers
 from yrnode.explain.incidents.failing_features import detect_failing_features
 from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
+from yrnode.explain.incidents.unreachable_ranks import detect_unreachable_ranks
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ROUTER
 from yrnode.model.snapshot import NodeProblem, Snapshot
@@ -16,6 +18,7 @@ from yrnode.node.problems import FoundProblems, report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.routing.stage_pairs import list_unpaired_groups
 from yrnode.policy.withheld_restarts import find_withheld_restarts
+from yrnode.process.log_rotation import DISK_FULL_ERRORS
 from yrnode.setbacks import list_setbacks
 from yrnode.telemetry.events import EventLog
 
@@ -23,9 +26,12 @@ PERIOD_S = 1.0
 
 
 def detect_setbacks(snapshot: Snapshot) -> FoundProblems:
+    """The problem of a full disk stands for all writes that fail for lack of space."""
+    explained = [os.strerror(number) for number in DISK_FULL_ERRORS] if snapshot.full_disks else []
     return {
         subject: NodeProblem(Cause(Reason.DEGRADED, message, str(setback.error)), setback.first_at)
         for subject, message, setback in list_setbacks(snapshot.now)
+        if not any(text in str(setback.error) for text in explained)
     }
 
 
@@ -72,6 +78,7 @@ DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "withheld restarts": detect_withheld_restarts,
     "foreign backends": detect_foreign_backends,
     "busy router": detect_busy_router,
+    "unreachable ranks": detect_unreachable_ranks,
     "stages": detect_unpaired_stages,
     "features": detect_failing_features,
     "circuit breakers": detect_missing_breakers,

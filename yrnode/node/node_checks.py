@@ -19,14 +19,18 @@ _THRESHOLDS = CheckSpec("node", period_s=0.0, timeout_s=0.0, failure_threshold=1
 
 
 def record_node_check(
-    node_state: NodeState, events: EventLog, name: str, result: CheckResult, kind: Reason = Reason.CHECK_WARNING
+    node_state: NodeState,
+    events: EventLog,
+    name: str,
+    result: CheckResult,
+    kind: Reason | None = Reason.CHECK_WARNING,
 ) -> None:
-    """While the check fails, it is a problem of this `kind`. Its beginning and its end are events."""
+    """While the check fails, it is a problem of this `kind`, if any. Its beginning and its end are events."""
     previous = node_state.node_checks.get(name, CheckHistory())
     result = node_state.redact_result(result, previous.last_result)
     history = health.add_result(previous, result, time.monotonic(), _THRESHOLDS)
     node_state.node_checks = {**node_state.node_checks, name: history}
-    found = {name: _create_problem(node_state, name, Cause(kind, result.detail))} if history.failing else {}
+    found = {name: _create_problem(node_state, name, Cause(kind, result.detail))} if history.failing and kind else {}
     report_problems(node_state, None, f"check {name}", found)
     if history.failing != previous.failing:
         event = EventType.CHECK_FAILED if history.failing else EventType.CHECK_PASSED

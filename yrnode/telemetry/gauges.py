@@ -18,7 +18,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from yrnode.explain.incidents import outlook
 from yrnode.explain.incidents.headline import ServingState
-from yrnode.explain.incidents.low_resources import list_present_uses
+from yrnode.explain.incidents.low_resources import list_fullest_uses
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.parts import Condition
 from yrnode.explain.status import readiness
@@ -195,7 +195,7 @@ class Gauges:
                 self.set("node_check_status", STATUS_VALUES[history.last_result.status], name)
         for view in snapshot.components.values():
             self._set_component(view, snapshot)
-        for use in list_present_uses(snapshot):
+        for use in list_fullest_uses(snapshot):
             self.set("resource_usage_ratio", use.ratio, use.component, use.resource.value)
             self.set("resource_low", use.low_since is not None, use.component, use.resource.value)
         for rank, standby in snapshot.standbys.items():

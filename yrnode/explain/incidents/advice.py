@@ -298,8 +298,8 @@ ADVICE = {
     ),
     Reason.RESOURCE_LOW: _act(
         "资源即将耗尽",
-        "raise the limit on {node}; if the use keeps growing, plan a restart before it is reached",
-        "需要处理：请在 {node} 上调高该上限；如用量持续增长，请在耗尽之前择机重启。",
+        "reduce the use or raise the limit on {node}; if a process leaks, plan its restart before the limit",
+        "需要处理：请在 {node} 上降低用量或调高上限；如进程存在泄漏，请在耗尽之前择机重启。",
         "YrnodeResourceLow",
     ),
     Reason.DISK_FULL: _act(
@@ -396,6 +396,12 @@ ADVICE = {
         "YrnodeNotServing",
         _LOGS,
         _RESTART,
+    ),
+    Reason.RANK_UNREACHABLE: _act(
+        "路由无法连接 rank",
+        "let the firewall accept connections from {node} to the ranks, or repair the network; no restart is needed",
+        "需要处理：请在防火墙中放行 {node} 到这些 rank 的连接，或修复网络；无需重启。",
+        "The router cannot reach a rank",
     ),
     Reason.CONFIGURATION: _act(
         "配置错误",

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import Snapshot
@@ -23,6 +25,8 @@ class ResourceRule:
     threshold: float
     cure: str
     is_size: bool = False
+    max_limit: float = math.inf
+    """A larger limit is reported with as much left as this one. A tenth of a large disk is still plenty."""
 
 
 _LESS_MEMORY = "lower datasystem.shared_memory"
@@ -41,6 +45,10 @@ RULES = {
     Resource.SHARED_MEMORY: ResourceRule(
         "space", 0.9, "remove files from it, or raise its size with mount -o remount or --shm-size", True
     ),
+    Resource.DISK_SPACE: ResourceRule(
+        "disk space", 0.9, "remove files, such as core dumps", True, max_limit=500 * 1024 * MB
+    ),
+    Resource.DISK_INODES: ResourceRule("inodes", 0.9, "remove directories with many small files"),
 }
 
 
@@ -50,18 +58,26 @@ def mark_low(uses: Iterable[ResourceUse], previous: Iterable[ResourceUse], now: 
     marked = []
     for use in uses:
         since = known.get(use.key)
-        threshold = RULES[use.resource].threshold
-        is_low = use.ratio >= (threshold if since is None else threshold - HYSTERESIS)
+        rule = RULES[use.resource]
+        ratio = use.ratio if use.limit <= rule.max_limit else 1 - (use.limit - use.used) / rule.max_limit
+        is_low = ratio >= (rule.threshold if since is None else rule.threshold - HYSTERESIS)
         marked.append(replace(use, low_since=(now if since is None else since) if is_low else None))
     return tuple(marked)
 
 
 def list_present_uses(snapshot: Snapshot) -> list[ResourceUse]:
     """Without those of instances that have ended since the last reading."""
-    if not snapshot.resources:
+    uses = (*snapshot.resources, *snapshot.disk_uses)
+    if not uses:
         return []
     running = {view.instance for view in snapshot.components.values() if view.state in RUNNING}
-    return [use for use in snapshot.resources if not use.component or use.instance in running]
+    return [use for use in uses if not use.component or use.instance in running]
+
+
+def list_fullest_uses(snapshot: Snapshot) -> list[ResourceUse]:
+    """Return one for each component and resource, because the metrics have no label for the file system."""
+    alike = group_pairs(((use.component, use.resource), use) for use in list_present_uses(snapshot))
+    return [max(uses, key=lambda use: (use.low_since is not None, use.ratio)) for uses in alike.values()]
 
 
 def describe_use(use: ResourceUse) -> str:

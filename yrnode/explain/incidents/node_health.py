@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from yrnode.explain.incidents.lost_machines import find_witness
 from yrnode.explain.incidents.start_advice import attach_history
+from yrnode.explain.incidents.unreachable_ranks import list_lasting_failures
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
 from yrnode.model.lifecycle import ComponentState
@@ -33,11 +34,20 @@ def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     is_witness = snapshot.lost_machines and find_witness(snapshot) == snapshot.node_name
     losses = tuple(snapshot.lost_machines.values()) if is_witness else ()
-    return replace(health, incidents=incidents, problems=sort_problems(problems), lost_machines=losses)
+    unreachable = {*health.unreachable_replicas, *(failure.group for failure in list_lasting_failures(snapshot))}
+    return replace(
+        health,
+        incidents=incidents,
+        problems=sort_problems(problems),
+        lost_machines=losses,
+        unreachable_replicas=tuple(sorted(unreachable)),
+    )
 
 
 def _list_stored_problems(snapshot: Snapshot) -> Iterator[Problem]:
-    for stored in (stored for found in snapshot.problems.values() for stored in found.values()):
+    # The warning of a full disk is hidden instead of ended, because its end would be logged as a recovery.
+    hidden = {str(use.key) for use in snapshot.disk_uses if use.instance in snapshot.full_disks}
+    for stored in (found[key] for found in snapshot.problems.values() for key in found if key not in hidden):
         problem = create_problem(stored.cause, "", stored.since, snapshot, *stored.blocks)
         # A comparison of groups is not about the node that has made it.
         layout = None if stored.blocks else snapshot.group_layouts.get(stored.cause.component)

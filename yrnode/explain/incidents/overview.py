@@ -11,13 +11,14 @@ from yrnode.explain.incidents.headline import Headline, ServingState, evaluate_h
 from yrnode.explain.incidents.lost_machines import attribute_to_loss, merge_losses
 from yrnode.explain.incidents.open_incidents import list_open_incidents
 from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
-from yrnode.explain.incidents.problems import list_problems
+from yrnode.explain.incidents.problems import list_problems, merge_full_disks
 from yrnode.explain.incidents.routers import evaluate_routers
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupKind
 from yrnode.model.incident import Affected, IncidentSummary, Problem
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.policy.published_health import list_routed_groups
 
 START_GRACE_S = 30.0
 """While the cluster starts, etcd and other nodes are missing at first. For this long that is no problem."""
@@ -59,7 +60,7 @@ def build_overview(snapshot: Snapshot) -> Overview:
     if incidents or any(absence.unreachable_groups for absence in snapshot.absent_nodes.values()):
         # Every other worker reports the one that has failed.
         problems = [p for p in problems if not (p.cause.reason is Reason.CHECK_WARNING and p.cause.is_symptom)]
-    return Overview(result, caches | groups, incidents, problems, routers.by_node)
+    return Overview(result, caches | groups, incidents, merge_full_disks(problems), routers.by_node)
 
 
 def _is_expected_at_start(problem: Problem, snapshot: Snapshot) -> bool:
@@ -88,7 +89,10 @@ def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> dict[str, s
     is_routed = snapshot.node_name in layout.nodes or set(names) & set(layout.groups)
     working = [name for name in layout.groups if overview.groups[name].condition in WORKING]
     names += list_required_groups(overview.groups, layout.select_model(working)) if is_routed else ()
+    # This node's router may reach a replica that another router does not.
+    reached = set(list_routed_groups(snapshot) or ()) - snapshot.unreachable_since.keys()
     parts = {name: overview.groups[name] for name in names}
+    parts = {name: part for name, part in parts.items() if not (part.is_unrouted and name in reached)}
     if is_routed:
         parts |= _list_unusable_routers(overview, snapshot)
     return {

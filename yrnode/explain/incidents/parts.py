@@ -6,9 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from yrnode.model.group import Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
+from yrnode.policy.routing.backends import find_fault
 
 
 class Condition(str, Enum):
@@ -41,7 +43,7 @@ class HeadlinePart:
     detail: str = ""
     loss: Incident | None = None
     is_unrouted: bool = False
-    """The group is ready, but the router lacks it."""
+    """The group is ready, but the router lacks it or cannot reach it."""
 
 
 def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> HeadlinePart | None:
@@ -55,6 +57,17 @@ def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> 
         if name in (group, *restart.coupled_groups):
             return HeadlinePart(Condition.DRAINING, None, restart.reason)
     return None
+
+
+def is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
+    reports = snapshot.cluster.phase_reports(group)
+    nodes = snapshot.group_layouts[group].nodes
+    if record := operator_requests.get_group_record(group, snapshot):
+        if record.recovery.is_active:
+            return False
+        nodes = record.recovery.list_remaining_nodes(nodes)
+    is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
+    return is_ready and find_requested_stop(group, nodes, snapshot) is None and not find_fault(group, snapshot)
 
 
 def create_shutdown_part(node: str, since: float | None = None) -> HeadlinePart:

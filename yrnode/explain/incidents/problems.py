@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from yrnode.explain.incidents.cache_stalls import find_stalled_groups
 from yrnode.explain.status.postponed_work import describe_postponed_work
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
+from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import NodeHealth, NodeTime, Problem
 from yrnode.model.layout import ROUTER
 from yrnode.model.revision import name_revision
@@ -43,6 +45,20 @@ def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[
         *_find_ignored_keys(snapshot),
         *(problem for problem in published if not problem.blocks and not problem.interrupts),
     ]
+
+
+def merge_full_disks(problems: Sequence[Problem]) -> list[Problem]:
+    """Let the full disks of a node take the place of the starts that wait for space, and block their targets."""
+    merged = list(problems)
+    for found in group_pairs((p.cause.node, p) for p in problems if p.cause.reason is Reason.DISK_FULL).values():
+        disks = [problem for problem in found if not problem.cause.component]
+        starts = [problem for problem in found if problem.cause.component and problem.blocks]
+        if disks and starts:
+            blocks = tuple(dict.fromkeys(name for start in starts for name in start.blocks))
+            place = min(map(merged.index, disks + starts))
+            merged = [problem for problem in merged if problem not in disks + starts]
+            merged[place:place] = [replace(disk, blocks=blocks) for disk in disks]
+    return merged
 
 
 def _list_groups(node: str, snapshot: Snapshot) -> tuple[str, ...]:

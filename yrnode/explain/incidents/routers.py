@@ -13,16 +13,15 @@ from yrnode.explain.incidents.parts import (
     create_shutdown_part,
     create_unknown_part,
     find_requested_stop,
+    is_ready_for_requests,
 )
+from yrnode.explain.incidents.unreachable_ranks import explain_unreachable_groups
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.group import Phase
 from yrnode.model.incident import Affected, IncidentSummary, NodeHealth, Problem
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, Snapshot
-from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import routers
-from yrnode.policy.routing.backends import find_fault
 from yrnode.policy.routing.route import find_service_failure
 
 ROUTER_START_S = 20.0
@@ -40,7 +39,7 @@ _FAILURE_RANK = 3
 
 @dataclass(frozen=True)
 class Routers:
-    """`parts`: for the headline. `unrouted`: the ready replicas that even the best router lacks. `problems`: those
+    """`parts`: for the headline. `unrouted`: the ready replicas that the clients' router lacks. `problems`: those
     that no node reports."""
 
     by_node: Mapping[str, HeadlinePart]
@@ -65,7 +64,7 @@ def evaluate_routers(
     for node in snapshot.router_layout.nodes:
         part = _evaluate_router(node, snapshot, health.get(node), groups, own_incidents.get(node))
         unrouted[node] = _find_unrouted_replicas(part, health.get(node), groups, snapshot.router_layout)
-        found += filter(None, [_find_routing_problem(node, part, tuple(unrouted[node]), snapshot, problems)])
+        found += filter(None, [_find_routing_problem(node, part, unrouted[node], snapshot, problems)])
         if unrouted[node] or part.condition is Condition.READY:
             part = _evaluate_keepalived(health[node])
         by_node[node] = attribute_to_loss(part, Affected(ROUTER, node), snapshot) if snapshot.lost_machines else part
@@ -74,7 +73,26 @@ def evaluate_routers(
     best = min(by_node, key=lambda node: (_RANKS.get(by_node[node].condition, _FAILURE_RANK), len(unrouted[node])))
     # The best router decides whether the cluster serves. The others can only make it reduced.
     others = {f"{ROUTER} on {node}": part for node, part in by_node.items() if part is not by_node[best]}
-    return Routers(by_node, {ROUTER: by_node[best], **others}, unrouted[best], found)
+    serving = {node: unrouted[node] for node, part in by_node.items() if part.condition is Condition.READY}
+    lacking = _select_lacking_replicas(serving, unrouted[best], snapshot)
+    return Routers(by_node, {ROUTER: by_node[best], **others}, lacking, found)
+
+
+def _select_lacking_replicas(
+    by_node: Mapping[str, Mapping[str, HeadlinePart]], of_best: Mapping[str, HeadlinePart], snapshot: Snapshot
+) -> Mapping[str, HeadlinePart]:
+    """Return the replicas that clients lack. Without a virtual IP, every router has clients.
+
+    Routers add a new replica at slightly different times, so the best one counts unless a replica is overdue.
+    """
+
+    def count_overdue(parts: Mapping[str, HeadlinePart]) -> int:
+        return sum(part.condition is not Condition.STARTING for part in parts.values())
+
+    has_address = bool(snapshot.router_layout.address)
+    used = (parts for node, parts in by_node.items() if not has_address or holds_address(node, snapshot))
+    worst = max(used, key=count_overdue, default=of_best)
+    return worst if count_overdue(worst) or count_overdue(of_best) else of_best
 
 
 def _evaluate_router(
@@ -143,25 +161,24 @@ def _is_first_start(snapshot: Snapshot) -> bool:
 def _find_unrouted_replicas(
     router: HeadlinePart, health: NodeHealth | None, groups: Mapping[str, HeadlinePart], layout: RouterLayout
 ) -> dict[str, HeadlinePart]:
-    """Return the ready groups that the router lacks while it serves with others.
+    """Return the ready groups that the router lacks or cannot reach, while it serves with others.
 
     They get its condition, unless they fail its probes. That is the first sign of a lost node.
     """
-    if health is None or router.condition not in (Condition.STARTING, Condition.UNHEALTHY):
+    if health is None or router.condition not in (Condition.READY, Condition.STARTING, Condition.UNHEALTHY):
         return {}
     routed = health.routed_groups or ()
-    working = {name for name in layout.groups if name in routed and groups[name].condition in WORKING}
+    reached = set(routed) - set(health.unreachable_replicas)
+    working = {name for name in layout.groups if name in reached and groups[name].condition in WORKING}
     if not layout.can_answer_with(working):
         return {}
     ready = (name for name in layout.groups if groups[name].condition is Condition.READY)
     conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
-    unrouted = (name for name in ready if name not in routed)
-    return {
-        name: HeadlinePart(
-            conditions.get(name, router.condition), router.since, "not in the router", is_unrouted=True
-        )
-        for name in unrouted
-    }
+    parts = {}
+    for name in (name for name in ready if name not in reached):
+        detail = "from the router" if name in routed else "not in the router"
+        parts[name] = HeadlinePart(conditions.get(name, router.condition), router.since, detail, is_unrouted=True)
+    return parts
 
 
 def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
@@ -171,7 +188,7 @@ def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
     lacking = {node: _list_lacking_groups(found.health, snapshot) for node, found in present}
     if not any(lacking.values()):
         return []
-    ready = {name for name in layout.groups if _is_ready_for_requests(name, snapshot)}
+    ready = {name for name in layout.groups if is_ready_for_requests(name, snapshot)}
     runs = {node for node, found in present if routers.should_run(found)}
     return [node for node in lacking if node in runs and ready & lacking[node] and layout.can_answer_with(ready)]
 
@@ -183,29 +200,29 @@ def _list_lacking_groups(health: NodeHealth, snapshot: Snapshot) -> set[str]:
     return set((own or snapshot.router_layout).groups) - set(health.routed_groups or ())
 
 
-def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
-    reports = snapshot.cluster.phase_reports(group)
-    nodes = snapshot.group_layouts[group].nodes
-    if record := operator_requests.get_group_record(group, snapshot):
-        if record.recovery.is_active:
-            return False
-        nodes = record.recovery.list_remaining_nodes(nodes)
-    is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
-    return is_ready and find_requested_stop(group, nodes, snapshot) is None and not find_fault(group, snapshot)
-
-
 def _find_routing_problem(
-    node: str, router: HeadlinePart, unrouted_replicas: Sequence[str], snapshot: Snapshot, problems: Sequence[Problem]
+    node: str,
+    router: HeadlinePart,
+    unrouted: Mapping[str, HeadlinePart],
+    snapshot: Snapshot,
+    problems: Sequence[Problem],
 ) -> Problem | None:
     """Return a problem for a router that does not work, unless another one explains that."""
-    own = (problem for problem in problems if problem.cause.node in ("", node))
+    own = [problem for problem in problems if problem.cause.node in ("", node)]
     is_explained = any(routers.is_about_router(p) or p.cause.reason is Reason.ROUTER_BUSY for p in own)
     if router.condition is not Condition.UNHEALTHY or is_explained:
         return None
-    target = ", ".join(unrouted_replicas) or "the ready ranks"
+    since = snapshot.to_node_time(router.since or snapshot.now)
+    reachable = [name for name, part in unrouted.items() if part.condition is not Condition.UNREACHABLE]
+    if not reachable and any(problem.cause.reason is Reason.RANK_UNREACHABLE for problem in own):
+        return None
+    if unrouted and not reachable:
+        # A daemon before 0.5.0 publishes only the names.
+        return Problem(explain_unreachable_groups(list(unrouted), node=node), since)
+    target = ", ".join(reachable) or "the ready ranks"
     error = snapshot.router.error if snapshot.router and node == snapshot.node_name else ""
     cause = Cause(Reason.NOT_ROUTED, f"passes no requests to {target}", error, ROUTER, node)
-    return Problem(cause, snapshot.to_node_time(router.since or snapshot.now))
+    return Problem(cause, since)
 
 
 def holds_address(node: str, snapshot: Snapshot) -> bool:

@@ -13,6 +13,7 @@ from yrnode.explain.incidents.neighbours import is_needed_for_repetitions
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.repetition import find_repetitions
 from yrnode.explain.incidents.routers import list_unrouted_nodes
+from yrnode.explain.incidents.unreachable_ranks import update_unreachable_times
 from yrnode.explain.status import restart_timing
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
@@ -63,6 +64,7 @@ class IncidentTracker:
         state.component_incidents = open_incidents.update_component_incidents(snapshot, self._events.last_seq + 1)
         unrouted = list_unrouted_nodes(snapshot)
         state.unrouted_since = {node: state.unrouted_since.get(node, snapshot.now) for node in unrouted}
+        state.unreachable_since = update_unreachable_times(snapshot)
         if state.component_incidents != snapshot.component_incidents:
             snapshot = replace(snapshot, component_incidents=state.component_incidents)
         incidents = open_incidents.list_open_incidents(snapshot)

@@ -59,9 +59,17 @@ class ProbeTarget:
             self.turn += not self.is_refused
 
     def find_failure(self) -> ReplicaFailure | None:
-        if self.unanswered >= SILENT_AFTER:
-            return ReplicaFailure(self.group, self.node, Connection.NO_ANSWER, self.has_answered)
-        return ReplicaFailure(self.group, self.node, Connection.REFUSED) if self.is_refused else None
+        is_silent = self.unanswered >= SILENT_AFTER
+        if not (is_silent or self.is_refused):
+            return None
+        return ReplicaFailure(
+            self.group,
+            self.node,
+            Connection.NO_ANSWER if is_silent else Connection.REFUSED,
+            self.has_answered,
+            address=f"{self.address}:{self.get_port()}",
+            is_api_port=self.get_port() != self.worker_port,
+        )
 
 
 class ReplicaProbes:

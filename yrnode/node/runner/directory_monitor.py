@@ -5,13 +5,16 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
+from yrnode.explain.incidents.low_resources import mark_low
 from yrnode.model.cause import Reason
-from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok
+from yrnode.model.resources import ResourceUse
 from yrnode.model.snapshot import MountOutage
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check, remove_node_check
@@ -28,6 +31,12 @@ REPORT_AFTER_S = 5.0
 """A shorter outage only postpones decisions: a busy disk is not worth an event."""
 
 
+@dataclass(frozen=True)
+class _DiskReading:
+    device: str
+    uses: list[ResourceUse]
+
+
 class DirectoryMonitor:
     """Each directory is a check of the node, named by its key in the cluster file."""
 
@@ -38,6 +47,9 @@ class DirectoryMonitor:
         self._get_cluster = get_cluster
         self._watchers: dict[str, DirectoryWatcher] = {}
         self._recorded: dict[str, CheckResult] = {}
+        self._readings: dict[str, _DiskReading] = {}
+        self._full_disks: dict[str, str] = {}
+        """The device of each directory that has the problem `disk-full`. One directory stands for its device."""
         self._own = layout.get_node_directories(get_cluster(), node_state.node_name)
         self._update_watchers()
         self._task = background.start_periodic_task("directories", self._read_watchers, PERIOD_S)
@@ -64,6 +76,7 @@ class DirectoryMonitor:
                 self._watchers.pop(key).close()
                 state.mount_outages = {name: outage for name, outage in state.mount_outages.items() if name != key}
                 remove_node_check(state, key)
+                self._full_disks.pop(key, None)
         for key, (path, _) in directories.items():
             if key not in self._watchers:
                 is_written = not key.startswith("groups.")
@@ -77,7 +90,9 @@ class DirectoryMonitor:
         with contextlib.suppress(OSError):
             # It may not exist before the first start.
             make_passable(path)
-        _, writer = self.disk_growth.find_fastest_writer(disk.get_device(path))
+        device = disk.get_device(path)
+        _, writer = self.disk_growth.find_fastest_writer(device)
+        self._readings[key] = _DiskReading(str(device or path), disk.read_disk_uses(key, path, writer))
         return disk.probe_directory(key, path, writer)
 
     async def _read_watchers(self) -> None:
@@ -102,7 +117,26 @@ class DirectoryMonitor:
                 self._node_state.record_mount_outage(mounts.end_outage(outage, now))
             if result is not None and result is not self._recorded.get(key):
                 self._recorded[key] = result
-                record_node_check(self._node_state, self._events, key, result, kind)
+                self._record_result(key, result, kind)
+        self._publish_disks(now)
+
+    def _record_result(self, key: str, result: CheckResult, kind: Reason) -> None:
+        self._full_disks.pop(key, None)
+        is_repeated = False
+        if kind is Reason.DISK_FULL and result.status is CheckStatus.FAIL:
+            device = self._readings[key].device
+            is_repeated = device in self._full_disks.values()
+            if not is_repeated:
+                self._full_disks[key] = device
+        record_node_check(self._node_state, self._events, key, result, None if is_repeated else kind)
+
+    def _publish_disks(self, now: float) -> None:
+        """The first directory on each file system gives it its name."""
+        state = self._node_state
+        readings = (self._readings[key] for key in reversed(self._watchers) if key in self._readings)
+        uses = {use.key: use for reading in readings for use in reading.uses}
+        state.disk_uses = mark_low(uses.values(), state.disk_uses, now)
+        state.full_disks = frozenset(self._full_disks.values())
 
     async def close(self) -> None:
         for watcher in self._watchers.values():

@@ -15,7 +15,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, DrainStatus, Role
-from yrnode.model.snapshot import ComponentView, Connection, Snapshot
+from yrnode.model.snapshot import ComponentView, Connection, ReplicaFailure, Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import component, phase
 from yrnode.policy.ranks.rank_faults import list_rank_faults
@@ -87,11 +87,15 @@ def find_failed_replicas(snapshot: Snapshot) -> dict[str, str]:
     failed: dict[str, str] = {}
     for failure in snapshot.replica_failures:
         is_reporting = snapshot.cluster_synced and failure.node in snapshot.cluster.phase_reports(failure.group)
-        if failure.connection is Connection.NO_ANSWER and (failure.has_answered or not is_reporting):
-            failed.setdefault(failure.group, f"node {failure.node} does not answer")
-        elif not is_reporting:
-            failed.setdefault(failure.group, f"a rank on {failure.node} refuses connections")
+        if not is_reporting or (failure.connection is Connection.NO_ANSWER and failure.is_conclusive):
+            failed.setdefault(failure.group, describe_probe_failure(failure))
     return failed
+
+
+def describe_probe_failure(failure: ReplicaFailure) -> str:
+    if failure.connection is Connection.NO_ANSWER:
+        return f"node {failure.node} does not answer"
+    return f"a rank on {failure.node} refuses connections"
 
 
 def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:

@@ -9,9 +9,11 @@ import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.resources import Resource, ResourceUse
 from yrnode.process.log_rotation import get_used_bytes
 from yrnode.process.paths import create_file, find_status, walk_files
 
@@ -39,6 +41,24 @@ def probe_directory(name: str, path: Path, writer: str) -> CheckResult:
         return fail("; ".join(filter(None, (f"{name} {path} {problem}", writer))))
     free = disk.f_bavail * disk.f_frsize
     return ok(f"{name} {path}: {free / _MB:.0f} MB free")
+
+
+def read_disk_uses(name: str, path: Path, writer: str) -> list[ResourceUse]:
+    """Return the space and the inodes of the directory's file system. As for df, root's reserve does not count."""
+    try:
+        disk = os.statvfs(path)
+    except OSError:
+        return []
+    device = get_device(path)
+    create_use = partial(ResourceUse, holder=f"the file system of {name} {path}", instance=str(device))
+    inodes = disk.f_files - disk.f_ffree
+    uses = [create_use(Resource.DISK_INODES, inodes, inodes + disk.f_favail)]
+    # The space of /dev/shm is a resource of its own.
+    if device != get_device(Path("/dev/shm")):  # noqa: S108
+        used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+        note = f"of the components, {writer}" if writer else ""
+        uses.append(create_use(Resource.DISK_SPACE, used, used + disk.f_bavail * disk.f_frsize, note=note))
+    return [use for use in uses if 0 < use.used <= use.limit]
 
 
 def find_unwritable(paths: Iterable[Path]) -> str:

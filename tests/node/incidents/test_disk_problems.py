@@ -1,0 +1,99 @@
+"""A disk that fills up is one warning, and then one problem."""
+
+import errno
+import os
+import time
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.policy.incident_snapshots import add_health, cluster, fault, get_status, stopping
+from tests.support.waiting import until
+from yrnode.config.load import parse_cluster_file
+from yrnode.explain.incidents.low_resources import list_fullest_uses, mark_low
+from yrnode.explain.incidents.node_health import build_health
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.incident import NodeTime, Problem
+from yrnode.model.resources import Resource, ResourceUse
+from yrnode.node import detectors
+from yrnode.node.problems import report_problems
+from yrnode.node.runner import directory_monitor
+from yrnode.node.state import NodeState
+from yrnode.programs.base.checks import mount
+from yrnode.setbacks import Setback
+from yrnode.telemetry.events import EventLog
+
+GIB = 1024**3
+CLUSTER = b"""
+cluster: c
+nodes: {a: {address: 192.0.2.1}}
+groups: {g: {ranks: {a: 1}, model: m, port: 6600}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("used", "size", "is_low"), [(89, 100, False), (90, 100, True), (6900, 7000, False), (6951, 7000, True)]
+)
+def test_a_large_disk_warns_by_its_free_space(used, size, is_low):
+    (use,) = mark_low([ResourceUse(Resource.DISK_SPACE, used * GIB, size * GIB, "/")], (), 1.0)
+    assert (use.low_since is not None) is is_low
+
+
+def test_each_disk_warns_and_the_metrics_have_the_fullest():
+    uses = [ResourceUse(Resource.DISK_SPACE, used, 100, "/", instance=str(used)) for used in (95, 99, 10)]
+    s = cluster(disk_uses=mark_low(uses, (), 1.0))
+    assert len(detectors.detect_low_resources(s)) == 2
+    assert [use.used for use in list_fullest_uses(s)] == [99]
+
+
+async def test_three_directories_on_one_disk(tmp_path, monkeypatch):
+    disk = SimpleNamespace(f_flag=0, f_frsize=GIB, f_blocks=100, f_bfree=50, f_bavail=50)
+    vars(disk).update(f_files=10_000, f_ffree=9000, f_favail=9000)
+    directories = SimpleNamespace(**{key: tmp_path / key for key in ("state_dir", "run_dir", "log_dir")})
+    config = parse_cluster_file(CLUSTER, "c.yaml", Path("/")).cluster
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    monkeypatch.setattr(directory_monitor.layout, "get_node_directories", lambda *_: directories)
+    monkeypatch.setattr(directory_monitor, "PERIOD_S", 0.02)
+    monkeypatch.setattr(mount, "PING_PERIOD_S", 0.01)
+    state = NodeState({})
+    events = EventLog(None)
+
+    def list_causes():
+        low = detectors.detect_low_resources(state.create_snapshot(time.monotonic()))
+        report_problems(state, events, "resources", low)
+        return [problem.cause for problem in build_health(state.create_snapshot(time.monotonic())).problems]
+
+    async def expect(free, failing_checks, *messages):
+        disk.f_bfree = disk.f_bavail = free
+        await until(lambda: sum(check.failing for check in state.node_checks.values()) == failing_checks)
+        await until(lambda: [cause.message.partition("is ")[2] for cause in list_causes()] == list(messages))
+
+    monitor = directory_monitor.DirectoryMonitor(lambda: config, state, events)
+    try:
+        await expect(2, 0, "running out of disk space")
+        assert str(tmp_path) in list_causes()[0].detail
+        await expect(0, 3, "full: 0.0 MB free")
+        await expect(50, 0)
+        disk.f_ffree = disk.f_favail = 500
+        await expect(50, 0, "running out of inodes")
+    finally:
+        await monitor.close()
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_failed_writes_are_left_to_the_problem_of_the_disk(is_reported, monkeypatch):
+    errors = {"save": OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)), "listen": "the port is in use"}
+    monkeypatch.setattr(detectors, "list_setbacks", lambda _: [(s, s, Setback(e, 0)) for s, e in errors.items()])
+    s = cluster(full_disks=frozenset(["1"] if is_reported else []))
+    assert list(detectors.detect_setbacks(s)) == (["listen"] if is_reported else [*errors])
+
+
+def test_the_disk_is_the_obstacle_of_the_components_that_wait_for_it():
+    full = Problem(Cause(Reason.DISK_FULL, "state_dir is full", node="n1"), NodeTime("n1", 1.0))
+    start = Problem(Cause(Reason.DISK_FULL, "cannot start", "", "rank/serve/1", "n1"), full.since, ("serve",))
+    s = add_health(cluster(stopping(fault("n1"))), "n1", problems=(start, start, full))
+    status = get_status(add_health(s, "n2", problems=(replace(start, cause=replace(start.cause, node="n2")),)))
+    assert [problem["node"] for problem in status["problems"]] == ["n1", "n2"]
+    assert "state_dir is full" in status["incidents"][0]["obstacle"]["text"]
