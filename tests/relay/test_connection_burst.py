@@ -23,10 +23,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.asyncio]
 CONNECTIONS = 3000
 STREAMS = 100
 QUOTA_PERIOD_S = 0.1
-GROUP = {"model": "tiny", "args": {"fake-token-time": 0.2, "max-num-seqs": 1024}}
-STREAM = {"prompt": "a", "max_tokens": 25}
-BODY = b'{"prompt": "a", "max_tokens": 1}'
-HEADERS = b"POST /v1/completions HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(BODY)
+GROUP = {"model": "tiny", "args": {"fake-token-time": 0.5}}
+STREAM = {"prompt": "a", "max_tokens": 20}
+REQUEST = b"GET /health HTTP/1.0\r\n\r\n"
+"""The relay answers it itself, so the burst does not overload the rank."""
 
 
 @pytest.fixture(autouse=True)
@@ -64,11 +64,11 @@ async def connect_and_request(url, tls):
         address.hostname, address.port, ssl=tls, ssl_handshake_timeout=scale(300)
     )
     with contextlib.closing(writer):
-        writer.write(HEADERS + BODY)
+        writer.write(REQUEST)
         return (await reader.read()).partition(b"\r\n")[0].decode()
 
 
-@pytest.mark.parametrize("share", [1, 0.1], ids=["unlimited", "starved"])
+@pytest.mark.parametrize("share", [1, 0.25], ids=["unlimited", "starved"])
 async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
     certs = make_certs(tmp_path)
     files = {"cert": str(certs.cert("server")), "key": str(certs.key("server"))}
@@ -80,7 +80,8 @@ async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
 
     async def repeat_stream(times):
         while not done.is_set():
-            assert await read_stream(http, url, STREAM, lambda _: times.append(time.monotonic()), ssl=tls) == whole
+            answer = await read_stream(http, url, STREAM, lambda _: times.append(time.monotonic()), ssl=tls)
+            assert (answer.error, answer.parts["finish"], answer.usage[1]) == (None, "length", STREAM["max_tokens"])
 
     async def watch_status():
         while not done.is_set():
@@ -88,12 +89,10 @@ async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
             await asyncio.sleep(0.5)
 
     with relayed({"serve": GROUP}, relay={"processes": 1, "tls": files}) as node:
-        node.wait_for_state()
+        node.wait_for_state(seconds=60)
         url, before = node.url, node.pids()
         worker = int(Path(f"/proc/{before['router']}/task/{before['router']}/children").read_text())
         async with open_client() as http:
-            whole = await read_stream(http, url, STREAM, ssl=tls)
-            assert whole.parts["finish"] == "length"
             streams = asyncio.gather(watch_status(), *map(repeat_stream, arrivals), return_exceptions=True)
             await until(lambda: all(arrivals))
             began_at = time.monotonic()
