@@ -1,12 +1,16 @@
 """A body means the same to the relay and to vLLM, which parses it with `json.loads`."""
 
+import asyncio
 import json
 import random
 import sys
+from unittest.mock import Mock
 
 import pytest
+from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
+from yrnode.relay import server
 from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
@@ -127,6 +131,14 @@ def test_a_limit_of_the_parser_hides_no_ticket(value):
     request = make_mocked_request("POST", CHAT, {"Content-Encoding": "identity"})
     with pytest.raises(RelayError, match="not valid JSON"):
         create_client(b'{"a":%s,"vllm_xargs":{"yrnode_ticket":"[1]"}}' % value, request)
+
+
+async def test_a_body_that_stalls_gets_408(monkeypatch):
+    monkeypatch.setattr(server, "CLIENT_TIMEOUT_S", 0.01)
+    content = StreamReader(Mock(), limit=1024, loop=asyncio.get_running_loop())
+    with pytest.raises(RelayError) as raised:
+        await server._await_data(make_mocked_request("POST", CHAT, payload=content))
+    assert raised.value.status == 408
 
 
 def test_the_hashes_are_those_of_earlier_releases():

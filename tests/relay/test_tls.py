@@ -118,6 +118,18 @@ async def test_an_open_request_outlasts_a_renewal(certs):
         assert await (await request).text() == "https"
 
 
+async def test_large_bodies_of_several_connections_stay_apart(certs):
+    async def echo(request):
+        return web.json_response(await request.json())
+
+    async with relay_before(echo, has_tls=True) as relay:
+        await relay.publish(certificate=read_pair(certs, "server"))
+        url = relay.url.replace("http", "https") + "/v1/embeddings"
+        bodies = [{"input": letter * 600_000} for letter in "abcdefgh"]
+        responses = await asyncio.gather(*(relay.http.post(url, json=body, ssl=certs.context) for body in bodies))
+        assert [await response.json() for response in responses] == bodies
+
+
 @pytest.mark.long
 async def test_a_node_serves_through_bad_and_renewed_files(certs, tmp_path):
     cert = shutil.copy(certs.cert("server"), tmp_path)

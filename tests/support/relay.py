@@ -121,7 +121,7 @@ class RunningRelay:
         return sum_relay_counts([report["counts"] for report in await self.publish()])
 
 
-def _accepts(path):
+def accepts_connections(path):
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(path) == 0
 
@@ -139,7 +139,7 @@ async def relay_before(handler, **changes):
         settings = create_settings(run_dir=directory, **{"router_url": url, **changes})
         process = subprocess.Popen(build_command(settings), start_new_session=True)
         try:
-            await until(lambda: all(map(_accepts, settings.list_sockets())))
+            await until(lambda: all(map(accepts_connections, settings.list_sockets())))
             async with open_client() as http:
                 yield RunningRelay(settings, process, http, url)
         finally:

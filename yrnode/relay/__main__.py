@@ -18,11 +18,12 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).absolute().parents[2]))
 
 from yrnode.relay.balancer import Balancer
+from yrnode.relay.heap import keep_spare_memory
 from yrnode.relay.messages import RelaySettings
 from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.server import serve
-from yrnode.relay.tls import shrink_tls_buffers
+from yrnode.relay.tls import share_tls_buffer
 
 
 class _PlacesOnly(logging.Formatter):
@@ -46,7 +47,8 @@ def main(settings: RelaySettings) -> int:
     progress = ProgressCounters(settings.processes)
     Path(settings.progress_socket).unlink(missing_ok=True)
     listener = socket.create_server(settings.progress_socket, family=socket.AF_UNIX)
-    shrink_tls_buffers()
+    share_tls_buffer()
+    keep_spare_memory()
     gc.freeze()
 
     def work(number: int) -> None:

@@ -12,7 +12,7 @@ def parse_body(body: bytes) -> object:
     try:
         return from_json(body, allow_inf_nan=True, cache_strings="keys")
     except ValueError:
-        # Only this parser accepts a BOM, UTF-16, UTF-32, lone surrogates and more than 200 levels.
+        # Only `json.loads` accepts a BOM, UTF-16, UTF-32, lone surrogates and more than 200 levels.
         return json.loads(body)
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
-import gc
+import io
 import json
 import select
 import signal
 import socket
+import sys
 import time
 
 import aiohttp
@@ -22,12 +22,18 @@ from yrnode.relay.delivery import RelayDelivery
 from yrnode.relay.errors import RelayError
 from yrnode.relay.guard import EntryGuard
 from yrnode.relay.headers import MAX_HEADER_BYTES
+from yrnode.relay.heap import trim_heap
 from yrnode.relay.messages import MAX_MESSAGE_BYTES, RelaySettings
 from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.quarantine import Quarantine
 from yrnode.relay.request_log import add_logged_id, is_test_request
+
+if sys.version_info >= (3, 11):
+    from asyncio import timeout
+else:
+    from async_timeout import timeout
 
 CLIENT_TIMEOUT_S = 60
 """For a client that neither sends its body nor reads its answer."""
@@ -127,23 +133,18 @@ class RelayServer:
         settings = self._context.settings
         max_held = max(settings.divide(settings.max_bytes), settings.max_body)
         _send_continue(request)
-        body = bytearray()
-        while max(len(body), request.content_length or 0) <= settings.max_body:
+        body = io.BytesIO()
+        while max(body.tell(), request.content_length or 0) <= settings.max_body:
             if request.content.at_eof():
-                return bytes(body)
-            try:
-                data = request.content.read_nowait() or await asyncio.wait_for(
-                    request.content.readany(), CLIENT_TIMEOUT_S
-                )
-            except asyncio.TimeoutError:
-                raise RelayError(408, "body_timeout", "the body of the request did not arrive") from None
+                return body.getvalue()
+            data = request.content.read_nowait() or await _await_data(request)
             # A full relay that refused the daemon's test would be restarted.
-            is_exempt = is_test_request(request) and len(body) + len(data) <= MAX_TEST_BYTES
+            is_exempt = is_test_request(request) and body.tell() + len(data) <= MAX_TEST_BYTES
             if self._context.held_bytes + len(data) > max_held and not is_exempt:
                 raise RelayError(503, "too_many_bytes", "the relay has no room for the request")
             self._context.held_bytes += len(data)
             sizes.append(len(data))
-            body += data
+            body.write(data)
         raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")
 
     async def _close_if_leaving(self, _: web.Request, response: web.StreamResponse) -> None:
@@ -165,7 +166,16 @@ class RelayServer:
         self._peak = max(self._peak, self._active)
         if self._peak >= max(MIN_PEAK, 10 * self._active):
             self._peak = 0
-            asyncio.get_running_loop().call_later(2 * ROUTER_IDLE_S + 1, _trim_heap)
+            asyncio.get_running_loop().call_later(2 * ROUTER_IDLE_S + 1, trim_heap)
+
+
+async def _await_data(request: web.Request) -> bytes:
+    """Before Python 3.12, `wait_for` would create a task for each read."""
+    try:
+        async with timeout(CLIENT_TIMEOUT_S):
+            return await request.content.readany()
+    except asyncio.TimeoutError:
+        raise RelayError(408, "body_timeout", "the body of the request did not arrive") from None
 
 
 async def _postpone_continue(_: web.Request) -> None:
@@ -176,12 +186,6 @@ def _send_continue(request: web.Request) -> None:
     is_expected = request.headers.get("Expect", "").lower() == "100-continue"
     if is_expected and request.version == aiohttp.HttpVersion11 and request.transport is not None:
         request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-
-
-def _trim_heap() -> None:
-    gc.collect()
-    with contextlib.suppress(AttributeError):
-        ctypes.CDLL(None).malloc_trim(0)
 
 
 def _listen(settings: RelaySettings) -> socket.socket:

@@ -9,13 +9,26 @@ from asyncio import sslproto
 from typing import Any
 
 RECORD_BYTES = 1 << 14
+READ_BYTES = 1 << 16
+"""Larger reads save little time, and OpenSSL keeps a buffer for the largest read of each connection."""
 MEMORY_DIR = "/dev/shm"  # noqa: S108  only for a file without a name
 
 
-def shrink_tls_buffers() -> None:
-    """Since Python 3.11, asyncio fills a buffer of 256 kB for each TLS connection, and has no setting for it."""
+def share_tls_buffer() -> None:
+    """Since Python 3.11, asyncio fills a buffer of 256 kB for each TLS connection, and has no setting for it.
+
+    One buffer is enough for all, because each read is copied to OpenSSL before the next one begins.
+    """
     protocol: Any = sslproto.SSLProtocol
+    initialize = protocol.__init__
+    shared = memoryview(bytearray(READ_BYTES))
+
+    def initialize_with_shared_buffer(self: Any, *args: Any, **options: Any) -> None:
+        initialize(self, *args, **options)
+        self._ssl_buffer = self._ssl_buffer_view = shared
+
     protocol.max_size = RECORD_BYTES
+    protocol.__init__ = initialize_with_shared_buffer
 
 
 def load_context(pem: str) -> ssl.SSLContext:
