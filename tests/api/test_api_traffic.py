@@ -131,15 +131,21 @@ DIRECT = NodeTraffic({"other": Traffic(Flow(errors=4), 0, 0, 0)}, {"other": ((0,
         (add_relay(PREFILL, RelayErrors(0)), "clients 1 50 0 ", [0]),
         (add_relay(PREFILL, RelayErrors(2, (2, 3))), "clients 1 50 2 ", [2, 3]),
         (add_relay(PREFILL, None), "all 1 50 7 ", [None]),
-        (DIRECT, "clients 1 50 4 ", [4]),
-        ("is off", "clients 1 50 0 ", [0]),
+        (add_relay(DIRECT, RelayErrors(0)), "clients 1 50 4 ", [4]),
+        (PREFILL, "all 1 50 7 ", [None]),
+        ("is off", "all 1 50 7 ", [None]),
     ],
 )
-def test_the_total_has_the_errors_of_the_relays_unless_one_is_too_old(other, row, history):
+def test_the_total_has_the_errors_of_the_relays_unless_the_active_one_may_be_missing(other, row, history):
     reports = {"a": other, "b": add_relay(FAILING, RelayErrors(0))}
     assert format_traffic(**reports)[3].startswith(row)
     assert build_traffic(CLUSTER, reports)["total"]["errors_per_s"] == 7
     assert [step["error_responses_per_s"] for step in build_history(CLUSTER, reports)] == history
+
+
+def test_the_relay_with_the_virtual_ip_is_enough():
+    active = replace(add_relay(FAILING, RelayErrors(2)), holds_address=True)
+    assert build_traffic(CLUSTER, {"a": "is off", "b": active})["error_responses_per_s"] == 2
 
 
 def test_the_error_rate_of_a_relay_that_is_adopted_restarts_and_ends():

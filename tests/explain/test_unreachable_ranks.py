@@ -6,6 +6,7 @@ import pytest
 
 from tests.policy.incident_snapshots import NO_ETCD, add_health, cluster, get_status
 from tests.policy.snapshots import ME
+from tests.policy.test_policy_ladder import REPLICAS, create_service, fail_test, settle
 from tests.policy.test_policy_replicas import BOTH, DRAINING, UP, add_green
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.explain.incidents.unreachable_ranks import detect_unreachable_ranks, update_unreachable_times
@@ -41,7 +42,10 @@ def create_routers(holder, address=ADDRESS, **health_of_s):
         (create_routers("s", **NOT_YET_ADDED), "SERVING"),
         (create_routers("", address="", **NOT_YET_ADDED), "SERVING"),
         # Only the router's test request shows whether its open connections still work.
-        (create_routers("s", routed_groups=BOTH, unreachable_replicas=BOTH), "SERVING"),
+        (
+            create_routers("s", routed_groups=BOTH, unreachable_replicas=BOTH),
+            "REDUCED: serve is ready, green is ready (but unreachable from the router)",
+        ),
     ],
 )
 def test_the_headline_follows_the_router_that_clients_use(s, headline):
@@ -70,6 +74,19 @@ def fail_probes(failure, seconds=20, phase=Phase.READY, s=UP):
 def test_only_a_lasting_failure_of_a_ready_replica_is_reported(s, detail):
     assert "".join(problem.cause.detail for problem in detect_unreachable_ranks(s).values()) == detail
     assert build_health(s).unreachable_replicas == (("green",) if detail else ())
+
+
+def test_an_outage_of_etcd_ends_the_problem_only_with_the_failure():
+    s = replace(fail_probes(SILENT), **NO_ETCD)
+    assert update_unreachable_times(s) == {"green": 100.0}
+    assert update_unreachable_times(replace(s, replica_failures=())) == {}
+    assert update_unreachable_times(replace(fail_probes(SILENT, seconds=2), **NO_ETCD)) == {}
+
+
+@pytest.mark.parametrize(("groups", "restarts"), [(("pre",), True), (("pre", "dec"), False)])
+def test_no_remedy_restarts_what_the_router_cannot_reach(groups, restarts):
+    s = replace(create_service(REPLICAS), replica_failures=tuple(replace(SILENT, group=name) for name in groups))
+    assert bool(settle(fail_test(s, ranks_fail=1)).ladder.steps) is restarts
 
 
 @pytest.mark.parametrize("is_published", [True, False])

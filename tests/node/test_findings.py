@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.policy.snapshots import snapshot
 from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.support.cluster_file import node_file
 from tests.support.etcd import free_port
@@ -79,7 +80,7 @@ def test_frequent_failures_count_despite_successes(clock, attempts, period_s, fa
             setbacks.FAILURES.add("save", "Input/output error")
         else:
             setbacks.FAILURES.end("save")
-    found = [str(problem.cause) for problem in detect_setbacks(clock).values()]
+    found = [str(problem.cause) for problem in detect_setbacks(snapshot(now=clock.now)).values()]
     assert found == [f"yrnode often cannot save: {failures} attempts have failed (Input/output error)"][:failures]
 
 
@@ -101,7 +102,9 @@ def test_frequent_errors_of_a_server_count_below_the_threshold(clock, probes, is
         clock.now += spec.period_s
         count_brief_failures("get an answer", history, results[probe])
         history = add_result(history, results[probe], clock.now, spec)
-    assert [problem.cause.detail for problem in detect_setbacks(clock).values()] == ["HTTP 500 (no pool)"] * is_shown
+    assert [problem.cause.detail for problem in detect_setbacks(snapshot(now=clock.now)).values()] == [
+        "HTTP 500 (no pool)"
+    ] * is_shown
 
 
 @pytest.mark.parametrize("create_check", [HttpCheck, TcpCheck])
@@ -115,7 +118,7 @@ async def test_frequently_refused_connections_count_below_the_threshold(clock, c
         clock.now += spec.period_s
         count_brief_failures("get an answer", history, result)
         history = add_result(history, result, clock.now, spec)
-    (problem,) = detect_setbacks(clock).values()
+    (problem,) = detect_setbacks(snapshot(now=clock.now)).values()
     assert problem.cause.detail.endswith("Connection refused")
 
 

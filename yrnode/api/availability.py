@@ -96,6 +96,7 @@ def build_single_points(overview: Overview, snapshot: Snapshot) -> list[SinglePo
             "effect": point.effect.value,
             "text": point.text,
             "cure": point.cure,
+            "can_fail_over": point.can_fail_over,
             "values": point.values,
         }
         for point in list_single_points(overview, snapshot)

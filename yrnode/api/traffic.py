@@ -75,11 +75,13 @@ def build_relays(reports: Reports) -> Relays:
 def _list_error_responses(cluster: Cluster, reports: Reports) -> list[RelayErrors]:
     """Return the errors of each relay, and of each group that clients call directly.
 
-    Empty unless all relays that report count their errors, because the one with the clients may be an older one.
+    Empty if a relay that may have clients has not reported its errors.
     """
     known = list(_list_known(reports))
     parts = [report.relay_errors for report in known if report.relay_errors]
-    if not parts or any(report.relay and not report.relay_errors for report in known):
+    has_all = cluster.router is not None and len(parts) >= len(cluster.router.all_nodes)
+    has_active = any(report.holds_address and report.relay_errors for report in known)
+    if not (has_all or has_active):
         return []
     routed = layout.list_router_groups(cluster)
     for report in known:

@@ -61,4 +61,5 @@ class SinglePointJson(TypedDict):
     effect: Annotated[str, Doc("what that loss causes", RiskEffect)]
     text: Annotated[str, Doc("the whole in one line")]
     cure: Annotated[str, Doc("how to remove it")]
+    can_fail_over: Annotated[bool, Doc("false if the router could not use a second group, so only spares help")]
     values: Annotated[dict[str, str], Doc("the names in the texts, for translations")]

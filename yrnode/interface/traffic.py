@@ -41,7 +41,7 @@ Relays = Annotated[
 
 ErrorResponses = Annotated[
     float | None,
-    Doc("the errors that clients have got, counted at the relays. Null without a relay, or with one before 0.5.0"),
+    Doc("the errors that clients have got, counted at the relays. Null unless each active relay reports them"),
 ]
 
 

@@ -419,8 +419,8 @@ class NodeView:
     mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
     """The latest of each directory."""
     disk_uses: tuple[ResourceUse, ...] = ()
-    full_disks: frozenset[str] = frozenset()
-    """The devices that have the problem `disk-full`."""
+    full_directories: Mapping[str, str] = field(default_factory=dict)
+    """By path: the device of each directory whose disk has the problem `disk-full`."""
     # EngineMonitor
     engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
     """By group, if vLLM runs with fault tolerance."""

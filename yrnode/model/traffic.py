@@ -146,3 +146,5 @@ class NodeTraffic:
     relay: RelayCounts | None = None
     relay_errors: RelayErrors | None = None
     """None if the relay does not report, or if it or its daemon is older than 0.5.0."""
+    holds_address: bool = False
+    """The node holds `router.address`, so its relay has the clients."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Callable
+from pathlib import PurePath
 
 from yrnode.explain.incidents.breaker_evidence import detect_hidden_failures, detect_missing_breakers
 from yrnode.explain.incidents.failing_features import detect_failing_features
@@ -23,16 +25,24 @@ from yrnode.setbacks import list_setbacks
 from yrnode.telemetry.events import EventLog
 
 PERIOD_S = 1.0
+_ABSOLUTE_PATH = re.compile(r"(?<=[ '])/[^ ':]+")
 
 
 def detect_setbacks(snapshot: Snapshot) -> FoundProblems:
-    """The problem of a full disk stands for all writes that fail for lack of space."""
-    explained = [os.strerror(number) for number in DISK_FULL_ERRORS] if snapshot.full_disks else []
     return {
         subject: NodeProblem(Cause(Reason.DEGRADED, message, str(setback.error)), setback.first_at)
         for subject, message, setback in list_setbacks(snapshot.now)
-        if not any(text in str(setback.error) for text in explained)
+        if not _is_explained_by_full_disk(f"{subject} {setback.error}", snapshot)
     }
+
+
+def _is_explained_by_full_disk(failure: str, snapshot: Snapshot) -> bool:
+    """A write that names no path is one in the node's own directories, each of which has its check."""
+    full = snapshot.full_directories
+    if not full or not any(os.strerror(number) in failure for number in DISK_FULL_ERRORS):
+        return False
+    paths = map(PurePath, _ABSOLUTE_PATH.findall(failure))
+    return all(any(path.is_relative_to(directory) for directory in full) for path in paths)
 
 
 def detect_withheld_restarts(snapshot: Snapshot) -> FoundProblems:

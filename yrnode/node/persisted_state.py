@@ -172,4 +172,7 @@ class PersistedState:
 def describe_save_error(save: Future[None]) -> str:
     """Why a save that has ended has failed, or an empty string."""
     error = save.exception()
-    return f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else repr(error) if error else ""
+    if isinstance(error, OSError) and error.strerror:
+        # The error of a write has no file name.
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return repr(error) if error else ""

@@ -84,10 +84,11 @@ async def test_three_directories_on_one_disk(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("is_reported", [True, False])
 def test_failed_writes_are_left_to_the_problem_of_the_disk(is_reported, monkeypatch):
-    errors = {"save": OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)), "listen": "the port is in use"}
+    full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    errors = {"save its events": full, "save /state/a": full, "save /other/a": full, "listen": "the port is in use"}
     monkeypatch.setattr(detectors, "list_setbacks", lambda _: [(s, s, Setback(e, 0)) for s, e in errors.items()])
-    s = cluster(full_disks=frozenset(["1"] if is_reported else []))
-    assert list(detectors.detect_setbacks(s)) == (["listen"] if is_reported else [*errors])
+    s = cluster(full_directories={"/state": "1"} if is_reported else {})
+    assert list(detectors.detect_setbacks(s)) == (["save /other/a", "listen"] if is_reported else [*errors])
 
 
 def test_the_disk_is_the_obstacle_of_the_components_that_wait_for_it():

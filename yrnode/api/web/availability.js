@@ -24,8 +24,8 @@ const SINGLE_POINTS_ZH = {
 };
 const ONLY_SPARES_ZH = "{nodes} 故障将导致服务中断：请求依赖 {name}；此类路由无法切换到第二个组，请配置 spares 以缩短中断时间。";
 
-function describeSinglePoint({kind, text, cure, values}) {
-  const chinese = values.cure === "spares" ? ONLY_SPARES_ZH : SINGLE_POINTS_ZH[kind];
+function describeSinglePoint({kind, text, cure, values, can_fail_over: canFailOver = true}) {
+  const chinese = canFailOver ? SINGLE_POINTS_ZH[kind] : ONLY_SPARES_ZH;
   return lang === "zh" ? chinese.replace(/\{(\w+)\}/g, (_, name) => values[name]) : text + "; " + cure;
 }
 

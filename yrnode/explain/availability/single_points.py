@@ -108,8 +108,7 @@ class SinglePoint:
 
     @property
     def values(self) -> dict[str, str]:
-        names = {"nodes": _shorten(self.nodes), "name": _shorten(self.names), "down": _shorten(self.down)}
-        return names if self.can_fail_over else names | {"cure": "spares"}
+        return {"nodes": _shorten(self.nodes), "name": _shorten(self.names), "down": _shorten(self.down)}
 
     @property
     def reason(self) -> str:

@@ -26,7 +26,7 @@ class ResourceRule:
     cure: str
     is_size: bool = False
     max_limit: float = math.inf
-    """A larger limit is reported with as much left as this one. A tenth of a large disk is still plenty."""
+    """Caps the limit from which the required headroom is computed, because 10 % of a large disk is still plenty."""
 
 
 _LESS_MEMORY = "lower datasystem.shared_memory"

@@ -46,7 +46,7 @@ def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
 
 def _list_stored_problems(snapshot: Snapshot) -> Iterator[Problem]:
     # The warning of a full disk is hidden instead of ended, because its end would be logged as a recovery.
-    hidden = {str(use.key) for use in snapshot.disk_uses if use.instance in snapshot.full_disks}
+    hidden = {str(use.key) for use in snapshot.disk_uses if use.instance in snapshot.full_directories.values()}
     for stored in (found[key] for found in snapshot.problems.values() for key in found if key not in hidden):
         problem = create_problem(stored.cause, "", stored.since, snapshot, *stored.blocks)
         # A comparison of groups is not about the node that has made it.

@@ -169,13 +169,17 @@ def _find_unrouted_replicas(
         return {}
     routed = health.routed_groups or ()
     reached = set(routed) - set(health.unreachable_replicas)
-    working = {name for name in layout.groups if name in reached and groups[name].condition in WORKING}
+    working = {name for name in layout.groups if name in routed and groups[name].condition in WORKING}
     if not layout.can_answer_with(working):
         return {}
     ready = (name for name in layout.groups if groups[name].condition is Condition.READY)
     conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
     parts = {}
     for name in (name for name in ready if name not in reached):
+        if name in routed and not layout.can_answer_with(working & reached):
+            # Open connections may still work, so only the router's test request can show an outage.
+            parts[name] = HeadlinePart(Condition.READY, None, "but unreachable from the router", is_unrouted=True)
+            continue
         detail = "from the router" if name in routed else "not in the router"
         parts[name] = HeadlinePart(conditions.get(name, router.condition), router.since, detail, is_unrouted=True)
     return parts
@@ -213,7 +217,7 @@ def _find_routing_problem(
     if router.condition is not Condition.UNHEALTHY or is_explained:
         return None
     since = snapshot.to_node_time(router.since or snapshot.now)
-    reachable = [name for name, part in unrouted.items() if part.condition is not Condition.UNREACHABLE]
+    reachable = [name for name, part in unrouted.items() if part.condition is Condition.UNHEALTHY]
     if not reachable and any(problem.cause.reason is Reason.RANK_UNREACHABLE for problem in own):
         return None
     if unrouted and not reachable:

@@ -19,8 +19,11 @@ def update_unreachable_times(snapshot: Snapshot) -> dict[str, float]:
     """Return the new `unreachable_since`."""
     groups = {failure.group for failure in snapshot.replica_failures if failure.is_conclusive}
     known = groups & snapshot.group_layouts.keys() if snapshot.cluster_synced else ()
-    ready = (name for name in known if is_ready_for_requests(name, snapshot))
-    return {name: snapshot.unreachable_since.get(name, snapshot.now) for name in ready}
+    unreachable = {name for name in known if is_ready_for_requests(name, snapshot)}
+    if not snapshot.cluster_synced or snapshot.now - snapshot.etcd_status_since < REPORT_AFTER_S:
+        # The reports of the other nodes may be missing, which is not a recovery.
+        unreachable |= {failure.group for failure in list_lasting_failures(snapshot)}
+    return {name: snapshot.unreachable_since.get(name, snapshot.now) for name in unreachable}
 
 
 def list_lasting_failures(snapshot: Snapshot) -> list[ReplicaFailure]:

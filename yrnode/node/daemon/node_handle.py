@@ -76,6 +76,7 @@ class NodeHandle:
             self.metrics.traffic.build_report(now),
             relay=self.supervisor.node_state.relay_counts,
             relay_errors=self.metrics.relay_errors.build_report(now),
+            holds_address=self.supervisor.node_state.holds_router_address,
         )
 
     def create_snapshot(self) -> Snapshot:

@@ -33,6 +33,7 @@ REPORT_AFTER_S = 5.0
 
 @dataclass(frozen=True)
 class _DiskReading:
+    path: Path
     device: str
     uses: list[ResourceUse]
 
@@ -92,7 +93,7 @@ class DirectoryMonitor:
             make_passable(path)
         device = disk.get_device(path)
         _, writer = self.disk_growth.find_fastest_writer(device)
-        self._readings[key] = _DiskReading(str(device or path), disk.read_disk_uses(key, path, writer))
+        self._readings[key] = _DiskReading(path, str(device or path), disk.read_disk_uses(key, path, writer))
         return disk.probe_directory(key, path, writer)
 
     async def _read_watchers(self) -> None:
@@ -133,10 +134,11 @@ class DirectoryMonitor:
     def _publish_disks(self, now: float) -> None:
         """The first directory on each file system gives it its name."""
         state = self._node_state
-        readings = (self._readings[key] for key in reversed(self._watchers) if key in self._readings)
+        readings = [self._readings[key] for key in reversed(self._watchers) if key in self._readings]
         uses = {use.key: use for reading in readings for use in reading.uses}
         state.disk_uses = mark_low(uses.values(), state.disk_uses, now)
-        state.full_disks = frozenset(self._full_disks.values())
+        full = (reading for reading in readings if reading.device in self._full_disks.values())
+        state.full_directories = {str(reading.path): reading.device for reading in full}
 
     async def close(self) -> None:
         for watcher in self._watchers.values():

@@ -233,6 +233,8 @@ def find_obstacle(snapshot: Snapshot) -> str:
         return "restarts.only_exits is on"
     if any(is_paused(name, snapshot) for name in targets):
         return "healing is paused"
+    if _is_cut_off_from_ranks(snapshot):
+        return "the router cannot connect to the ranks"
     if ladder.passed_with != _get_revisions(snapshot):
         return "the test has never passed with this revision"
     if is_before(snapshot.cluster_version.version, SECOND_VERSION):
@@ -240,6 +242,13 @@ def find_obstacle(snapshot: Snapshot) -> str:
     # The clock may have been set back.
     is_recent = ladder.began_at and abs(_get_wall_time(snapshot) - ladder.began_at) < MIN_INTERVAL_S
     return "remedies were tried less than an hour ago" if is_recent and not ladder.steps else ""
+
+
+def _is_cut_off_from_ranks(snapshot: Snapshot) -> bool:
+    """Whether ready replicas fail this node's probes, and leave none to answer. No restart opens their ports."""
+    failed = {f.group for f in snapshot.replica_failures if f.is_api_port and f.node not in snapshot.absent_nodes}
+    route = routes.find_route(snapshot) if failed and snapshot.cluster_synced else None
+    return route is not None and not snapshot.router_layout.can_answer_with(set(route.groups) - failed)
 
 
 def describe_failure(snapshot: Snapshot) -> Cause:
