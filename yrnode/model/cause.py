@@ -90,7 +90,7 @@ class Reason(OpenEnum):
     SLOW_REPLICA = "slow-replica"  # much slower than its equals under a like load
     IDLE_REPLICA = "idle-replica"  # without requests, while a replica has a queue
     ROUTER_BUSY = "router-busy"  # the sample proxy takes no rank back while it counts unfinished requests
-    OVERLOAD = "overload"  # requests wait in a relay, because the ranks have no room
+    OVERLOAD = "overload"  # the ranks have no room, or a relay has reached a limit of its own
     DEADLY_REQUEST = "deadly-request"  # the relays refuse a request that has crashed engines
     FOREIGN_BACKEND = "foreign-backend"  # the router has a backend that yrnode has not added
     NOTIFY_FAILED = "notify-failed"  # a notification was not accepted, or cannot be sent

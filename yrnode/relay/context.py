@@ -45,7 +45,7 @@ class RelayContext:
     waiting: set[object] = field(default_factory=set)
     """The waits of all requests that have failed and have made no progress since."""
     overloaded_until: float = 0.0
-    held_bytes: int = 0
+    buffered_bytes: int = 0
     refusals: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(LIMITS_BY_CODE, 0)))
     """By error code. Prometheus would miss the first increase of a counter that does not begin at 0."""
     saturation: RelaySaturation = field(default_factory=RelaySaturation)
@@ -103,7 +103,7 @@ class RelayContext:
             "is_overloaded": time.monotonic() < self.overloaded_until,
             "has_certificate": self.tls.has_certificate,
             "reached_limits": self.saturation.list_reached_limits(time.monotonic()),
-            "buffered_bytes": self.held_bytes,
+            "buffered_bytes": self.buffered_bytes,
             "cpu_s": time.process_time(),
             "refusals": self.refusals,
             "convictions": [found for at, found in self.blocked_requests if at > oldest],

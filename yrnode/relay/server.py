@@ -125,13 +125,13 @@ class RelayServer:
             )
         finally:
             self._active -= 1
-            context.held_bytes -= sum(sizes)
+            context.buffered_bytes -= sum(sizes)
             self._answered_at = time.monotonic()
 
     async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
-        """`sizes` gets what has been added to the held bytes."""
+        """`sizes` gets what has been added to the buffered bytes."""
         settings = self._context.settings
-        max_held = max(settings.divide(settings.max_bytes), settings.max_body)
+        max_buffered = max(settings.divide(settings.max_bytes), settings.max_body)
         _send_continue(request)
         body = io.BytesIO()
         while max(body.tell(), request.content_length or 0) <= settings.max_body:
@@ -140,9 +140,9 @@ class RelayServer:
             data = request.content.read_nowait() or await _await_data(request)
             # A full relay that refused the daemon's test would be restarted.
             is_exempt = is_test_request(request) and body.tell() + len(data) <= MAX_TEST_BYTES
-            if self._context.held_bytes + len(data) > max_held and not is_exempt:
+            if self._context.buffered_bytes + len(data) > max_buffered and not is_exempt:
                 raise RelayError(503, "too_many_bytes", "the relay has no room for the request")
-            self._context.held_bytes += len(data)
+            self._context.buffered_bytes += len(data)
             sizes.append(len(data))
             body.write(data)
         raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")

@@ -108,11 +108,11 @@ async def test_an_overload_excuses_a_test_that_full_ranks_reject(service, status
     assert any(map(is_confirmed, await service.run(25))) == fails
 
 
-@pytest.mark.parametrize(("status", "fails"), [(503, False), (500, True), (200, True)])
-async def test_a_busy_relay_excuses_no_wrong_response(service, status, fails):
+@pytest.mark.parametrize("status", [503, 500, 200])
+async def test_a_busy_relay_excuses_no_wrong_response(service, status):
     service.route = replace(service.route, is_relay_busy=True)
     service.router.status, service.router.body = status, None
-    assert any(map(is_confirmed, await service.run(25))) == fails
+    assert any(map(is_confirmed, await service.run(25)))
 
 
 async def test_silence_is_excused_only_while_the_relay_is_busy(service, monkeypatch):

@@ -201,8 +201,8 @@ ADVICE = {
     ),
     Reason.OVERLOAD: _watch(
         "服务过载",
-        "raise the setting that it names; otherwise add a replica, or let the ranks queue more; nothing restarts",
-        "如持续如此，请调大问题中指出的配置项；如未指出，请增加副本或调大 rank 的排队上限；不会因此重启。",
+        "fix any outage first, and then add capacity as the problem describes; nothing restarts",
+        "如持续如此，请先排除服务中断，再按问题详情扩容（增加副本，或调大相应上限）；不会因此重启。",
         "The service is overloaded",
     ),
     Reason.DEADLY_REQUEST: _watch(

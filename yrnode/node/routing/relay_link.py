@@ -25,12 +25,14 @@ from yrnode.telemetry.events import EventLog
 
 MAX_PUBLISHED = 16
 OVERLOAD = Cause(
-    Reason.OVERLOAD, "the service is overloaded", "requests get status 429 or 503, and wait in the relay"
+    Reason.OVERLOAD,
+    "the service is overloaded",
+    "requests get status 429 or 503, and wait in the relay; add a replica, or let the ranks queue more requests",
 )
 LIMIT_DETAILS: dict[RelayLimit, str] = {
-    "processes": "requests are delayed, because its processes lack CPU time",
-    "max_bytes": "requests get status 503, because it has no room for their bodies",
-    "max_waiting": "requests get status 503, because too many wait for a rank",
+    "processes": "requests are delayed for lack of CPU time; raise it if the host has idle cores",
+    "max_bytes": "requests get status 503; raise it if the ranks serve and the host has the memory",
+    "max_waiting": "requests get status 503; fix any outage first, and otherwise add a replica",
 }
 
 

@@ -143,10 +143,6 @@ class RouterCompletionCheck(Check):
 
     async def _evaluate_answer(self, result: CheckResult, route: RequestRoute) -> CheckResult | None:
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
-        # Only a request that got a response has a duration.
-        is_unserved = "unavailable" in result.measurements or not result.waited_s
-        if route.is_relay_busy and result.status is CheckStatus.FAIL and is_unserved:
-            return not_tested(f"the relay is overloaded ({result.detail})", queued=1)
         busy = await self._find_busy_rank(route) if result.status is CheckStatus.FAIL else None
         if busy and route.is_overloaded and "unavailable" in result.measurements:
             return not_tested(f"the ranks are overloaded; the test got no place ({result.detail})", queued=1)
