@@ -231,6 +231,10 @@ else ifeq ($(ONLY),relay)
 # The cost of a chunk, beside vllm-router and the sample proxy.
 bench: $(VENV)/.dev etcd $(ROUTER)/bin/vllm-router $(NEWEST_LAB)
 	@$(PY) -m bench.relay $(ROUTER)/bin/vllm-router $(dir $(NEWEST_LAB))
+else ifeq ($(ONLY),bodies)
+# The cost of a large request, beside vllm-router and nginx.
+bench: $(VENV)/.dev parts $(ROUTER)/bin/vllm-router
+	@$(PY) -m bench.bodies $(ROUTER)/bin/vllm-router $(PARTS)/../sbin/nginx $(ARGS)
 else ifeq ($(ONLY),stages)
 # A turn through prefill and decode, beside the sample proxy.
 bench: $(VENV)/.dev etcd $(NEWEST_LAB)

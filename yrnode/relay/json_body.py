@@ -8,7 +8,7 @@ from pydantic_core import from_json
 
 
 def parse_body(body: bytes) -> object:
-    """Return or raise what `json.loads` does, in about half its time."""
+    """Return or raise what `json.loads` does, in less time."""
     try:
         return from_json(body, allow_inf_nan=True, cache_strings="keys")
     except ValueError:
