@@ -32,15 +32,8 @@ from tests.support.waiting import until
 
 RELAY = "relay"
 EARLIER = "relay of 0.4.0"
-POLICIES = (
-    "cache_aware",
-    "consistent_hash",
-    "sticky_least_loaded",
-    "power_of_two",
-    "round_robin",
-    "random",
-    "kv_aware",
-)
+POLICIES = ("cache_aware", "consistent_hash", "sticky_least_loaded", "power_of_two", "round_robin", "random")
+"""`kv_aware` is left out, because it needs the ranks' KV events."""
 SHAPES = ((4, 2), (8, 8))
 """The number of ranks, and their `max-num-seqs`."""
 SHORT_TOKENS = 2000
@@ -50,12 +43,12 @@ PROCESSES = 4
 MAX_SHORT_RATIO = 0.5
 MAX_LAG = 1.5
 """A policy that is this many times slower than the best one gets no further rounds."""
+SHRUNK_TOKENS = 200
+"""Only the relay reads the size of a body. To save time, the others get prompts scaled to this first length."""
 CHAT = "/v1/chat/completions"
 _TOKEN = b"abc "
-_BODY = (
-    b'{"model":"demo","messages":[{"role":"user","content":"%s"},{"role":"assistant","content":"yes"},'
-    b'{"role":"user","content":"%s"}]}'
-)
+_BODY = b'{"model":"demo","messages":[{"role":"user","content":"%s %s"}%s]}'
+_LATER_MESSAGES = b',{"role":"assistant","content":"yes"},{"role":"user","content":"%s"}'
 Rounds = list[list[float]]
 """The TTFTs of each round."""
 
@@ -63,8 +56,10 @@ Rounds = list[list[float]]
 class HttpCarrier:
     """Plays the clients and the ranks. Only one request is on its way at a time, which identifies it."""
 
-    def __init__(self, http: aiohttp.ClientSession) -> None:
+    def __init__(self, http: aiohttp.ClientSession, prompt_scale: float) -> None:
         self.http = http
+        self._prompt_scale = prompt_scale
+        self._token_ids = range(0)
         self.router_url = ""
         self._arrivals: asyncio.Queue[tuple[int, asyncio.Event]] = asyncio.Queue()
         self._open: dict[AgentTurn, tuple[asyncio.Task[None], asyncio.Event]] = {}
@@ -91,7 +86,12 @@ class HttpCarrier:
         await request
 
     async def _send(self, turn: AgentTurn) -> None:
-        body = _BODY % (turn.conversation.encode(), _TOKEN * turn.tokens)
+        tokens = int(turn.tokens * self._prompt_scale)
+        first_id = int(turn.conversation[:6], 16)
+        self._token_ids = range(first_id, first_id + tokens)
+        first_tokens = int(turn.first_tokens * self._prompt_scale)
+        later = _LATER_MESSAGES % (_TOKEN * (tokens - first_tokens)) if tokens > first_tokens else b""
+        body = _BODY % (turn.conversation.encode(), _TOKEN * first_tokens, later)
         # Two policies of vllm-router need this header to recognize a conversation. The relay ignores it.
         headers = {"Content-Type": "application/json", "X-Session-ID": turn.conversation}
         async with self.http.post(self.router_url + CHAT, data=body, headers=headers) as response:
@@ -100,6 +100,9 @@ class HttpCarrier:
 
     async def _respond(self, rank: int, request: web.BaseRequest) -> web.Response:
         await request.release()
+        if request.path == f"{CHAT}/render":
+            # Without these, the policy cache_aware finds no common prefix.
+            return web.json_response({"token_ids": list(self._token_ids)})
         if request.path == CHAT:
             may_respond = asyncio.Event()
             self._arrivals.put_nowait((rank, may_respond))
@@ -130,7 +133,7 @@ async def run_vllm_router(program: str, policy: str, urls: Sequence[str]) -> Asy
 
 async def measure_round(options: argparse.Namespace, scenario: RoutingScenario, name: str, seed: int) -> list[float]:
     async with open_client() as http, contextlib.AsyncExitStack() as stack:
-        carrier = HttpCarrier(http)
+        carrier = HttpCarrier(http, 1.0 if name == RELAY else SHRUNK_TOKENS / scenario.first_tokens)
         urls = [await stack.enter_async_context(carrier.serve_rank(number)) for number in range(scenario.ranks)]
         if name in POLICIES:
             router = run_vllm_router(options.vllm_router, name, urls)
@@ -151,8 +154,8 @@ def measure_scenario(options: argparse.Namespace, scenario: RoutingScenario) -> 
     for seed in range(options.rounds):
         for name in (RELAY, EARLIER, *policies):
             results.setdefault(name, []).append(asyncio.run(measure_round(options, scenario, name, seed)))
-        best = min(compute_p95(results[name]) for name in POLICIES)
-        policies = [name for name in POLICIES if compute_p95(results[name]) <= MAX_LAG * best]
+        best = min(compute_p95(results[name]) for name in policies)
+        policies = [name for name in policies if compute_p95(results[name]) <= MAX_LAG * best]
     return results
 
 
@@ -178,7 +181,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make bench ONLY=routing")
     parser.add_argument("vllm_router")
     parser.add_argument("--rounds", type=int, default=4, help="each has another seed")
-    parser.add_argument("--turns", type=int, default=1500, help="in each round")
+    parser.add_argument("--turns", type=int, default=1000, help="in each round")
     parser.add_argument("--prefill-rate", type=float, default=6000, help="a rank's prompt tokens in a second")
     options = parser.parse_args()
     scenarios = [

@@ -46,6 +46,7 @@ class RoutingScenario:
 class AgentTurn:
     agent: int
     conversation: str
+    first_tokens: int
     tokens: int
     response_s: float
     pause_s: float
@@ -91,7 +92,7 @@ def generate_turns(scenario: RoutingScenario, agent: int, seed: int) -> Iterator
         for number in range(length):
             tokens = first_tokens + number * scenario.added_tokens
             response_s = generator.expovariate(1 / RESPONSE_S)
-            yield AgentTurn(agent, conversation, tokens, response_s, generator.expovariate(1 / PAUSE_S))
+            yield AgentTurn(agent, conversation, first_tokens, tokens, response_s, generator.expovariate(1 / PAUSE_S))
         length = generator.randint(MIN_TURNS, MAX_TURNS)
 
 

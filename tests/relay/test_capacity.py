@@ -36,8 +36,10 @@ def create_balancer(**properties):
     return balancer
 
 
-def choose(balancer, size=SHORT, path=CHAT, model="m"):
-    with balancer.assign(Demand("POST", path, model, b"one", size=size), Access()) as target:
+def choose(balancer, size=SHORT, path=CHAT, model="m", is_later_turn=False):
+    demand = Demand("POST", path, model, b"one", size=size, is_later_turn=is_later_turn)
+    with balancer.assign(demand, Access()) as target:
+        balancer.record_prompt(demand, target)
         return target
 
 
@@ -54,7 +56,7 @@ def choose(balancer, size=SHORT, path=CHAT, model="m"):
         pytest.param(8, 8, 7, LONG, True, False, id="the external cache"),
         pytest.param(2, 4, 0, 20_000_000, False, False, id="images"),
         pytest.param(256, 5, 0, SHORT, False, False, id="far ahead"),
-        pytest.param(256, 5, 0, LONG, False, True, id="far ahead with a long prompt"),
+        pytest.param(128, 5, 0, 190_000, False, True, id="far ahead with a long prompt"),
     ],
 )
 def test_when_a_conversation_leaves_its_prompt(capacity, own_load, other_load, size, has_cache, stays):
@@ -74,7 +76,7 @@ def test_no_request_queues_before_all_ranks_are_full(rule, capacities):
     assert tuple(loads[rank] for rank in ranks) == capacities
 
 
-@pytest.mark.parametrize(("size", "requests"), [(SHORT, 24), (LONG, 48)])
+@pytest.mark.parametrize(("size", "requests"), [(SHORT, 24), (LONG, 112)])
 @pytest.mark.parametrize("properties", [{}, {"capacity": 256}], ids=["an earlier daemon", "a large capacity"])
 def test_one_beginning_spreads_over_idle_ranks(properties, size, requests):
     balancer = create_balancer(**properties)
@@ -112,6 +114,28 @@ def test_the_choice_is_repeated_if_another_process_has_filled_the_rank(monkeypat
     monkeypatch.setattr(balancer, "choose", choose_and_fill)
     assert choose(balancer, LONG) != home
     assert +Counter(balancer.loads.read(balancer.table.ranks)) == {home: 2}
+
+
+def test_a_conversation_from_another_relay_is_expected_at_the_rank_of_its_hash():
+    home = choose(create_balancer())
+    balancer = create_balancer(capacity=8)
+    with balancer.count_load(home, 8):
+        assert choose(balancer, LONG, is_later_turn=True) == home
+
+
+def test_a_failed_attempt_does_not_move_a_conversation():
+    balancer = create_balancer(capacity=2)
+    home = choose(balancer)
+    with balancer.count_load(home, 2), balancer.assign(Demand("POST", CHAT, "m", b"one"), Access()) as failing:
+        assert failing != home
+    assert choose(balancer) == home
+
+
+@pytest.mark.parametrize(("method", "path"), [("GET", "/version"), ("POST", "/v1/messages/count_tokens")])
+def test_a_request_without_the_engine_is_not_a_load(method, path):
+    balancer = create_balancer()
+    with balancer.assign(Demand(method, path), Access()) as target:
+        assert balancer.loads.read([target]) == {target: 0}
 
 
 def test_another_model_does_not_make_a_conversation_lose_its_rank():
@@ -166,9 +190,14 @@ async def test_the_processes_of_a_relay_count_together():
         may_answer.set()
         await asyncio.gather(*requests)
         assert list(Counter(arrivals).values()) == [2, 2, 2, 2]
-        for _ in range(8):
-            await send()
-        assert set(arrivals[8:]) == {arrivals[7]}
+
+        ranks = describe_ranks(relay.upstream_url)["backends"]
+        other = next(rank for rank in ranks if not arrivals[0].startswith(f"/{rank['group']}/"))
+        await relay.publish(backends=[other])
+        await send()
+        await relay.publish(backends=ranks)
+        await asyncio.gather(*(send() for _ in range(4)))
+        assert set(arrivals[8:]) == {f"/{other['group']}{CHAT}"}
 
 
 def list_property(cluster, key):

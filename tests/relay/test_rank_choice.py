@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from yrnode.relay.conversation import hash_conversation
+from yrnode.relay.conversation import hash_conversation, is_later_turn
 from yrnode.relay.demand import read_demand
 from yrnode.relay.rank_choice import Target, choose_rank
 
@@ -73,6 +73,11 @@ def test_turns_have_one_hash_and_conversations_spread(build):
     assert len({hash_conversation(build("Fix it.", turn)) for turn in range(10)}) == 1
     counts = Counter(choose_rank(hash_conversation(build(f"Fix {n}.", 1)), [A, B, C], {}) for n in range(300))
     assert all(70 < counts[rank] < 130 for rank in (A, B, C)), counts
+
+
+@pytest.mark.parametrize("client", ["chat", "greeting", "reminder at the end", "Claude Code", "Codex"])
+def test_a_later_turn_is_recognized(client):
+    assert [is_later_turn(CLIENTS[client]("Fix it.", turn)) for turn in range(3)] == [False, True, True]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -138,10 +138,11 @@ def test_a_conversation_stays_with_its_prompt_when_the_load_has_ended():
     balancer = create_balancer("relay", ONE)
     demand = Demand("POST", CHAT, conversation=b"1")
     home = balancer.choose(demand, OPEN)
+    balancer.record_prompt(demand, home)
     with ExitStack() as attempts:
         for _ in range(5):
             assert attempts.enter_context(balancer.assign(demand, OPEN)) == home
-        assert attempts.enter_context(balancer.assign(demand, OPEN)) != home
+        balancer.record_prompt(demand, balancer.choose(demand, OPEN))
     assert balancer.choose(demand, OPEN) != home
     assert not any(balancer.loads.read(balancer.table.ranks).values())
 

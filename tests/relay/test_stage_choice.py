@@ -27,7 +27,9 @@ def create_balancer(pairs=PAIRS):
 
 
 def choose(balancer, conversation=b"one", size=1000, model="m", path="/v1/messages", failed=()):
-    with balancer.assign(Demand("POST", path, model, conversation, size=size), Access(), failed) as target:
+    demand = Demand("POST", path, model, conversation, size=size)
+    with balancer.assign(demand, Access(), failed) as target:
+        balancer.record_prompt(demand, target)
         return target
 
 

@@ -199,6 +199,8 @@ class RelayAttempt:
         # The API server counts tokens without the engine.
         if not self._client.request.path.endswith("/count_tokens"):
             self._context.answers.record_answer(self.possible_ranks, self.began_at)
+        if self._upstream:
+            self._context.balancer.record_prompt(self._client.demand, self._upstream.chosen)
         self._on_progress()
 
     def _record_error(self, error: web.Response) -> AttemptOutcome:

@@ -16,6 +16,7 @@ from yrnode.relay.rank_choice import (
     CachedPrompt,
     Target,
     WaitEstimator,
+    choose_by_hash,
     choose_least_loaded,
     choose_rank,
     estimate_prefill_waits,
@@ -68,20 +69,23 @@ class Balancer:
     def assign(
         self, demand: Demand, access: Access, failed: Sequence[Target] = (), kept: Target | None = None
     ) -> Iterator[Target | None]:
-        """Yield the result of `choose`, count the request there meanwhile, and record the rank for the next turn."""
+        """Yield the result of `choose`, and count the request there meanwhile."""
         for choices_left in reversed(range(MAX_CHOICES)):
             target = self.choose(demand, access, failed, kept)
-            if target is None or target is self.router:
+            if target is None or target is self.router or not may_reach_engine(demand):
                 yield target
                 return
             with self.count_load(target):
                 # Another process may have filled the rank between the choice and the count.
                 if choices_left and self.loads.read([target])[target] > target.capacity:
                     continue
-                if demand.conversation and may_reach_engine(demand):
-                    self._last_ranks.record(_build_key(demand), target.prefill or target)
                 yield target
                 return
+
+    def record_prompt(self, demand: Demand, target: Target) -> None:
+        """Record that the target has computed the request's prompt, so that the next turn prefers it."""
+        if demand.conversation and target is not self.router and may_reach_engine(demand):
+            self._last_ranks.record(_build_key(demand), target.prefill or target)
 
     def choose(
         self, demand: Demand, access: Access, failed: Sequence[Target] = (), kept: Target | None = None
@@ -121,6 +125,9 @@ class Balancer:
         """Choose the rank that computes the prompt."""
         conversation = demand.conversation or os.urandom(8)
         last_rank = self._last_ranks.find(_build_key(demand), ranks)
+        if last_rank is None and demand.is_later_turn and not failed:
+            # Another relay has passed the earlier turns, probably to this rank.
+            last_rank = choose_by_hash(conversation, ranks)
         cached = CachedPrompt(last_rank, demand.size) if last_rank else None
         return choose_rank(conversation, ranks, self.loads.read(ranks), failed, cached, estimate_waits)
 

@@ -24,6 +24,15 @@ def hash_conversation(fields: Mapping[str, Any]) -> bytes | None:
     return hashlib.sha256(beginning.encode(errors="replace")).digest() if beginning else None
 
 
+def is_later_turn(fields: Mapping[str, Any]) -> bool:
+    """Return whether an answer follows the beginning, so that some rank has probably computed most of the prompt."""
+    messages = fields.get("messages") or fields.get("input")
+    if not isinstance(messages, list):
+        return False
+    rest = messages[len(_select_first_turn(messages)) :]
+    return any(isinstance(message, dict) and message.get("role") not in _INSTRUCTION_ROLES for message in rest)
+
+
 def _list_beginning(fields: Mapping[str, Any]) -> Iterator[str]:
     yield from _list_texts(fields.get("system") or fields.get("instructions"))
     messages = fields.get("messages") or fields.get("input")

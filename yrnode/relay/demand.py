@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from yrnode.relay.conversation import hash_conversation
+from yrnode.relay.conversation import hash_conversation, is_later_turn
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
 """Audio is uploaded as a multipart form."""
@@ -29,6 +29,7 @@ class Demand:
     prompts: int = 1
     size: int = 0
     """The bytes of the body, which stand for the length of the prompt."""
+    is_later_turn: bool = False
 
 
 def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) -> Demand:
@@ -41,6 +42,7 @@ def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) 
         _fits_vllm_router(path, fields),
         _count_prompts(fields),
         len(body),
+        is_later_turn(fields),
     )
 
 

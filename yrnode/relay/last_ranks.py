@@ -16,7 +16,7 @@ class LastRanks:
     """The processes of a relay share this table, so it is created before they fork.
 
     An entry is a checksum of a conversation and its rank. Once another conversation has replaced it, it matches no
-    rank, and the first conversation counts as new.
+    rank, and the first conversation is unknown again.
     """
 
     def __init__(self) -> None:

@@ -25,6 +25,8 @@ NEW_CONVERSATION_WEIGHT = 2
 LOAD_FACTOR = 1.25
 SMALL_BATCH = 5
 """So many requests hardly slow each other down, so they may share a rank while the others are idle."""
+LARGE_BATCH = 32
+"""So many long prompts may fill a rank's memory. Beside idle ranks, a larger capacity does not shorten the wait."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +64,8 @@ def estimate_replica_waits(loads: Mapping[Target, int]) -> dict[Target, float]:
         # Memory may fill long before a large capacity does, so a rank far ahead of the others counts as full too.
         fair_load = int(LOAD_FACTOR * utilization_of_others * rank.capacity) + SMALL_BATCH
         limit = min(rank.capacity, fair_load)
-        waits[rank] = RESPONSE_COST * max(0, load + 1 - limit) / limit
+        batch = min(rank.capacity, max(fair_load, LARGE_BATCH))
+        waits[rank] = RESPONSE_COST * max(0, load + 1 - limit) / batch
     return waits
 
 
@@ -90,7 +93,7 @@ def choose_rank(
         return candidates[0]
     weight = 1
     if cached is None or cached.rank not in candidates:
-        cached = CachedPrompt(max(candidates, key=lambda rank: _score_rank(conversation, rank)), size=0)
+        cached = CachedPrompt(choose_by_hash(conversation, candidates), size=0)
         weight = NEW_CONVERSATION_WEIGHT
     waits = estimate_waits({rank: weight * loads.get(rank, 0) for rank in candidates})
     shortest = min(waits.values())
@@ -99,6 +102,10 @@ def choose_rank(
         return cached.rank
     other = choose_least_loaded(conversation, [rank for rank in candidates if waits[rank] == shortest], loads)
     return other if saving > _estimate_move(cached, other) else cached.rank
+
+
+def choose_by_hash(conversation: bytes, ranks: Sequence[Target]) -> Target:
+    return max(ranks, key=lambda rank: _score_rank(conversation, rank))
 
 
 def choose_least_loaded(
