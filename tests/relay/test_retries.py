@@ -100,6 +100,7 @@ async def test_too_long_a_context_gets_400_without_a_retry_although_the_rank_giv
     messages = [
         "This model's maximum context length is 2048 tokens.",
         "The decoder prompt (length 3000) is longer than the maximum model length of 2048.",
+        "Input length (3000) exceeds model's maximum context length (2048).",
         "max_completion_tokens=9000 cannot be greater than max_model_len=max_total_tokens=2048.",
     ]
     seen = []

@@ -27,6 +27,7 @@ _STATUS_BY_TYPE = {name: status for status, name in _ANTHROPIC_TYPES.items()}
 _CONTEXT_ERROR = re.compile(
     r"This model's maximum context length is"
     r"|The \w+ prompt \(length \d+\) .*longer than the maximum model length"
+    r"|Input length \(\d+\) exceeds model's maximum context length"
     r"|max_\w+=\d+ ?cannot be greater than max_model_len"
 )
 
@@ -58,7 +59,7 @@ class RelayError(Exception):
 def refuse_context_error(body: bytes) -> None:
     """Raise RelayError if this body of a 500 reports too long a context, as on /v1/messages of vLLM 0.23.
 
-    An agent shortens its conversation only after a 400.
+    An agent shortens its conversation only after a 400. A rank with `rank/client_errors.py` gives that itself.
     """
     message = _find_error(body).get("message")
     if isinstance(message, str) and _CONTEXT_ERROR.match(message):

@@ -81,6 +81,8 @@ class StreamJournal:
         self.is_handed_off = False
         """Only decode ranks of `kind: relay` can continue this stream."""
         self.refusal = ""
+        self.client_error = ""
+        """Why vLLM has rejected the request before the engine got it, in one line."""
         self.is_aborted = False
         self.has_generation_error = False
         self.is_finished = False
@@ -128,6 +130,10 @@ class StreamJournal:
         """Return what is sent in place of the event."""
         if self.refusal:
             return marks.format_mark(marks.REFUSE, self.refusal.encode())
+        if self.client_error:
+            # Earlier relays ignore the first mark, and need the event.
+            invalid = marks.format_mark(marks.INVALID, self.client_error.encode(errors="replace"))
+            return invalid + marks.format_mark(marks.END) + event
         if self.is_aborted:
             return b""
         if self.has_generation_error:

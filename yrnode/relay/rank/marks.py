@@ -7,6 +7,7 @@ A request has a ticket in `vllm_xargs`: a JSON list of VERSION and the step mark
     : yr1 [...]           a step mark: the events before it can be replayed. Only ranks read its content
     : yr1 end             the answer is complete. It precedes the last event, after which a proxy may stop
     : yr1 refuse REASON   the stream cannot continue
+    : yr1 invalid TEXT    vLLM has rejected the request after the headers of its stream
     : yr1 fail            the engine has ended this request with an error, whatever the following events say
     : yr1 interrupt WHY   the rank has ended this attempt, and the relay should begin another one
 
@@ -25,6 +26,7 @@ BEGIN = b"begin"
 PLAIN = b"plain"
 END = b"end"
 REFUSE = b"refuse"
+INVALID = b"invalid"
 FAIL = b"fail"
 INTERRUPT = b"interrupt"
 DONE = b"data: [DONE]"

@@ -46,9 +46,10 @@ class _ReplayLayer:
         try:
             await self._app(scope, receive, answer.send)
         except Exception:
-            if not (answer.is_stream and (replay.journal.refusal or replay.journal.has_generation_error)):
+            journal = replay.journal
+            if not (answer.is_stream and (journal.refusal or journal.client_error or journal.has_generation_error)):
                 raise
-            # In both cases /v1/responses raises an exception, and sends no event that could carry the mark.
+            # In these cases /v1/responses raises an exception, and sends no event that could carry the mark.
             await answer.send({"type": "http.response.body"})
 
     def _create_replay(self, scope: Message, message: Message) -> Replay | None:

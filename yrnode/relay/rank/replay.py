@@ -24,6 +24,7 @@ class Replay:
 
     def __init__(self, engine: Any, journal: StreamJournal) -> None:
         self.journal = journal
+        self.has_reached_engine = False
         self._engine = engine
         self._outputs: list[Any] = []
         self._stop_strings: list[str] = []
@@ -87,7 +88,9 @@ class Replay:
                     except Exception as e:
                         switch.turn_off(e)
                     yield output
-        except Exception:
+        except Exception as e:
+            if _is_validation_error(e) and not (self.has_reached_engine or self.journal.earlier_tokens):
+                self.journal.client_error = " ".join(str(e).split())
             # vLLM then closes its open block, with events that no replay would give.
             self.journal.is_finished = True
             if not self.journal.refusal:
@@ -107,6 +110,11 @@ class Replay:
             # vLLM reports a preemption like a stop string of the client.
             is_preempted = step.stop_reason == preemption.STOP_REASON and step.stop_reason not in self._stop_strings
             journal.add_step(step.token_ids, "abort" if is_preempted else step.finish_reason)
+
+
+def _is_validation_error(error: Exception) -> bool:
+    """In vLLM 0.35, its own class is no longer a ValueError."""
+    return any(kind.__name__ in ("ValueError", "VLLMValidationError") for kind in type(error).__mro__)
 
 
 def _limit_cache_counts(output: Any) -> None:
@@ -137,6 +145,7 @@ def hook_engine(engine: Any) -> None:
 
     async def submit_with_replay(request: Any, *args: Any, **kwargs: Any) -> Any:
         if replay := CURRENT.get():
+            replay.has_reached_engine = True
             try:
                 request = replay.extend_request(request)
             except Exception as e:

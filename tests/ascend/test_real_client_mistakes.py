@@ -1,0 +1,19 @@
+"""Through the relay, each release answers a client's mistake as one."""
+
+import pytest
+
+from tests.support.ascend import RANK_ENV
+from tests.support.ascend_cluster import MODEL, build_group
+from tests.support.client_mistakes import list_mishandled_mistakes
+from tests.support.relayed_node import relayed
+from tests.support.text_client import TextClient
+
+pytestmark = [pytest.mark.ascend, pytest.mark.releases("0.23.0.post1", "0.35.0rc1")]
+
+
+async def test_a_mistake_gets_400_in_the_form_of_its_api(lab, http):
+    group = build_group(lab, {}, env=RANK_ENV | lab.quick_env)
+    with relayed({"serve": group}, programs={"vllm": lab.vllm, "python": lab.python}) as node:
+        node.wait_for_state()
+        assert await list_mishandled_mistakes(TextClient(http, node.url), MODEL, group["args"]["max-model-len"]) == []
+        assert node.status()["incidents"] == []

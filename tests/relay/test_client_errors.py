@@ -1,0 +1,93 @@
+"""A client's mistake gets 400, also where vLLM reports it with 500 or within a stream."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+from aiohttp import web
+
+from tests.relay.test_proxy_protection import Rank
+from tests.relay.test_retries import relay_before_ranks
+from tests.support.streams import MESSAGES
+from tests.support.text_client import APIS
+from yrnode.relay.rank import marks, switch
+from yrnode.relay.rank.client_errors import hook_messages_api
+from yrnode.relay.rank.vllm_engine import CURRENT_EXCHANGE
+
+
+class VLLMValidationError(Exception):
+    """As in vLLM 0.35."""
+
+
+class RaisingHandler:
+    async def create_messages(self, error):
+        raise error
+
+    count_tokens = create_messages
+
+    def create_error_response(self, error):
+        return SimpleNamespace(error=SimpleNamespace(code=400 if isinstance(error, ValueError) else 500, type=""))
+
+
+class RaisingRank(Rank):
+    """Breaks its stream at an exception, as /v1/responses does."""
+
+    def __init__(self, error, *, reaches_engine=False):
+        super().__init__(None)
+        self._error = error
+        self._reaches_engine = reaches_engine
+
+    async def generate(self, params):
+        if self._reaches_engine:
+            yield await anext(super().generate(params))
+        raise self._error
+
+
+@pytest.fixture(autouse=True)
+def identity(tmp_path, monkeypatch):
+    monkeypatch.setattr(switch, "_WORKING_DIR", tmp_path)
+    monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
+
+
+@pytest.mark.parametrize("method", ["create_messages", "count_tokens"])
+async def test_only_a_mistake_in_a_request_of_the_relay_becomes_400(method):
+    handler = RaisingHandler()
+    hook_messages_api(SimpleNamespace(anthropic_serving_messages=handler))
+    call = getattr(handler, method)
+    with pytest.raises(ValueError, match="direct"):
+        await call(ValueError("direct"))
+    CURRENT_EXCHANGE.set(object())
+    assert vars((await call(ValueError())).error) == {"code": 400, "type": "invalid_request_error"}
+    for error in (RuntimeError(), json.JSONDecodeError("the model's tool call", "", 0)):
+        with pytest.raises(type(error)):
+            await call(error)
+
+
+async def test_a_stream_that_vllm_rejects_after_its_headers_gets_400_without_a_retry():
+    errors = []
+
+    async def rank(request):
+        _, body = await RaisingRank(errors.pop()).request({"stream": True})
+        return web.Response(body=body, content_type="text/event-stream")
+
+    async with relay_before_ranks(rank, max_wait=5) as relay:
+        for path in APIS:
+            for kind in (ValueError, VLLMValidationError):
+                errors.append(kind("invalid\n\nschema"))
+                response = await relay.http.post(relay.url + path, json={"stream": True})
+                assert response.status == 400
+                error = (await response.json())["error"]
+                assert (error["code"], error["message"]) == ("invalid_request", "invalid schema")
+                assert (error["type"] == "invalid_request_error") == (path == MESSAGES)
+
+
+@pytest.mark.parametrize(("error", "reaches_engine"), [(RuntimeError("dead"), False), (ValueError("bug"), True)])
+async def test_a_fault_of_the_engine_is_not_blamed_on_the_client(error, reaches_engine):
+    with pytest.raises(type(error)):
+        await RaisingRank(error, reaches_engine=reaches_engine).request({"stream": True})
+
+
+async def test_a_resumed_stream_is_not_blamed_because_another_rank_has_accepted_it():
+    fields = {"stream": True, marks.ARGUMENTS: marks.create_ticket(b',[0,[[1]],[0,0],""]')}
+    with pytest.raises(ValueError, match="other limits"):
+        await RaisingRank(ValueError("other limits")).request(fields, has_ticket=False)
