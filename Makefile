@@ -13,6 +13,7 @@ LABS := $(RELEASES:%=$(ASCEND)/%/.installed)
 NEWEST_LAB := $(lastword $(LABS))
 ROUTER := .vllm-router
 ROUTER_RELEASE := vllm-router==0.1.17
+AGENT_RELEASES := @anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.4 opencode-ai@1.19.5
 PEERS := .bench-peers
 VERSIONS := .versions
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
@@ -145,7 +146,7 @@ test-all: lint $(FOR_SLOW) $(FOR_LABS) $(FOR_VERSIONS) chromium podman $(VLLM)/e
 	@$(WITH_ROUTER) $(WITH_VLLM) $(SUITE) all --results=.test-all.jsonl $(ARGS)
 
 # How pinned foreign programs behave, and repetitions on older releases of vllm-ascend. It continues like test-all.
-test-foreign: $(FOR_LABS) $(ROUTER)/bin/vllm-router $(VLLM)/env.sh $(LABS)
+test-foreign: $(FOR_LABS) $(VENV)/agents/.done $(ROUTER)/bin/vllm-router $(VLLM)/env.sh $(LABS)
 	@$(WITH_ROUTER) $(WITH_VLLM) $(SUITE) foreign --results=.test-foreign.jsonl $(ARGS)
 
 # Faults on real stacks, and more seeds of the simulations.
@@ -189,6 +190,11 @@ $(ASCEND)/%/.installed:
 $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
 	$(PY) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install -q --disable-pip-version-check --require-hashes -r $<
+	@touch $@
+
+# Coding agents: 1.1 GB. Needs npm. After a change of their releases, remove the directory.
+$(VENV)/agents/.done: | $(VENV)/.dev
+	npm install --silent --no-audit --no-fund --prefix $(@D) $(AGENT_RELEASES)
 	@touch $@
 
 test-ascend: $(FOR_LABS) $(LABS)

@@ -20,6 +20,13 @@ def list_code_lines(text: str) -> Iterator[str]:
         yield from (line.split(" #", 1)[0] for line in (block or inline).splitlines())
 
 
+def read_code_block(page: Path, heading: str, language: str) -> str:
+    """The only block of this language in a section."""
+    section = page.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    (block,) = re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
+    return block
+
+
 def list_links(text: str) -> Iterator[str]:
     """The links to other pages and headings of the repository."""
     yield from (target for target in _LINK.findall(_BLOCK.sub("", text)) if "://" not in target)
