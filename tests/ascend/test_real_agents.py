@@ -17,7 +17,7 @@ from tests.support import netns
 from tests.support.ascend import RANK_ENV
 from tests.support.ascend_cluster import READY_S, build_group
 from tests.support.certs import Certs, make_certs
-from tests.support.client_mistakes import list_mishandled_mistakes
+from tests.support.client_mistakes import assert_that_mistakes_get_400
 from tests.support.coding_agents import API_KEY, MAX_MODEL_LEN, MODEL, PROGRAMS, RECIPES, AgentEndpoint, CodingAgent
 from tests.support.node import open_url
 from tests.support.ports import allocate_ports
@@ -121,7 +121,7 @@ def start_agent(stack, tmp_path):
 
 async def test_a_mistake_gets_400_and_is_not_counted_as_a_fault_of_a_rank(stack, http):
     options = {"ssl": stack.certs.context, "headers": {"Authorization": f"Bearer {API_KEY}"}}
-    assert await list_mishandled_mistakes(TextClient(http, stack.node.url, options), MODEL, MAX_MODEL_LEN) == []
+    await assert_that_mistakes_get_400(stack.node, TextClient(http, stack.node.url, options), MODEL, MAX_MODEL_LEN)
     assert stack.count_responses("5xx") == 0
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.ascend import RANK_ENV
 from tests.support.ascend_cluster import MODEL, build_group
-from tests.support.client_mistakes import list_mishandled_mistakes
+from tests.support.client_mistakes import assert_that_mistakes_get_400
 from tests.support.relayed_node import relayed
 from tests.support.text_client import TextClient
 
@@ -15,5 +15,4 @@ async def test_a_mistake_gets_400_in_the_form_of_its_api(lab, http):
     group = build_group(lab, {}, env=RANK_ENV | lab.quick_env)
     with relayed({"serve": group}, programs={"vllm": lab.vllm, "python": lab.python}) as node:
         node.wait_for_state()
-        assert await list_mishandled_mistakes(TextClient(http, node.url), MODEL, group["args"]["max-model-len"]) == []
-        assert node.status()["incidents"] == []
+        await assert_that_mistakes_get_400(node, TextClient(http, node.url), MODEL, group["args"]["max-model-len"])

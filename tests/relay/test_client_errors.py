@@ -11,22 +11,19 @@ from tests.relay.test_retries import relay_before_ranks
 from tests.support.streams import MESSAGES
 from tests.support.text_client import APIS
 from yrnode.relay.rank import marks, switch
-from yrnode.relay.rank.client_errors import hook_messages_api
+from yrnode.relay.rank.client_errors import hook_handlers
 from yrnode.relay.rank.vllm_engine import CURRENT_EXCHANGE
-
-
-class VLLMValidationError(Exception):
-    """As in vLLM 0.35."""
 
 
 class RaisingHandler:
     async def create_messages(self, error):
         raise error
 
-    count_tokens = create_messages
+    count_tokens = create_chat_completion = create_completion = create_responses = create_messages
 
     def create_error_response(self, error):
-        return SimpleNamespace(error=SimpleNamespace(code=400 if isinstance(error, ValueError) else 500, type=""))
+        code = 400 if isinstance(error, ValueError) else 500
+        return SimpleNamespace(error=SimpleNamespace(code=code, type="BadRequestError", message=str(error)))
 
 
 class RaisingRank(Rank):
@@ -34,6 +31,7 @@ class RaisingRank(Rank):
 
     def __init__(self, error, *, reaches_engine=False):
         super().__init__(None)
+        self.state.openai_serving_chat = RaisingHandler()
         self._error = error
         self._reaches_engine = reaches_engine
 
@@ -49,18 +47,36 @@ def identity(tmp_path, monkeypatch):
     monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
 
 
-@pytest.mark.parametrize("method", ["create_messages", "count_tokens"])
-async def test_only_a_mistake_in_a_request_of_the_relay_becomes_400(method):
-    handler = RaisingHandler()
-    hook_messages_api(SimpleNamespace(anthropic_serving_messages=handler))
-    call = getattr(handler, method)
+def hook_method(api, method):
+    handlers = {"openai_serving_chat": RaisingHandler(), api: RaisingHandler()}
+    hook_handlers(SimpleNamespace(**handlers))
+    return getattr(handlers[api], method)
+
+
+@pytest.mark.parametrize(
+    ("api", "method", "kind"),
+    [
+        ("anthropic_serving_messages", "create_messages", "invalid_request_error"),
+        ("anthropic_serving_messages", "count_tokens", "invalid_request_error"),
+        ("openai_serving_chat", "create_chat_completion", "BadRequestError"),
+        ("openai_serving_completion", "create_completion", "BadRequestError"),
+        ("openai_serving_responses", "create_responses", "BadRequestError"),
+    ],
+)
+async def test_only_a_mistake_in_a_request_of_the_relay_becomes_400(api, method, kind):
+    call = hook_method(api, method)
     with pytest.raises(ValueError, match="direct"):
         await call(ValueError("direct"))
-    CURRENT_EXCHANGE.set(object())
-    assert vars((await call(ValueError())).error) == {"code": 400, "type": "invalid_request_error"}
-    for error in (RuntimeError(), json.JSONDecodeError("the model's tool call", "", 0)):
-        with pytest.raises(type(error)):
-            await call(error)
+    CURRENT_EXCHANGE.set(SimpleNamespace(request_ids=[]))
+    assert vars((await call(ValueError("top_p"))).error) == {"code": 400, "type": kind, "message": "top_p"}
+    with pytest.raises(RuntimeError):
+        await call(RuntimeError())
+
+
+async def test_an_invalid_tool_call_of_the_model_is_not_blamed_on_the_client():
+    CURRENT_EXCHANGE.set(SimpleNamespace(request_ids=["a"]))
+    with pytest.raises(json.JSONDecodeError):
+        await hook_method("anthropic_serving_messages", "create_messages")(json.JSONDecodeError("", "", 0))
 
 
 async def test_a_stream_that_vllm_rejects_after_its_headers_gets_400_without_a_retry():
@@ -72,13 +88,12 @@ async def test_a_stream_that_vllm_rejects_after_its_headers_gets_400_without_a_r
 
     async with relay_before_ranks(rank, max_wait=5) as relay:
         for path in APIS:
-            for kind in (ValueError, VLLMValidationError):
-                errors.append(kind("invalid\n\nschema"))
-                response = await relay.http.post(relay.url + path, json={"stream": True})
-                assert response.status == 400
-                error = (await response.json())["error"]
-                assert (error["code"], error["message"]) == ("invalid_request", "invalid schema")
-                assert (error["type"] == "invalid_request_error") == (path == MESSAGES)
+            errors.append(ValueError("invalid\n\nschema"))
+            response = await relay.http.post(relay.url + path, json={"stream": True})
+            assert response.status == 400
+            error = (await response.json())["error"]
+            assert (error["code"], error["message"]) == ("invalid_request", "invalid schema")
+            assert (error["type"] == "invalid_request_error") == (path == MESSAGES)
 
 
 @pytest.mark.parametrize(("error", "reaches_engine"), [(RuntimeError("dead"), False), (ValueError("bug"), True)])

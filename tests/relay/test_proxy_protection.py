@@ -29,6 +29,7 @@ class Rank:
 
     def __init__(self, stop_reason, text="word"):
         self.engine_core = self
+        self.state = SimpleNamespace(engine_client=self)
         self._steps = [(text, None, None), ("", "stop", stop_reason)]
 
     async def add_request_async(self, request):
@@ -65,7 +66,7 @@ class Rank:
         async def send(message):
             sent.append(message)
 
-        app = SimpleNamespace(state=SimpleNamespace(engine_client=self))
+        app = SimpleNamespace(state=self.state)
         scope = {"type": "http", "method": "POST", "path": TEXT, "headers": [], "app": app}
         await Resumption(self.serve)(scope, receive, send)
         assert not sent[-1].get("more_body")

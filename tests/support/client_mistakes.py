@@ -6,6 +6,8 @@ from tests.support.streams import CHAT, MESSAGES, RESPONSES
 from tests.support.text_client import APIS, TextClient, build_body
 
 COUNT_TOKENS = f"{MESSAGES}/count_tokens"
+_CLOSED_CONNECTION = "Exception in ASGI application"
+"""uvicorn logs this before it closes a connection that the relay would use again."""
 _IMAGE = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "AAAA"}}
 _SCHEMA = {"type": "json_schema", "name": "result", "schema": {"type": "no-such-type"}}
 _INVALID_SCHEMAS = {
@@ -30,16 +32,26 @@ def list_mistakes(max_model_len):
     yield "context", COUNT_TOKENS, build_body(MESSAGES, too_long, 5)
 
 
-async def list_mishandled_mistakes(client: TextClient, model, max_model_len):
-    """Describe each one that does not get 400 in the form of its API."""
+async def assert_that_mistakes_get_400(node, client: TextClient, model, max_model_len):
+    """They must be the first requests of the node's relay."""
+    mistakes = list(list_mistakes(max_model_len))
     mishandled = []
-    for name, path, body in list_mistakes(max_model_len):
+    for name, path, body in mistakes:
         for is_stream in (False, True):
             async with client.post(path, body | {"model": model, "stream": is_stream}) as response:
                 text = await response.text()
             if not (response.status == 400 and _has_form_of_api(path, json.loads(text))):
                 mishandled.append(f"{name} on {path}, stream={is_stream}: {response.status} {text[-400:]}")
-    return mishandled
+    assert not mishandled, "\n".join(mishandled)
+    node.wait("the relay's counts", lambda: _count_ended(node.read_counts()) >= 2 * len(mistakes))
+    assert node.read_counts()["delayed"] == 0
+    assert node.status()["incidents"] == []
+    logs = node.dir.glob("n0/log/rank-*")
+    assert not any(_CLOSED_CONNECTION in log.read_text(errors="replace") for log in logs)
+
+
+def _count_ended(counts):
+    return counts.get("answered", 0) + counts.get("refused", 0)
 
 
 def _has_form_of_api(path, body):

@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 
 from yrnode.relay.rank import asgi, claims, handoffs, marks, switch
 from yrnode.relay.rank.asgi import Application, Message, Receive, Send
-from yrnode.relay.rank.client_errors import hook_messages_api
+from yrnode.relay.rank.client_errors import hook_handlers
 from yrnode.relay.rank.decode import DecodeExchange
 from yrnode.relay.rank.exchange import Exchange
 from yrnode.relay.rank.handoffs import HandoffStage
@@ -62,7 +62,7 @@ class ExchangeLayer:
                 engine = HookedEngine(scope["app"].state.engine_client)
                 self._stalls = StallWatch(engine)
                 self._engine = engine
-                hook_messages_api(scope["app"].state)
+                hook_handlers(scope["app"].state)
             except Exception as e:
                 self._defect = switch.describe_error(e)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable
+from functools import partial
 from typing import Any
 
 from yrnode.relay.rank import asgi, marks, switch
 from yrnode.relay.rank.asgi import Application, Message, Receive, Send
+from yrnode.relay.rank.client_errors import describe_client_error
 from yrnode.relay.rank.exchange_layer import ExchangeLayer
 from yrnode.relay.rank.handoffs import STAGE_HEADER
 from yrnode.relay.rank.journal import StreamJournal, take_ticket
@@ -74,7 +76,7 @@ class _ReplayLayer:
         if journal is None or self._engine is None:
             return None
         journal.is_handed_off = bool(asgi.read_header(scope, STAGE_HEADER))
-        return Replay(self._engine, journal)
+        return Replay(self._engine, journal, partial(describe_client_error, scope["app"].state))
 
 
 class _MarkedAnswer:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from contextvars import ContextVar
 from typing import Any
@@ -22,10 +22,13 @@ _TURNED_OFF = "resumption has failed on this rank"
 class Replay:
     """Of one request of a relay. Most have no earlier steps."""
 
-    def __init__(self, engine: Any, journal: StreamJournal) -> None:
+    def __init__(
+        self, engine: Any, journal: StreamJournal, describe_client_error: Callable[[Exception], str]
+    ) -> None:
         self.journal = journal
         self.has_reached_engine = False
         self._engine = engine
+        self._describe_client_error = describe_client_error
         self._outputs: list[Any] = []
         self._stop_strings: list[str] = []
 
@@ -89,8 +92,8 @@ class Replay:
                         switch.turn_off(e)
                     yield output
         except Exception as e:
-            if _is_validation_error(e) and not (self.has_reached_engine or self.journal.earlier_tokens):
-                self.journal.client_error = " ".join(str(e).split())
+            if not (self.has_reached_engine or self.journal.earlier_tokens):
+                self.journal.client_error = self._describe_client_error(e)
             # vLLM then closes its open block, with events that no replay would give.
             self.journal.is_finished = True
             if not self.journal.refusal:
@@ -110,11 +113,6 @@ class Replay:
             # vLLM reports a preemption like a stop string of the client.
             is_preempted = step.stop_reason == preemption.STOP_REASON and step.stop_reason not in self._stop_strings
             journal.add_step(step.token_ids, "abort" if is_preempted else step.finish_reason)
-
-
-def _is_validation_error(error: Exception) -> bool:
-    """In vLLM 0.35, its own class is no longer a ValueError."""
-    return any(kind.__name__ in ("ValueError", "VLLMValidationError") for kind in type(error).__mro__)
 
 
 def _limit_cache_counts(output: Any) -> None:
