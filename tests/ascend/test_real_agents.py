@@ -119,9 +119,11 @@ def start_agent(stack, tmp_path):
         yield start
 
 
-async def test_a_mistake_gets_400_and_is_not_counted_as_a_fault_of_a_rank(stack, http):
+async def test_a_mistake_gets_400_and_is_not_counted_as_a_fault_of_a_rank(lab, stack, http):
     options = {"ssl": stack.certs.context, "headers": {"Authorization": f"Bearer {API_KEY}"}}
-    await assert_that_mistakes_get_400(stack.node, TextClient(http, stack.node.url, options), MODEL, MAX_MODEL_LEN)
+    await assert_that_mistakes_get_400(
+        stack.node, TextClient(http, stack.node.url, options), lab.release, MODEL, MAX_MODEL_LEN
+    )
     assert stack.count_responses("5xx") == 0
 
 

@@ -15,4 +15,6 @@ async def test_a_mistake_gets_400_in_the_form_of_its_api(lab, http):
     group = build_group(lab, {}, env=RANK_ENV | lab.quick_env)
     with relayed({"serve": group}, programs={"vllm": lab.vllm, "python": lab.python}) as node:
         node.wait_for_state()
-        await assert_that_mistakes_get_400(node, TextClient(http, node.url), MODEL, group["args"]["max-model-len"])
+        await assert_that_mistakes_get_400(
+            node, TextClient(http, node.url), lab.release, MODEL, group["args"]["max-model-len"]
+        )

@@ -17,7 +17,7 @@ _INVALID_SCHEMAS = {
 }
 
 
-def list_mistakes(max_model_len):
+def list_mistakes(release, max_model_len):
     """Yield the name, the path and the body."""
     too_long = " a" * (max_model_len + 1)
     for path in APIS:
@@ -29,12 +29,14 @@ def list_mistakes(max_model_len):
     yield "empty stop", MESSAGES, build_body(MESSAGES, "Hello", 5, stop_sequences=[""])
     yield "image", MESSAGES, build_body(MESSAGES, [_IMAGE], 5)
     yield "image", COUNT_TOKENS, build_body(MESSAGES, [_IMAGE], 5)
-    yield "context", COUNT_TOKENS, build_body(MESSAGES, too_long, 5)
+    # vLLM 0.35 counts the tokens of such a prompt.
+    if release.startswith("0.23."):
+        yield "context", COUNT_TOKENS, build_body(MESSAGES, too_long, 5)
 
 
-async def assert_that_mistakes_get_400(node, client: TextClient, model, max_model_len):
+async def assert_that_mistakes_get_400(node, client: TextClient, release, model, max_model_len):
     """They must be the first requests of the node's relay."""
-    mistakes = list(list_mistakes(max_model_len))
+    mistakes = list(list_mistakes(release, max_model_len))
     mishandled = []
     for name, path, body in mistakes:
         for is_stream in (False, True):
