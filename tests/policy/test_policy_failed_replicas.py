@@ -50,6 +50,7 @@ def list_removed(failures: list[ReplicaFailure], known: str = "abcd", absent: st
     [
         ([], NO_ETCD, ""),
         ([A_SILENT], {}, "ab"),
+        ([replace(A_REFUSES, is_blocked=True)], {}, "ab"),
         ([A_SILENT], NO_ETCD, "ab"),
         ([A_SILENT], {"absent": "a"}, "ab"),
         ([A_SILENT], {"absent": "c"}, "ab"),

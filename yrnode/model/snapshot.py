@@ -255,6 +255,8 @@ class ReplicaFailure:
     """The probed address and port."""
     is_api_port: bool = False
     """The router sends requests to this port. Otherwise the port only stands for the node."""
+    is_blocked: bool = False
+    """The port keeps refusing while its node reports ready ranks, as with a firewall that rejects."""
 
     @property
     def is_conclusive(self) -> bool:

@@ -68,3 +68,22 @@ def test_the_ranks_of_a_node_take_turns_until_one_refuses() -> None:
         ports.append(target.get_port())
         target.add_result(RESULTS[result])
     assert ports == [1, 2, 3, 1, 2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("while_starting", "while_ready", "is_blocked"),
+    [
+        pytest.param("", "+xxxxxxxx", True, id="a firewall"),
+        pytest.param("", "xxxx....xx..xx", True, id="a firewall with a rate limit"),
+        pytest.param("", "+xxx", False, id="a crash that is not reported yet"),
+        pytest.param("xxxxxxxxxx", "x", False, id="the end of a start"),
+        pytest.param("", "xxxxxxxx+x", False, id="a port that was opened"),
+    ],
+)
+def test_a_port_is_blocked_if_it_keeps_refusing_while_its_rank_is_ready(while_starting, while_ready, is_blocked):
+    target = ProbeTarget("serve", "a", "127.0.0.1", [6600], WORKER_PORT)
+    for result in while_starting:
+        target.add_result(RESULTS[result])
+    for result in while_ready:
+        target.add_result(RESULTS[result], is_ready=True)
+    assert target.find_failure().is_blocked is is_blocked

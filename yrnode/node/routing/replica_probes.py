@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import is_spread_by_ray, list_group_nodes, list_group_servers
+from yrnode.model.group import Phase
 from yrnode.model.snapshot import Connection, ReplicaFailure
 from yrnode.node.coordination.node_prober import get_open_port
 from yrnode.node.routing.router_access import RouterAccess
@@ -25,6 +26,8 @@ ROUNDS_PER_PERIOD = 3
 """The other nodes are probed only in the first round of each period."""
 SILENT_AFTER = 4
 """Consecutive probes without an answer."""
+BLOCKED_AFTER = 8
+"""Refused probes of a ready rank. By then, its node would have reported a crash."""
 _CLOSE_WITH_RESET = struct.pack("ii", 1, 0)
 """Otherwise each probe would hold a local port for a minute."""
 _UNREACHABLE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT, errno.ENOTCONN)
@@ -44,12 +47,13 @@ class ProbeTarget:
     unanswered: int = 0
     has_answered: bool = False
     is_refused: bool = False
+    refusals_while_ready: int = 0
 
     def get_port(self) -> int:
         return self.ports[self.turn % len(self.ports)]
 
-    def add_result(self, connection: Connection) -> None:
-        """A port that refuses connections keeps its turn."""
+    def add_result(self, connection: Connection, *, is_ready: bool = False) -> None:
+        """A port that refuses connections keeps its turn. `is_ready`: according to the node's own report."""
         if connection is Connection.NO_ANSWER:
             self.unanswered += 1
         elif connection is not Connection.UNKNOWN:
@@ -57,6 +61,7 @@ class ProbeTarget:
             self.has_answered = True
             self.is_refused = connection is Connection.REFUSED and self.get_port() != self.worker_port
             self.turn += not self.is_refused
+            self.refusals_while_ready = self.refusals_while_ready + 1 if self.is_refused and is_ready else 0
 
     def find_failure(self) -> ReplicaFailure | None:
         is_silent = self.unanswered >= SILENT_AFTER
@@ -69,6 +74,7 @@ class ProbeTarget:
             self.has_answered,
             address=f"{self.address}:{self.get_port()}",
             is_api_port=self.get_port() != self.worker_port,
+            is_blocked=self.refusals_while_ready >= BLOCKED_AFTER,
         )
 
 
@@ -121,7 +127,8 @@ class ReplicaProbes:
         finally:
             results = [end_probe(probe) for probe in probes]
         for target, result in zip(targets, results, strict=True):
-            target.add_result(result)
+            report = self._node_state.cluster.phase_reports(target.group).get(target.node)
+            target.add_result(result, is_ready=report is not None and report.phase is Phase.READY)
         if targets or not self._targets:
             self._publish_failures()
 

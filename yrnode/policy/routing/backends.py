@@ -87,7 +87,8 @@ def find_failed_replicas(snapshot: Snapshot) -> dict[str, str]:
     failed: dict[str, str] = {}
     for failure in snapshot.replica_failures:
         is_reporting = snapshot.cluster_synced and failure.node in snapshot.cluster.phase_reports(failure.group)
-        if not is_reporting or (failure.connection is Connection.NO_ANSWER and failure.is_conclusive):
+        is_silent = failure.connection is Connection.NO_ANSWER and failure.is_conclusive
+        if not is_reporting or is_silent or failure.is_blocked:
             failed.setdefault(failure.group, describe_probe_failure(failure))
     return failed
 
