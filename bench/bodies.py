@@ -216,19 +216,18 @@ async def compare_memory() -> bool:
     sizes = range(min(SIZES), max(SIZES) + 1, 50_000)
     kinds = [build_body(size, is_ascii=number % 2 == 1) for number, size in enumerate(sizes)]
     bodies = random.Random(1).choices(kinds, weights=[size**-2 for size in sizes], k=ALL_REQUESTS)
+    print(f"mean size of a request: {sum(map(len, bodies)) / len(bodies) / 1000:.0f} kB")
     samples = []
+    used_mb = []
     async with open_bench() as bench:
         relay = await bench.start_relay(has_tls=True)
         for sent in range(0, ALL_REQUESTS, REQUESTS_PER_SAMPLE):
             await bench.send(relay, vary_bodies(bodies[sent : sent + REQUESTS_PER_SAMPLE]))
             # Unlike the proportional memory, this does not depend on other processes that share the libraries.
             samples.append(relay.process.children()[0].memory_info().rss / 1e6)
-    step = EARLY_REQUESTS // REQUESTS_PER_SAMPLE
-    used_mb = [
-        statistics.mean(samples[end - SAMPLES_PER_FIGURE : end]) for end in range(step, len(samples) + 1, step)
-    ]
-    print(f"mean size of a request: {sum(map(len, bodies)) / len(bodies) / 1000:.0f} kB")
-    print(f"resident MB after every {EARLY_REQUESTS} requests:", *(f"{mb:.1f}" for mb in used_mb))
+            if (count := sent + REQUESTS_PER_SAMPLE) % EARLY_REQUESTS == 0:
+                used_mb.append(statistics.mean(samples[-SAMPLES_PER_FIGURE:]))
+                print(f"resident memory after {count} requests: {used_mb[-1]:.1f} MB", flush=True)
     return report_ratio(f"memory after {ALL_REQUESTS} / after {EARLY_REQUESTS}", used_mb[-1] / used_mb[0], MAX_GROWTH)
 
 
