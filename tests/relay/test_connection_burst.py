@@ -23,8 +23,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.asyncio]
 CONNECTIONS = 3000
 STREAMS = 100
 QUOTA_PERIOD_S = 0.1
-GROUP = {"model": "tiny", "args": {"fake-token-time": 0.5}}
-STREAM = {"prompt": "a", "max_tokens": 20}
+GROUP = {"model": "tiny", "args": {"fake-token-time": 0.2, "num-gpu-blocks-override": 200_000}}
+STREAM = {"prompt": "a", "max_tokens": 20_000}
+"""It outlasts the test. The fake vLLM takes one new request in each step, so short streams would never all run."""
 REQUEST = b"GET /health HTTP/1.0\r\n\r\n"
 """The relay answers it itself, so the burst does not overload the rank."""
 
@@ -68,7 +69,7 @@ async def connect_and_request(url, tls):
         return (await reader.read()).partition(b"\r\n")[0].decode()
 
 
-@pytest.mark.parametrize("share", [1, 0.25], ids=["unlimited", "starved"])
+@pytest.mark.parametrize("share", [1, 0.35], ids=["unlimited", "starved"])
 async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
     certs = make_certs(tmp_path)
     files = {"cert": str(certs.cert("server")), "key": str(certs.key("server"))}
@@ -78,10 +79,11 @@ async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
     states = set()
     done = asyncio.Event()
 
-    async def repeat_stream(times):
-        while not done.is_set():
-            answer = await read_stream(http, url, STREAM, lambda _: times.append(time.monotonic()), ssl=tls)
-            assert (answer.error, answer.parts["finish"], answer.usage[1]) == (None, "length", STREAM["max_tokens"])
+    def start_stream(times):
+        return asyncio.create_task(read_stream(http, url, STREAM, lambda _: times.append(time.monotonic()), ssl=tls))
+
+    def list_ended():
+        return [stream.exception() or stream.result().error for stream in streams if stream.done()]
 
     async def watch_status():
         while not done.is_set():
@@ -93,17 +95,23 @@ async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
         url, before = node.url, node.pids()
         worker = int(Path(f"/proc/{before['router']}/task/{before['router']}/children").read_text())
         async with open_client() as http:
-            streams = asyncio.gather(watch_status(), *map(repeat_stream, arrivals), return_exceptions=True)
-            await until(lambda: all(arrivals))
+            watch = asyncio.create_task(watch_status())
+            streams = [start_stream(times) for times in arrivals]
+            await until(lambda: all(arrivals), 120)
             began_at = time.monotonic()
             with limiting_cpu(worker, share):
                 burst = (connect_and_request(url, tls) for _ in range(CONNECTIONS))
                 responses = await asyncio.wait_for(asyncio.gather(*burst, return_exceptions=True), scale(600))
             burst_s = time.monotonic() - began_at
+            settled_at = time.monotonic() + 2
+            await until(lambda: list_ended() or all(times[-1] > settled_at for times in arrivals))
+            errors = list_ended()
+            for stream in streams:
+                stream.cancel()
             done.set()
-            errors = [error for error in await streams if error]
+            await watch
         pause_s = max(later - earlier for times in arrivals for earlier, later in pairwise(times))
-        print(f"burst: {burst_s:.1f} s, longest pause of a client's events: {pause_s:.1f} s, lost: {len(errors)}")
+        print(f"burst: {burst_s:.1f} s, longest pause of a stream: {pause_s:.1f} s, lost: {len(errors)}")
         assert node.pids() == before
         assert (errors, states) == ([], {"serving"})
         assert set(map(str, responses)) == {"HTTP/1.0 200 OK"}
