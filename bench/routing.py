@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import chain
-from pathlib import Path
 
 import aiohttp
 from aiohttp import web
@@ -26,7 +25,7 @@ from bench.relay import build_earlier_command, run_program
 from bench.result import percentile
 from bench.routing_model import AgentTurn, RoutingScenario, simulate_agents
 from tests.support.ports import allocate_ports
-from tests.support.relay import RunningRelay, build_command, create_settings, open_client
+from tests.support.relay import RunningRelay, accepts_connections, build_command, create_settings, open_client
 from tests.support.releases import VERSION_0_4_0
 from tests.support.waiting import until
 
@@ -116,7 +115,7 @@ async def run_relay(name: str, urls: Sequence[str], capacity: int, http: aiohttp
         settings = create_settings("", directory, processes=PROCESSES)
         argv = build_command(settings) if name == RELAY else build_earlier_command(settings, VERSION_0_4_0)
         with run_program(argv) as process:
-            await until(lambda: all(map(Path.exists, map(Path, settings.list_sockets()))))
+            await until(lambda: all(map(accepts_connections, settings.list_sockets())))
             relay = RunningRelay(settings, process, http)
             backends = [{"url": url, "group": "serve", "capacity": capacity} for url in urls]
             await relay.publish(groups=["serve"], is_complete=True, models={"serve": ["demo"]}, backends=backends)
