@@ -24,7 +24,7 @@ CONNECTIONS = 3000
 STREAMS = 100
 QUOTA_PERIOD_S = 0.1
 GROUP = {"model": "tiny", "args": {"fake-token-time": 0.2, "num-gpu-blocks-override": 200_000}}
-STREAM = {"prompt": "a", "max_tokens": 20_000}
+STREAM = {"prompt": "a", "max_tokens": 20_000, "ignore_eos": True}
 """It outlasts the test. The fake vLLM takes one new request in each step, so short streams would never all run."""
 REQUEST = b"GET /health HTTP/1.0\r\n\r\n"
 """The relay answers it itself, so the burst does not overload the rank."""

@@ -17,6 +17,7 @@ from aiohttp import web
 
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
+from yrnode.relay.connector import LagTolerantConnector
 from yrnode.relay.context import RelayContext
 from yrnode.relay.delivery import RelayDelivery
 from yrnode.relay.errors import RelayError
@@ -41,8 +42,6 @@ LINGER_S = 2.0
 """At a stop, a connection must be idle for this long, or its next request may be on the way."""
 ROUTER_IDLE_S = 2.0
 """uvicorn closes an idle connection after 5 s."""
-CONNECT_TIMEOUT_S = 5.0
-"""A dead machine does not refuse a connection."""
 PERIOD_S = 0.25
 MIN_PEAK = 50
 BACKLOG = 4096
@@ -208,10 +207,10 @@ async def serve(
         return socket_class(family, kind, protocol)
 
     async with aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(
+        connector=LagTolerantConnector(
             limit=0, keepalive_timeout=ROUTER_IDLE_S, ssl=False, socket_factory=create_socket
         ),
-        timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
+        timeout=aiohttp.ClientTimeout(total=None),
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,
         skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
