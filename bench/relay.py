@@ -95,7 +95,9 @@ def run_program(argv: Sequence[str]) -> Iterator[psutil.Process]:
         yield process
     finally:
         for each in (*process.children(recursive=True), process):
-            each.kill()
+            # The relay ends its other processes as soon as one is killed.
+            with contextlib.suppress(psutil.NoSuchProcess):
+                each.kill()
         process.wait()
 
 
