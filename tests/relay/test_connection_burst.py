@@ -38,6 +38,12 @@ def many_files():
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.fixture(autouse=True)
+def small_tls_buffers(monkeypatch):
+    """With 256 kB for each connection, the clients themselves may stall beyond the timeout of a handshake."""
+    monkeypatch.setattr("asyncio.sslproto.SSLProtocol.max_size", 1 << 14)
+
+
 @contextlib.contextmanager
 def limiting_cpu(pid, share):
     """Stop and continue the process, as a CPU quota does."""
