@@ -10,6 +10,7 @@ from tests.node.revisions.test_fenced_nodes import RANK, fence, let_return
 from tests.node.revisions.test_revision_status import read_status
 from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.extras.deploy import health, plan, steps
+from yrnode.extras.deploy.deploy_run import CheckOptions
 from yrnode.extras.deploy.fleet import HostsFailed
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site
@@ -71,7 +72,7 @@ def create_site(status, /, **of_c):
 def test_on_a_serving_host_only_the_change_can_block(before, after, others, severity):
     status = read_status(TwoRevisions({}, NO_ROUTER))
     site = create_site(status, inspection=after, inspect_unchanged=lambda: before, **others)
-    assert [finding.severity.value for finding in check_site(site, allows_differences=False)] == [severity]
+    assert [finding.severity.value for finding in check_site(site, CheckOptions())] == [severity]
     assert site.left_out == {}
 
 
@@ -86,7 +87,7 @@ def test_on_a_serving_host_only_the_change_can_block(before, after, others, seve
 )
 def test_a_fenced_host_is_left_out_unless_it_passes_its_checks(of_c, left_out):
     site = create_site(read_status(fence(TwoRevisions({}), "c")), status=None, **of_c)
-    assert check_site(site, allows_differences=False) == []
+    assert check_site(site, CheckOptions()) == []
     assert site.left_out == left_out
     assert [*(node.name for node in site.nodes), *left_out] == ["a", "b", "c"]
 
@@ -96,11 +97,11 @@ def test_an_absent_host_needs_a_fence_or_a_replacement():
     two.remove_node("c")
     site = create_site(status := read_status(two), inspect=fail)
     with pytest.raises(HostsFailed, match="run: yrnode fence c --confirm-off"):
-        check_site(site, allows_differences=False)
+        check_site(site, CheckOptions())
     status["config"]["spares"] |= {"nodes": {"c": "it is absent"}, "successors": {"c": "b"}}
     with pytest.raises(HostsFailed):
-        check_site(replace(site, needs_all=True), allows_differences=False)
-    check_site(site, allows_differences=False)
+        check_site(replace(site, needs_all=True), CheckOptions())
+    check_site(site, CheckOptions())
     assert site.left_out == {"c": "it is replaced by b: Input/output error"}
 
 

@@ -166,11 +166,16 @@ def _has_daemon(args: argparse.Namespace) -> bool:
 
 
 def _check_all_hosts(file: ClusterFile, args: argparse.Namespace) -> list[Finding]:
+    from yrnode.extras.deploy.deploy_run import CheckOptions
     from yrnode.extras.deploy.fleet import HostsFailed
+    from yrnode.extras.deploy.phases import run_checks
+    from yrnode.extras.deploy.trial import check_plan
 
     try:
         with open_hosts(file, args) as site:
-            found = [*site.check_hosts(site.nodes, is_quick=args.quick, is_trial=args.trial), *site.compare_hosts()]
+            found = run_checks(site, CheckOptions(is_trial=args.trial, is_quick=args.quick))
+            if args.trial:
+                found += check_plan(site)
             # The report has the name before each message.
             return [replace(f, message=f.message.replace(f": {f.name}: ", ": ", 1)) for f in found]
     except HostsFailed as e:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator, Sequence
+import contextlib
+import sys
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,15 +17,15 @@ from yrnode.cli.host_options import add_host_options, read_supplies
 from yrnode.cli.removal import add_removal_options, run_removal
 from yrnode.cli.table import print_json
 from yrnode.config.load import read_file_to_run
-from yrnode.extras.deploy import steps
+from yrnode.extras.deploy import phases
 from yrnode.extras.deploy.container_notes import format_rounds
+from yrnode.extras.deploy.deploy_run import CheckOptions, DeployRun
+from yrnode.extras.deploy.findings import reject_blockers
 from yrnode.extras.deploy.fleet import format_by_node
-from yrnode.extras.deploy.lengths import report_lengths
 from yrnode.extras.deploy.plan import Plan, build_plan
-from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site, open_site
-from yrnode.model.errors import SeveralFailures, UsageError
-from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.model.errors import UsageError
+from yrnode.programs.base.preflight.finding import Severity
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import DeploymentJson
@@ -51,56 +53,65 @@ def run(args: argparse.Namespace) -> int:
     if args.node is not None and list(file.cluster.nodes) != [args.node]:
         advice = "leave it out, or try a change on one group with yrnode apply and yrnode rollout GROUP"
         raise UsageError(f"deploy: --node needs --remove, because deploy always changes all hosts; {advice}")
-    with open_site(file, read_supplies(args, file.cluster.deploy), report, needs_all=False) as site:
-        findings = check_site(site, allows_differences=args.allow_differences)
-        warnings = [*site.file.warnings, *(f.line for f in findings if f.severity is not Severity.BLOCKER)]
-        report(*(f"warning: {line}" for line in warnings))
-        _reject_blockers(findings, "nothing was changed")
-        plan = build_plan(site, is_unattended=args.yes)
-        report(
-            *(f"warning: {line}" for line in plan.warnings),
-            *(_format_plan(site, plan) if plan.has_work else ["the hosts have this file and this yrnode"]),
-        )
-        result: DeploymentJson = {
-            "steps": plan.steps,
-            "changes": plan.changes,
-            "rounds": [
-                {"nodes": list(r.nodes), "groups": list(r.groups), "outages": list(r.outages)}
-                for r in plan.replacement.rounds
-            ],
-            "warnings": [*warnings, *plan.warnings],
-            "left_out": site.left_out,
-            "endpoints": [],
-            "max_model_len": {},
-        }
-        if not args.dry_run:
-            if plan.has_work:
+    supplies = read_supplies(args, file.cluster.deploy)
+    with contextlib.ExitStack() as connections:
+        with _report_interruption("nothing was changed"):
+            site = connections.enter_context(open_site(file, supplies, report, needs_all=False))
+            warnings = _check_hosts(site, args)
+            plan = build_plan(site, is_unattended=args.yes)
+            report(*(f"warning: {line}" for line in plan.warnings), *_format_plan(site, plan))
+            if plan.has_work and not args.dry_run:
                 require_confirmation(args, "deploy", "Deploy?")
-                _reject_blockers(steps.install_files(site, plan), "nothing was started")
-            steps.run_nodes(site, plan, args.timeout)
-            steps.roll_out(
-                site,
-                plan.members[0],
-                args.timeout,
-                None if args.yes else partial(require_confirmation, args, "deploy", "Roll out?"),
-            )
-            status = steps.wait_until_serving(site, args.timeout)
-            result["endpoints"] = status["traffic"]["endpoints"]
-            report(status["service"]["headline"])
-            if site.left_out:
-                report(f"left out: {', '.join(site.left_out)}")
-            result["max_model_len"] = report_lengths(site)
-            report(*(f"for clients: model {', '.join(e['models'])} at {e['url']}" for e in result["endpoints"]))
-    print_json(args, result)
+        confirm_rollout = None if args.yes else partial(require_confirmation, args, "deploy", "Roll out?")
+        deployment = DeployRun(site, plan, args.timeout, confirm_rollout, [*warnings, *plan.warnings])
+        for phase in () if args.dry_run else phases.CHANGES:
+            with _report_interruption(phase.if_interrupted, "to finish, run the same command again"):
+                phase.run(deployment)
+    print_json(args, _describe_result(deployment, is_dry_run=args.dry_run))
     return 0
 
 
-def _reject_blockers(findings: Sequence[Finding], outcome: str) -> None:
-    if lines := [finding.line for finding in findings if finding.severity is Severity.BLOCKER]:
-        raise SeveralFailures(*lines, f"deploy: {outcome}")
+@contextlib.contextmanager
+def _report_interruption(state: str, *advice: str) -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        # Ctrl-C also ends a reader such as tee.
+        with contextlib.suppress(OSError):
+            print(f"\ndeploy: interrupted: {state}", *advice, sep="\n", file=sys.stderr)
+        raise
+
+
+def _check_hosts(site: Site, args: argparse.Namespace) -> list[str]:
+    """Print and return the warnings. Raises SeveralFailures with the blockers."""
+    findings = phases.run_checks(site, CheckOptions(allows_differences=args.allow_differences))
+    shown = (finding.line for finding in findings if finding.severity in (Severity.WARNING, Severity.EXPECTED))
+    warnings = [*site.file.warnings, *shown]
+    print_progress(args, *(f"warning: {line}" for line in warnings))
+    reject_blockers(findings, "nothing was changed")
+    return warnings
+
+
+def _describe_result(deployment: DeployRun, *, is_dry_run: bool) -> DeploymentJson:
+    plan = deployment.plan
+    return {
+        "steps": plan.steps,
+        "changes": plan.changes,
+        "rounds": [
+            {"nodes": list(r.nodes), "groups": list(r.groups), "outages": list(r.outages)}
+            for r in plan.replacement.rounds
+        ],
+        "warnings": deployment.warnings,
+        "left_out": deployment.site.left_out,
+        "endpoints": [] if is_dry_run else deployment.status["traffic"]["endpoints"],
+        "max_model_len": deployment.max_model_len,
+    }
 
 
 def _format_plan(site: Site, plan: Plan) -> Iterator[str]:
+    if not plan.has_work:
+        yield "the hosts have this file and this yrnode"
+        return
     yield f"plan for cluster {site.cluster.cluster}:"
     yield from (f"  {line}" for line in format_by_node((name, "; ".join(s)) for name, s in plan.steps.items() if s))
     yield from (f"  {line}" for line in format_rounds(plan.replacement.rounds))

@@ -11,6 +11,7 @@ from yrnode.extras.deploy.fleet import format_by_node
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.on_host.inspection import Inspection
 from yrnode.model.blockers import name_flag_check
+from yrnode.model.errors import SeveralFailures
 from yrnode.model.grouping import group_pairs
 from yrnode.programs import node_differences
 from yrnode.programs.base.preflight.finding import Finding, Severity
@@ -94,5 +95,9 @@ def compare_facts(facts: Mapping[str, Mapping[str, str]]) -> list[Finding]:
 
 
 def compare_inspections(hosts: Mapping[str, Inspection]) -> list[Finding]:
-    found = compare_facts(collect_facts(hosts))
-    return found or [Finding.ok(node_differences.NAME, f"{len(hosts)} hosts checked and compared, no differences")]
+    return compare_facts(collect_facts(hosts))
+
+
+def reject_blockers(findings: Iterable[Finding], outcome: str) -> None:
+    if lines := [finding.line for finding in findings if finding.severity is Severity.BLOCKER]:
+        raise SeveralFailures(*lines, f"deploy: {outcome}")

@@ -1,14 +1,17 @@
 """Check the hosts for a deployment, so that one sick host does not block the others.
 
 A fenced or replaced host with a blocker is left out. On a host that serves, only what the change causes blocks.
+Neither applies to `yrnode check`, whose site needs all hosts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from functools import partial
 
 from yrnode.explain.status.node_differences import find_odd_nodes
+from yrnode.extras.deploy.deploy_run import CheckOptions
 from yrnode.extras.deploy.findings import collect_facts, compare_facts, merge_findings
 from yrnode.extras.deploy.fleet import run_on_all
 from yrnode.extras.deploy.health import list_troubles
@@ -24,26 +27,30 @@ Facts = Mapping[str, Mapping[str, str]]
 """By node and name."""
 
 
-def check_site(site: Site, *, allows_differences: bool) -> list[Finding]:
-    """Return the blockers and warnings of the hosts that remain in the site. Raises HostsFailed."""
-    site.run_or_leave_out(site.inspect_host)
+def check_site(site: Site, options: CheckOptions) -> list[Finding]:
+    """Return the findings of the hosts that remain in the site. Raises HostsFailed."""
+    site.run_or_leave_out(partial(site.inspect_host, is_quick=options.is_quick, is_trial=options.is_trial))
     site.leave_out({node.name: blockers[0].line for node in site.nodes if (blockers := _list_blockers(node))})
-    if not allows_differences and node_differences.NAME not in site.cluster.warn_only:
+    if not options.allows_differences and node_differences.NAME not in site.cluster.warn_only:
         site.leave_out(dict(find_odd_nodes(_collect_facts(site))))
     facts = _collect_facts(site)
     do_differ = any(find_odd_nodes(facts))
-    suspects = [node for node in site.nodes if (do_differ or _list_blockers(node)) and _is_in_use(node)]
+    in_use = [] if site.needs_all else filter(_is_in_use, site.nodes)
+    suspects = [node for node in in_use if do_differ or _list_blockers(node)]
     before = {name: found for name, found in run_on_all(suspects, _inspect_unchanged).items() if found}
-    findings = merge_findings((node.machine, _reduce_findings(node, before.get(node.name))) for node in site.nodes)
+    reduced = ((node.machine, _reduce_findings(node, before.get(node.name))) for node in site.nodes)
+    findings = merge_findings(reduced, is_trial=options.is_trial)
+    if site.needs_all and not do_differ:
+        findings.append(Finding.ok(node_differences.NAME, f"{len(facts)} hosts checked and compared, no differences"))
     old, new = _split_facts(facts, collect_facts(before))
     findings += (found.as_warning(NOT_CAUSED) for found in compare_facts(old))
     for found in apply_warn_only(compare_facts(new), site.cluster):
         if found.severity is Severity.WARNING:
             findings.append(found)
-        elif allows_differences:
+        elif options.allows_differences:
             findings.append(found.as_warning(""))
         else:
-            findings.append(replace(found, advice="make them equal, or pass --allow-differences"))
+            findings.append(replace(found, advice="make them equal, or pass --allow-differences to deploy"))
     return findings
 
 

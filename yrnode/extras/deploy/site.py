@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +15,6 @@ from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE
 from yrnode.extras.deploy.files import SECRET, Certificates, File, list_named_files, read_named_files
-from yrnode.extras.deploy.findings import compare_inspections, merge_findings
 from yrnode.extras.deploy.fleet import HostsFailed, connect_all, run_on_all
 from yrnode.extras.deploy.health import find_dispensable_nodes, is_absent
 from yrnode.extras.deploy.machine import StagedMachine, Supplies
@@ -23,7 +22,6 @@ from yrnode.extras.deploy.node import COMMAND, DeployedNode
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
-from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -89,16 +87,6 @@ class Site:
     def inspect_host(self, node: DeployedNode, *, is_quick: bool = False, is_trial: bool = False) -> None:
         node.inspect(self.file.text, is_quick=is_quick, is_trial=is_trial)
         self.report(f"{node.name}: checked")
-
-    def check_hosts(
-        self, nodes: Sequence[DeployedNode], *, is_quick: bool = False, is_trial: bool = False
-    ) -> list[Finding]:
-        run_on_all(nodes, lambda node: self.inspect_host(node, is_quick=is_quick, is_trial=is_trial))
-        return merge_findings([(node.machine, node.inspection.findings) for node in nodes], is_trial=is_trial)
-
-    def compare_hosts(self) -> list[Finding]:
-        found = compare_inspections({node.name: node.inspection for node in self.nodes})
-        return apply_warn_only(found, self.cluster)
 
 
 @contextlib.contextmanager

@@ -1,22 +1,24 @@
-"""Carry out a plan. Each step can be repeated, so the run after an interruption only needs a new plan."""
+"""The phases that change the hosts. Each can be repeated, so the run after an interruption only needs a new plan."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from yrnode.compat.deprecated.messages import read_rejecting_nodes
+from yrnode.extras.deploy.deploy_run import DeployRun
+from yrnode.extras.deploy.findings import merge_findings, reject_blockers
 from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.extras.deploy.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
+from yrnode.extras.deploy.lengths import report_lengths
 from yrnode.extras.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
 from yrnode.extras.deploy.plan import Plan, list_pending_targets
 from yrnode.extras.deploy.record import record_changes
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
-from yrnode.programs.base.preflight.finding import Finding
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -25,8 +27,9 @@ HEALTH_TIMEOUT_S = 60.0
 """A new daemon needs some seconds for its first checks, and the others for its first report."""
 
 
-def install_files(site: Site, plan: Plan) -> list[Finding]:
-    """Nothing starts yet. Return the findings of hosts with new users, which may be unable to read a program."""
+def install_files(run: DeployRun) -> None:
+    """Copy the programs and files. Nothing starts yet."""
+    site, plan = run.site, run.plan
 
     def install(node: DeployedNode) -> bool:
         record_changes(site, node)
@@ -42,43 +45,68 @@ def install_files(site: Site, plan: Plan) -> list[Finding]:
 
     site.certificates.save()
     has_new_users = run_on_all([node for node in site.nodes if plan.steps[node.name]], install)
-    return site.check_hosts([node for node in site.nodes if has_new_users.get(node.name)], is_quick=True)
+    # New users may be unable to read a program.
+    changed = [node for node in site.nodes if has_new_users.get(node.name)]
+    run_on_all(changed, partial(site.inspect_host, is_quick=True))
+    findings = merge_findings((node.machine, node.inspection.findings) for node in changed)
+    reject_blockers(findings, "nothing was started")
 
 
-def run_nodes(site: Site, plan: Plan, timeout_s: float) -> None:
-    """Until all nodes run this version of yrnode, and the file is their current revision."""
+def apply_to_stopped_cluster(run: DeployRun) -> None:
+    """Replace the saved revision before the start, because it may be one that cannot start."""
+    site = run.site
     if site.is_stopped:
-        # The saved revision may be one that cannot start.
         outdated = [n for n in site.nodes if n.inspection.revision and n.inspection.revision.text != site.file.text]
         run_on_all(outdated, lambda node: node.run_yrnode("apply", "--local", "--yes"))
-    replacement = plan.replacement
-    has_started = _start_nodes(site, [node for node in plan.members if node not in replacement.nodes])
-    upgrade = partial(_upgrade_nodes, site, timeout_s if has_started else min(timeout_s, HEALTH_TIMEOUT_S))
-    # An upgrade is first, so that a return needs no earlier yrnode. But it needs healthy nodes.
-    if replacement.has_begun:
-        replacement.run(timeout_s)
-        upgrade()
-    else:
-        upgrade()
-        replacement.run(timeout_s)
+
+
+def start_members(run: DeployRun) -> None:
+    _start_nodes(run.site, _list_members_to_start(run))
+
+
+def _list_members_to_start(run: DeployRun) -> list[DeployedNode]:
+    return [node for node in run.plan.members if not node.is_running and node not in run.plan.replacement.nodes]
+
+
+def resume_replacement(run: DeployRun) -> None:
+    if run.plan.replacement.has_begun:
+        run.plan.replacement.run(run.timeout_s)
+
+
+def replace_containers(run: DeployRun) -> None:
+    if not run.plan.replacement.has_begun:
+        run.plan.replacement.run(run.timeout_s)
+
+
+def apply_file(run: DeployRun) -> None:
+    site, plan = run.site, run.plan
     if plan.replaced and not site.is_stopped:
         _wait_for_etcd(plan.members)
-        run_on_all(plan.members[:1], lambda node: _apply_file(site, node, plan))
+        run_on_all(plan.members[:1], lambda node: _apply_on_node(site, node, plan))
     run_on_all(site.nodes, lambda node: node.write_files(CLUSTER_FILE))
-    _start_nodes(site, [node for node in site.nodes if node not in plan.members])
+
+
+def start_new_nodes(run: DeployRun) -> None:
+    """Start the nodes that the file adds, and wait until all nodes have joined the cluster."""
+    site = run.site
+    _start_nodes(site, [node for node in site.nodes if not node.is_running and node not in run.plan.members])
     _wait_for_etcd(site.nodes)
-    _wait_for_returned_nodes(site, timeout_s)
+    _wait_for_returned_nodes(site, run.timeout_s)
 
 
-def _start_nodes(site: Site, nodes: Sequence[DeployedNode]) -> bool:
+def _start_nodes(site: Site, nodes: Sequence[DeployedNode]) -> None:
     def start(node: DeployedNode) -> None:
         node.start()
         site.report(f"{node.name}: yrnode runs")
 
-    return bool(run_on_all([node for node in nodes if not node.is_running], start))
+    run_on_all(nodes, start)
 
 
-def _upgrade_nodes(site: Site, timeout_s: float) -> None:
+def upgrade_nodes(run: DeployRun) -> None:
+    site = run.site
+    # The ranks of a node that has just started need time to load.
+    timeout_s = run.timeout_s if _list_members_to_start(run) else min(run.timeout_s, HEALTH_TIMEOUT_S)
+
     def wait_for_health(moment: str, node: DeployedNode) -> None:
         node.wait_for_status(
             lambda status: not list_troubles(status),
@@ -101,7 +129,7 @@ def _upgrade_nodes(site: Site, timeout_s: float) -> None:
         run_on_all([node], upgrade)
 
 
-def _apply_file(site: Site, node: DeployedNode, plan: Plan) -> None:
+def _apply_on_node(site: Site, node: DeployedNode, plan: Plan) -> None:
     if node.status and node.status["config"]["revision"] != plan.replaced:
         raise CommandFailed("another revision was applied since the plan; deploy again to compare with it")
     file = node.machine.put(site.file.path.name, site.file.text.encode())
@@ -152,8 +180,8 @@ def _wait_for_etcd(nodes: Sequence[DeployedNode]) -> None:
     run_on_all(nodes, wait)
 
 
-def roll_out(site: Site, node: DeployedNode, timeout_s: float, confirm: Callable[[], None] | None) -> None:
-    """If anything is pending. `confirm`: is called after the plan of the rollout is shown."""
+def roll_out(run: DeployRun) -> None:
+    site, node = run.site, run.plan.members[0]
     status = node.read_status()
     pending = list_pending_targets(status)
     rejections = _find_rejected_targets(site, status) if status else {}
@@ -163,10 +191,10 @@ def roll_out(site: Site, node: DeployedNode, timeout_s: float, confirm: Callable
     if not others:
         return
     command = ("rollout", *others) if rejections else ("rollout",)
-    if confirm:
+    if run.confirm_rollout:
         node.run_yrnode(*command, "--dry-run", on_line=site.report)
-        confirm()
-    node.run_yrnode(*command, "--yes", f"--timeout={timeout_s:.0f}s", on_line=site.report)
+        run.confirm_rollout()
+    node.run_yrnode(*command, "--yes", f"--timeout={run.timeout_s:.0f}s", on_line=site.report)
     status = node.read_status()
     for target in status["config"]["targets"] if status else ():
         if target["pending"] and target["returned"]:
@@ -183,8 +211,9 @@ def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
     return {t["name"]: t["rejection"] for t in targets if sick.intersection(read_rejecting_nodes(t))}
 
 
-def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:
+def wait_until_serving(run: DeployRun) -> None:
     """Raises HostsFailed as soon as an operator has to act."""
+    site, timeout_s = run.site, run.timeout_s
     deadline = time.monotonic() + timeout_s
     shown: set[tuple[str, str]] = set()
     while True:
@@ -198,7 +227,8 @@ def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:
                 site.report(f"{name}: {text}")
         first = statuses[site.nodes[0].name]
         if not troubles and is_serving(first) and (final := site.nodes[0].read_status("?traffic=1")):
-            return final
+            run.status = final
+            return
         if reason := find_need_for_action(first):
             raise CommandFailed(f"{reason}; see yrnode status")
         if time.monotonic() > deadline:
@@ -207,3 +237,13 @@ def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:
                 (name, f"after {format_time_span(timeout_s)}: {text}") for name, text in troubles.items()
             )
         time.sleep(POLL_PERIOD_S)
+
+
+def report_service(run: DeployRun) -> None:
+    site = run.site
+    site.report(run.status["service"]["headline"])
+    if site.left_out:
+        site.report(f"left out: {', '.join(site.left_out)}")
+    run.max_model_len = report_lengths(site)
+    for endpoint in run.status["traffic"]["endpoints"]:
+        site.report(f"for clients: model {', '.join(endpoint['models'])} at {endpoint['url']}")

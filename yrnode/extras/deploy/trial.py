@@ -1,4 +1,4 @@
-"""`yrnode verify` and `yrnode collect` over ssh, for hosts that serve without yrnode."""
+"""`yrnode check`, `verify` and `collect` over ssh, for hosts that serve without yrnode."""
 
 from __future__ import annotations
 
@@ -8,15 +8,28 @@ from pathlib import Path
 from yrnode.config.layout import list_node_servers
 from yrnode.extras.deploy.node import DeployedNode
 from yrnode.extras.deploy.on_host.trial import CollectionRequest, collect_node, verify_node
+from yrnode.extras.deploy.plan import build_plan
 from yrnode.extras.deploy.site import Site
-from yrnode.model.errors import CommandFailed
+from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
 from yrnode.model.text import sanitize_text
+from yrnode.programs.base.preflight.finding import Finding
 from yrnode.programs.router.router_spec import find_prompt_hazard
 from yrnode.programs.vllm.client.cache_verification import NO_SECOND_RANK
 from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankReport, VerificationReport
 from yrnode.programs.vllm.preflight import npus
 
 TOOL_TIMEOUT_S = 10
+
+
+def check_plan(site: Site) -> list[Finding]:
+    """Return the warnings of the plan that `yrnode deploy` would show, or its reasons to refuse."""
+    name = "deploy"
+    try:
+        return [Finding.warning(name, line) for line in build_plan(site, is_unattended=False).warnings]
+    except (SeveralFailures, UsageError) as e:
+        return [Finding.blocker(name, line) for line in e.lines]
+    except CommandFailed as e:
+        return [Finding.blocker(name, str(e))]
 
 
 def verify_hosts(site: Site) -> VerificationReport:

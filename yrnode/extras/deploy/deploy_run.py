@@ -1,0 +1,38 @@
+"""The options and results that the phases of one deployment share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from yrnode.extras.deploy.plan import Plan
+    from yrnode.extras.deploy.site import Site
+    from yrnode.interface.status import StatusJson
+
+
+@dataclass(frozen=True)
+class CheckOptions:
+    """The options of the read-only phases."""
+
+    is_trial: bool = False
+    """The old deployment still runs, so busy ports and NPUs are expected."""
+    is_quick: bool = False
+    allows_differences: bool = False
+
+
+@dataclass
+class DeployRun:
+    """A confirmed plan while it is carried out."""
+
+    site: Site
+    plan: Plan
+    timeout_s: float
+    confirm_rollout: Callable[[], None] | None
+    """Is called after the plan of the rollout is shown. None with --yes."""
+    warnings: list[str] = field(default_factory=list)
+    """Those that the phases have reported, for the JSON result."""
+    status: StatusJson = field(init=False)
+    """That of the serving cluster, from `wait_until_serving` on."""
+    max_model_len: dict[str, int] = field(default_factory=dict)

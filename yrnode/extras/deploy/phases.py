@@ -1,0 +1,43 @@
+"""The order of a deployment: the checks, the plan, and then the changes. A dry run and a trial end with the plan."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from yrnode.extras.deploy import steps
+from yrnode.extras.deploy.deploy_run import CheckOptions, DeployRun
+from yrnode.extras.deploy.sick_hosts import check_site
+from yrnode.extras.deploy.site import Site
+from yrnode.programs.base.preflight.finding import Finding
+
+
+class DeployPhase(NamedTuple):
+    """`run` does nothing if the plan has no work for it. `if_interrupted`: the state that Ctrl-C leaves."""
+
+    run: Callable[[DeployRun], None]
+    if_interrupted: str
+
+
+_REPLACING = "a replica may stay stopped, with old and new containers; do not start it with yrnode start"
+
+CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (check_site,)
+CHANGES = (
+    DeployPhase(steps.install_files, "some files are copied; nothing was started or stopped"),
+    DeployPhase(steps.apply_to_stopped_cluster, "the cluster is still stopped; some nodes may have the new file"),
+    DeployPhase(steps.start_members, "the nodes that have started keep running, and may wait for the others"),
+    # An upgrade precedes new containers, so that a rollback needs no earlier yrnode. But it needs healthy nodes.
+    DeployPhase(steps.resume_replacement, _REPLACING),
+    DeployPhase(steps.upgrade_nodes, "the ranks keep running; some nodes may still have the earlier yrnode"),
+    DeployPhase(steps.replace_containers, _REPLACING),
+    DeployPhase(steps.apply_file, "the file may be the current revision, but its rollout has not begun"),
+    DeployPhase(steps.start_new_nodes, "the started nodes keep running; no rollout has begun"),
+    DeployPhase(steps.roll_out, "the file is applied; a restart that has begun continues, and the rest is pending"),
+    DeployPhase(steps.wait_until_serving, "all changes are made, and the components continue to start"),
+    DeployPhase(steps.report_service, "all changes are made, and the cluster serves"),
+)
+
+
+def run_checks(site: Site, options: CheckOptions) -> list[Finding]:
+    """Run all checks, also after a blocker. They leave the hosts unchanged. Raises HostsFailed."""
+    return [finding for check in CHECKS for finding in check(site, options)]
