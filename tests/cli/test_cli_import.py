@@ -31,9 +31,10 @@ def test_a_complete_import_exits_with_0_and_passes_the_check(run_main, tmp_path:
 def test_several_nodes_lead_to_certificates_and_three_members(run_main) -> None:
     code, out, err = run_main("import", *sorted((SCRIPTS / "pd").rglob("*.sh")))
     assert (code, "  nodes: [p0, p1, p2] " in out, "  tls: /etc/yrnode/certs " in out) == (0, True, True)
-    script, _, members, trial, switch, certificates, check = err.splitlines()[:7]
+    script, members, container, trial, switch, certificates, check = err.splitlines()[:7]
     assert script == "next: put load_balance_proxy_server_example.py beside the cluster file"
     assert (": yrnode check --all --trial " in trial, ": yrnode deploy " in switch) == (True, True)
+    assert ("add the deploy section" in container, container.endswith(" --container NAME")) == (True, True)
     assert members.startswith("next: install etcd on p0, p1, p2; several members need another etcd than 3.5.0")
     assert (certificates.endswith(": yrnode certs --shared"), check.endswith(": yrnode check")) == (True, True)
 
@@ -130,9 +131,17 @@ def test_other_commands_do_not_load_the_importer() -> None:
     assert done.stdout.splitlines()[-1] == "False"
 
 
+def test_notes_of_differently_named_scripts_have_their_own_lines(tmp_path: Path, run_main) -> None:
+    for name, text in {"serve.sh": "vllm serve /m", "probe.sh": "exit 1", "start-container.sh": "exit 1"}.items():
+        (tmp_path / name).write_text(text)
+    err = run_main("import", *tmp_path.glob("*.sh"))[2]
+    assert ("probe.sh:1: exit 1" in err, "start-container.sh:1: exit 1" in err) == (True, True)
+
+
 def test_what_needs_the_operator_is_first_and_repeated_notes_are_one_line(tmp_path: Path, run_main) -> None:
-    scripts = [tmp_path / f"n{number}.sh" for number in range(3)]
+    scripts = [tmp_path / f"n{number}/run.sh" for number in range(3)]
     for number, script in enumerate(scripts):
+        script.parent.mkdir()
         script.write_text(f"sleep {number}\nulimit -l unlimited\nvllm serve /models/m --port {8000 + number}\n")
     err = run_main("import", *scripts)[2]
     lines = err.splitlines()

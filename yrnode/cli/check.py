@@ -5,13 +5,14 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.exit_signals import exit_on_signals
-from yrnode.cli.host_options import add_host_options, add_trial_option, open_hosts
+from yrnode.cli.host_options import add_host_options, add_trial_option, open_hosts, read_supplies
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result
 from yrnode.config.cluster import Cluster
@@ -35,6 +36,7 @@ from yrnode.programs.vllm.preflight import rank_devices
 from yrnode.programs.vllm.spec.block_format import compute_block_format, stores_in_workers
 
 if TYPE_CHECKING:
+    from yrnode.extras.deploy.machine import Supplies
     from yrnode.interface.commands import FileCheckJson, FindingJson, HostCheckJson
 
 STATUS_TIMEOUT_S = 3.0
@@ -52,6 +54,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="check and compare all hosts over ssh; on a running node, compare through its daemon",
     )
     add_trial_option(parser, "busy ports, NPUs and memory are expected")
+    parser.add_argument(
+        "--container",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="with --all --trial: print the deploy section for this container of the old deployment; can be repeated",
+    )
     add_host_options(parser, "with --all")
 
 
@@ -63,10 +72,11 @@ def run(args: argparse.Namespace) -> int:
         return 0
     file = find_file(args.config)
     try:
+        _validate_container_names(args)
         found = read_file_as_applied(args)
         cluster = found.cluster
         uses_ssh = args.all and (args.trial or not _has_daemon(args))
-        findings, notes = (_check_all_hosts(found, args), []) if uses_ssh else _check_host(cluster, args)
+        findings, notes = _check_over_ssh(found, args) if uses_ssh else _check_host(cluster, args)
         if args.all and not uses_ssh:
             notes.append("the other nodes are only compared; to check them over ssh: yrnode deploy --dry-run")
         findings += (Finding.warning("cluster file", line) for line in found.warnings)
@@ -103,6 +113,14 @@ def run(args: argparse.Namespace) -> int:
     for line in () if args.output == "text" and _share_one_output() else blockers:
         print(sanitize_text(line), file=sys.stderr)
     return 1 if blockers else 0
+
+
+def _validate_container_names(args: argparse.Namespace) -> None:
+    if args.container and not (args.all and args.trial):
+        raise UsageError("check: --container needs --all and --trial")
+    for name in args.container:
+        if not re.fullmatch(r"\w[\w.-]*", name, re.ASCII):
+            raise UsageError(f"--container {name!r} is not a container name")
 
 
 def _summarize_trial(findings: list[Finding], *, all_hosts: bool) -> str:
@@ -165,14 +183,29 @@ def _has_daemon(args: argparse.Namespace) -> bool:
         return False
 
 
-def _check_all_hosts(file: ClusterFile, args: argparse.Namespace) -> list[Finding]:
+def _check_over_ssh(file: ClusterFile, args: argparse.Namespace) -> tuple[list[Finding], list[str]]:
+    """Return the findings, and the lines of the `deploy` section for `--container`."""
+    from yrnode.extras.deploy.fleet import HostsFailed
+    from yrnode.extras.deploy.old_containers import NAME, compare_old_containers
+
+    supplies = read_supplies(args, file.cluster.deploy)
+    if not args.container:
+        return _check_all_hosts(file, args, supplies), []
+    try:
+        old = compare_old_containers(file.cluster, args.container, supplies)
+    except HostsFailed as e:
+        return [Finding.blocker(NAME, line) for line in e.lines], []
+    return [*_check_all_hosts(file, args, old.supplies), *old.findings], list(map(sanitize_text, old.section))
+
+
+def _check_all_hosts(file: ClusterFile, args: argparse.Namespace, supplies: Supplies) -> list[Finding]:
     from yrnode.extras.deploy.deploy_run import CheckOptions
     from yrnode.extras.deploy.fleet import HostsFailed
     from yrnode.extras.deploy.phases import run_checks
     from yrnode.extras.deploy.trial import check_plan
 
     try:
-        with open_hosts(file, args) as site:
+        with open_hosts(file, args, supplies) as site:
             found = run_checks(site, CheckOptions(is_trial=args.trial, is_quick=args.quick))
             if args.trial:
                 found += check_plan(site)

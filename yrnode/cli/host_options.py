@@ -111,11 +111,13 @@ def build_deploy_keys(args: argparse.Namespace, directory: Path) -> dict[str, ob
     return {key: value for key, value in keys.items() if value}
 
 
-def open_hosts(file: ClusterFile, args: argparse.Namespace) -> AbstractContextManager[Site]:
+def open_hosts(
+    file: ClusterFile, args: argparse.Namespace, supplies: Supplies | None = None
+) -> AbstractContextManager[Site]:
     """Connect to all hosts of the file. Raises HostsFailed."""
     from yrnode.extras.deploy.site import open_site
 
-    return open_site(file, read_supplies(args, file.cluster.deploy), partial(print_progress, args))
+    return open_site(file, supplies or read_supplies(args, file.cluster.deploy), partial(print_progress, args))
 
 
 def is_trial_over_ssh(args: argparse.Namespace) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from yrnode.cli.table import print_result
 from yrnode.extras.importer.cluster_file import import_scripts
 from yrnode.extras.importer.model.import_notes import format_notes
-from yrnode.extras.importer.next_steps import list_copy_steps, list_image_steps
+from yrnode.extras.importer.next_steps import list_copy_steps
 from yrnode.extras.importer.proof.comparison import prove_import
 from yrnode.model.text import sanitize_text
 
@@ -24,7 +24,7 @@ def run(args: argparse.Namespace) -> int:
     result = import_scripts(args.files, args.deployment)
     notes = result.notes
     proof = prove_import(result.text, result.processes, notes)
-    steps = [*list_copy_steps(proof.relative_scripts), *list_image_steps(result.processes), *result.next_steps]
+    steps = [*list_copy_steps(proof.relative_scripts), *result.next_steps]
     answer = {
         "file": result.text,
         **{kind: list(map(asdict, dict.fromkeys(found))) for kind, found in vars(notes).items()},

@@ -161,7 +161,7 @@ def test_the_import_names_the_changes_that_the_script_leaves_room_for(shell):
     observed = {find_pattern(name, AT_EACH_START) for name in list_further_changes(shell, import_host(shell, {}))}
     listed = set().union(*AT_EACH_START)
     assert observed == reported & listed == listed - {"OMP_NUM_THREADS", "VLLM_CACHE_ROOT", "--watchdog-config"}
-    assert "(TASK_QUEUE_ENABLE|SOC_VERSION)" in answer["next"][0]
+    assert any("the running ranks' variables: yrnode check" in step for step in answer["next"])
 
 
 def test_the_file_can_switch_additions_off(shell):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities, list_start_faults, write_files
+from yrnode.programs import specs
 from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.vllm.preflight import ascend_versions, npus
 from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
@@ -329,6 +331,16 @@ def test_a_host_without_npus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 def test_a_table_that_is_cut_off_is_no_blocker() -> None:
     for length in range(A3.index(USERS)):
         assert [severity for severity, _ in evaluate(A3[:length], dict.fromkeys(range(3), 0.9))] == ["warning"]
+
+
+@pytest.mark.parametrize(("more", "expected"), [({}, "warning"), ({"YRNODE_IMAGE": "serving:1"}, "good")])
+def test_inherited_variables_of_cann_suffice_in_a_container(tmp_path: Path, more, expected) -> None:
+    tool(tmp_path / "bin", "npu-smi", "")
+    context = create_context(tmp_path)
+    env = {"PATH": f"{tmp_path}/bin", "ASCEND_HOME_PATH": "/opt/cann", **more}
+    host = specs.create_host(context.host.cluster, "n0", env)
+    context = replace(context, host=host, specs=specs.build_specs(host))
+    assert list_severities(ascend_versions.check_cann_environment(context)) == [expected]
 
 
 def test_ranks_with_npus_need_the_variables_of_cann(tmp_path: Path) -> None:

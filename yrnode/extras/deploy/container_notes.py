@@ -10,6 +10,8 @@ from yrnode.extras.deploy.container_state import PREVIOUS, FoundContainer, Move,
 from yrnode.extras.deploy.replacement_plan import Round
 from yrnode.model.redaction import Redactor
 
+_COPY = "copy one image to all hosts with docker save and docker load"
+
 
 def describe_container_change(container: Container) -> str:
     old = container.found.latest
@@ -45,7 +47,9 @@ def list_container_warnings(containers: Mapping[str, Container], keys: Deploy) -
         spec = container.spec
         lines = [*_warn_of_new_container(container), *_warn_of_kept_container(container)]
         if do_differ:
-            lines.append(f"the hosts have different images; {spec.image} is {shorten_id(spec.image_id)} here")
+            lines.append(
+                f"the hosts have different images; {spec.image} is {shorten_id(spec.image_id)} here; {_COPY}"
+            )
         if not keys.image:
             lines.append(f"the cluster file lacks the image; write deploy.image: {spec.image}")
         if options := " ".join(map(Redactor(), spec.flag_options)):

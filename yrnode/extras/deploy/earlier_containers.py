@@ -1,4 +1,4 @@
-"""Find out what a container of yrnode 0.3.0 was created from. Its label has only the name of the image. No I/O."""
+"""Find out from `inspect` what a container was created from: one of yrnode 0.3.0, or of the operator. No I/O."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ _RUN_DIR_FLAGS = "exec,mode=711"
 
 def recover_spec(name: str, container: Json, image: Json, directories: Collection[str]) -> ContainerSpec:
     """`name`: of the image. `container`, `image`: from `inspect`. `directories`: those to which the node writes."""
-    # Only podman records the command.
+    # The label of 0.3.0 has only the name of the image, and only podman records the command.
     command = container["Config"].get("CreateCommand")
     if command:
         end = next(at for at, word in enumerate(command) if word.startswith("--entrypoint="))
@@ -68,7 +68,7 @@ def recover_spec(name: str, container: Json, image: Json, directories: Collectio
         split = command.index(f"--volume={INSTALL_DIR}:{INSTALL_DIR}:rw")
         own, others = command[:split], normalize_options(command[split:end])
     else:
-        own = others = tuple(dict.fromkeys(each for each in _derive_options(container, image) if each not in _USUAL))
+        own = others = derive_options(container, image)
     files = {word: found[1] for word in own if (found := re.fullmatch(r"--volume=(.+):\1:ro", word))}
     written = {f"--volume={path}:{path}:rw": path for path in (str(INSTALL_DIR), *directories)}
     options = tuple(word for word in others if word not in files and word not in written)
@@ -83,7 +83,12 @@ def recover_spec(name: str, container: Json, image: Json, directories: Collectio
     )
 
 
-def _derive_options(container: Json, image: Json) -> Iterator[str]:
+def derive_options(container: Json, image: Json) -> tuple[str, ...]:
+    """Return the options for a container's settings, except those that each container of yrnode has."""
+    return tuple(dict.fromkeys(each for each in _derive_all_options(container, image) if each not in _USUAL))
+
+
+def _derive_all_options(container: Json, image: Json) -> Iterator[str]:
     yield from _derive_host_options(container.get("HostConfig") or {})
     for mount in container.get("Mounts") or ():
         if mount["Type"] in ("bind", "volume"):
@@ -95,7 +100,7 @@ def _derive_options(container: Json, image: Json) -> Iterator[str]:
     for key, option in (("User", "user"), ("WorkingDir", "workdir")):
         if config.get(key) and config[key] != inherited.get(key):
             yield f"--{option}={config[key]}"
-    for label, value in config["Labels"].items():
+    for label, value in (config.get("Labels") or {}).items():
         if label not in (inherited.get("Labels") or ()) and not label.startswith(
             ("yrnode.", "nerdctl/", "containerd.")
         ):

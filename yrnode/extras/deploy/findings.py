@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from yrnode.explain.status.node_differences import find_odd_nodes
+from yrnode.extras.deploy import lost_variables
 from yrnode.extras.deploy.bundles import format_download_command
 from yrnode.extras.deploy.fleet import format_by_node
 from yrnode.extras.deploy.machine import StagedMachine
@@ -48,11 +49,13 @@ def merge_findings(
 
 
 def _is_shown(finding: Finding, is_trial: bool) -> bool:
-    """A trial also shows what was read of the hardware, and whether vLLM has checked the flags."""
+    """A trial also shows what was read of the hardware, and whether the flags and the variables were checked."""
     if finding.severity not in (Severity.OK, Severity.NOT_APPLICABLE) or (is_trial and finding.is_unchecked):
         return True
     is_reading = finding.severity is Severity.OK and finding.name in _OF_HARDWARE
-    return is_trial and (is_reading or finding.name.startswith(name_flag_check("")))
+    return is_trial and (
+        is_reading or finding.name == lost_variables.NAME or finding.name.startswith(name_flag_check(""))
+    )
 
 
 def _name_nodes(finding: Finding, nodes: Iterable[str]) -> Finding:

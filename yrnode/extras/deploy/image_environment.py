@@ -15,18 +15,21 @@ from yrnode.extras.deploy.runtime import LABEL, Runtime
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.spec.environment import PASSED_NAMES_VARIABLE
 
+Variables = Mapping[str, str]
 TIMEOUT_S = 120.0
 """The script of CANN's library ATB may import torch."""
 _NAME = "yrnode-environment"
 _MARK = "yrnode-variables:"
-_PRINT_VARIABLES = f"""
-if [ -f ~/.bashrc ]; then
-    path=$(bash -ic 'printf %s "$LD_LIBRARY_PATH" >&3' 3>&1 >/dev/null 2>&1)
-    [ -z "$path" ] || export LD_LIBRARY_PATH="$path"
-fi
-printf {_MARK}; env -0
+_BASHRC_MARK = "yrnode-bashrc:"
+_PRINT_VARIABLES = f"printf {_MARK}; env -0"
+_PRINT_WITH_BASHRC = f"""
+{_PRINT_VARIABLES}; printf {_BASHRC_MARK}
+[ ! -f ~/.bashrc ] || bash -ic 'env -0 >&3' 3>&1 >/dev/null 2>&1 || :
 """
-"""The official image adds Mooncake's libraries to the path only in `.bashrc`."""
+_LIBRARY_PATH = "LD_LIBRARY_PATH"
+"""The official image adds Mooncake's libraries to it only in `.bashrc`."""
+_BARE_SHELL = re.compile(r"((\S*/)?env )?((\S*/)?(ba|da|a|z)?sh( -\S+)* ?)+")
+"""An image keeps it from a container that was started with `--entrypoint=bash`. It sets no variables."""
 _NOT_PASSED = re.compile(r"_|SHLVL|(OLD)?PWD|HOSTNAME|TERM|container|(?i:\w+_proxy)|(YRNODE|ETCD|ETCDCTL)_.*|.*\W.*")
 _USED_OPTIONS = ("--env", "--volume", "--mount=", "--ulimit=", "--user=", "--workdir=", "--security-opt=", "--cgroup")
 
@@ -37,33 +40,50 @@ class ImageEnvironment:
 
     options: list[str] = field(default_factory=list)
     warning: str = ""
+    of_bashrc: dict[str, str] = field(default_factory=dict)
+    """What `.bashrc` exports. It may hold secrets or one host's settings, so only the library path is passed on."""
 
 
 def read_image_environment(runtime: Runtime, spec: ContainerSpec) -> ImageEnvironment:
-    plain = _read_variables(runtime, spec, "--entrypoint=sh", spec.image_id, "-c", f"printf {_MARK}; env -0")
-    try:
-        entered = _read_variables(runtime, spec, spec.image_id, "sh", "-c", _PRINT_VARIABLES)
-    except CommandFailed as e:
-        warning = (
-            f"the entry point of {spec.image} has failed to run a command ({e}); name its scripts under env_from"
-        )
-        return ImageEnvironment(format_variables(plain, plain), warning)
-    empty = ", ".join(name for name, value in entered.items() if not value.strip() and name not in plain)
-    warning = (
-        f"without NPUs and network, the entry point of {spec.image} leaves {empty} empty; correct that under env"
-    )
-    return ImageEnvironment(format_variables(plain, entered), warning if empty else "")
+    without_entry_point = ("--entrypoint=sh", spec.image_id, "-c")
+    entry_point = (runtime.inspect("image", spec.image_id).get("Config") or {}).get("Entrypoint")
+    warning = ""
+    if entry_point and not _BARE_SHELL.fullmatch(" ".join(entry_point)):
+        plain, _ = _read_variables(runtime, spec, *without_entry_point, _PRINT_VARIABLES)
+        try:
+            entered, in_shell = _read_variables(runtime, spec, spec.image_id, "sh", "-c", _PRINT_WITH_BASHRC)
+        except CommandFailed as e:
+            problem = f"the entry point of {spec.image} has failed to run a command ({e})"
+            warning = f"{problem}; name its scripts under env_from"
+        else:
+            return _build_environment(plain, entered, in_shell, _warn_of_empty_variables(spec.image, plain, entered))
+    plain, in_shell = _read_variables(runtime, spec, *without_entry_point, _PRINT_WITH_BASHRC)
+    return _build_environment(plain, plain, in_shell, warning)
 
 
-def format_variables(plain: Mapping[str, str], entered: Mapping[str, str]) -> list[str]:
+def _build_environment(plain: Variables, entered: Variables, in_shell: Variables, warning: str) -> ImageEnvironment:
+    if path := in_shell.get(_LIBRARY_PATH):
+        entered = {**entered, _LIBRARY_PATH: path}
+    of_bashrc = {name: value for name, value in in_shell.items() if entered.get(name) != value}
+    return ImageEnvironment(format_variables(plain, entered), warning, of_bashrc)
+
+
+def _warn_of_empty_variables(image: str, plain: Variables, entered: Variables) -> str:
+    if empty := ", ".join(name for name, value in entered.items() if not value.strip() and name not in plain):
+        return f"without NPUs and network, the entry point of {image} leaves {empty} empty; correct that under env"
+    return ""
+
+
+def format_variables(plain: Variables, entered: Variables) -> list[str]:
     """Return the options for the variables of the entry point. `plain`: those that a container has without it."""
     names = sorted(name for name in entered if not _NOT_PASSED.fullmatch(name))
     changed = (f"--env={name}={entered[name]}" for name in names if plain.get(name) != entered[name])
     return [*changed, f"--env={PASSED_NAMES_VARIABLE}={' '.join(names)}"]
 
 
-def _read_variables(runtime: Runtime, spec: ContainerSpec, *command: str) -> dict[str, str]:
-    """The container has no NPU and no network, because an entry point may start a server of its own."""
+def _read_variables(runtime: Runtime, spec: ContainerSpec, *command: str) -> tuple[Variables, Variables]:
+    """Return the command's variables, and those after `.bashrc`."""
+    # The container has no NPU and no network, because an entry point may start a server of its own.
     options = [f"--name={_NAME}", f"--label={LABEL}={spec.image}", "--net=none", "--pids-limit=-1", NO_LABELS]
     options += list_volumes(replace(spec, directories=()))
     options += (option for option in spec.options if option.startswith(_USED_OPTIONS))
@@ -73,7 +93,13 @@ def _read_variables(runtime: Runtime, spec: ContainerSpec, *command: str) -> dic
     except CommandFailed:
         runtime.host.query(runtime.name, "stop", _NAME)
         raise
-    *entries, _ = output.rpartition(_MARK)[2].split("\0")
-    if not entries:
+    own, _, in_shell = output.rpartition(_MARK)[2].partition(_BASHRC_MARK)
+    if not (variables := parse_variables(own)):
         raise CommandFailed("it ignores its arguments")
-    return {name: value for name, _, value in (entry.partition("=") for entry in entries)}
+    return variables, parse_variables(in_shell)
+
+
+def parse_variables(text: str) -> dict[str, str]:
+    """Parse the output of `env -0`."""
+    *entries, _ = text.split("\0")
+    return {name: value for name, equals, value in (entry.partition("=") for entry in entries) if equals}

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from yrnode.extras.deploy import steps
 from yrnode.extras.deploy.deploy_run import CheckOptions, DeployRun
+from yrnode.extras.deploy.old_ranks import check_rank_variables
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site
 from yrnode.programs.base.preflight.finding import Finding
@@ -21,7 +22,10 @@ class DeployPhase(NamedTuple):
 
 _REPLACING = "a replica may stay stopped, with old and new containers; do not start it with yrnode start"
 
-CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (check_site,)
+CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (
+    check_site,
+    check_rank_variables,
+)
 CHANGES = (
     DeployPhase(steps.install_files, "some files are copied; nothing was started or stopped"),
     DeployPhase(steps.apply_to_stopped_cluster, "the cluster is still stopped; some nodes may have the new file"),

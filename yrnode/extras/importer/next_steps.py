@@ -5,8 +5,6 @@ from collections.abc import Iterable
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.etcd_access import DANGER
 from yrnode.extras.importer.groups import YamlTable
-from yrnode.extras.importer.model.started_process import StartedProcess
-from yrnode.programs.base.spec.inherited_variables import IMAGE_VARIABLES
 
 CLUSTER_FILE = CERTS_DIR.with_name("cluster.yaml")
 SEVERAL_MEMBERS = "several members need another etcd than 3.5.0 to 3.5.2, which can lose data"
@@ -14,16 +12,6 @@ SEVERAL_MEMBERS = "several members need another etcd than 3.5.0 to 3.5.2, which 
 
 def list_copy_steps(relative_scripts: Iterable[str]) -> list[str]:
     return [f"put {script} beside the cluster file" for script in relative_scripts]
-
-
-def list_image_steps(processes: Iterable[StartedProcess]) -> list[str]:
-    """The scripts may rely on variables of their image, whose values are not known here."""
-    ranks = [{*process.env, *process.unset} for process in processes if process.serve_arguments is not None]
-    missing = [name for name in IMAGE_VARIABLES if any(name not in variables for variables in ranks)]
-    if not missing:
-        return []
-    command = f"env | grep -E '^({'|'.join(missing)})='"
-    return [f"ranks do not inherit the image's variables; add to env what this prints in the old shell: {command}"]
 
 
 def list_router_steps(router: YamlTable) -> list[str]:
@@ -52,7 +40,10 @@ def list_next_steps(etcd: YamlTable) -> list[str]:
     if "external" in etcd:
         steps.append(f"let etcd require client certificates, and name them in etcd.tls; until then {DANGER}")
     steps += [
-        "before you stop the scripts, check the hosts: yrnode check --all --trial --config cluster.yaml",
+        "if the scripts run in a container, add the deploy section that this prints: "
+        "yrnode check --all --trial --config cluster.yaml --container NAME",
+        "before you stop the scripts, check the hosts and the running ranks' variables: "
+        "yrnode check --all --trial --config cluster.yaml",
         "to switch, stop the scripts, and run: yrnode deploy cluster.yaml",
     ]
     save = f"to switch without ssh, save the file as {CLUSTER_FILE}"

@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from yrnode.extras.deploy.on_host.agent import find_daemon
 from yrnode.extras.deploy.on_host.environment import find_daemon_process, read_environment
 from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import UsageError
+from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.lock import LOCK_FILE, is_node_locked
@@ -60,6 +61,15 @@ class UsedRevision:
 
 
 @dataclass(frozen=True)
+class RankProcess:
+    """A process that runs, or would run. `unset`: the variables that the cluster file removes on purpose."""
+
+    argv: tuple[str, ...]
+    env: dict[str, str]
+    unset: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
 class Inspection:
     """`models`: by directory and file, what must be equal. `daemon`: its command line, if it runs."""
 
@@ -71,6 +81,8 @@ class Inspection:
     working_dir: str
     """That of the daemon, whose command line may have relative paths."""
     revision: UsedRevision | None
+    ranks: list[RankProcess] = field(default_factory=list)
+    """As the new file would start them."""
 
 
 def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = False) -> Cluster:
@@ -126,7 +138,14 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         daemon=daemon.cmdline() if daemon else [],
         working_dir=daemon.cwd() if daemon and os.path.isdir(daemon.cwd()) else "/",
         revision=revision,
+        ranks=[_describe_rank(spec) for spec in context.specs if spec.kind == "rank"],
     )
+
+
+def _describe_rank(spec: ComponentSpec) -> RankProcess:
+    # A script of `env_from` may export bytes that JSON cannot hold.
+    env = {name: os.fsencode(value).decode(errors="replace") for name, value in spec.env.items()}
+    return RankProcess(spec.argv, env, spec.unset_env)
 
 
 def use_copies(cluster: Cluster, copies: dict[str, Path]) -> Cluster:

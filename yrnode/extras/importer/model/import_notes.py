@@ -6,6 +6,7 @@ Each names the line, the text there and the reason, for example
     unresolved: run.sh:9: --port: no value in the scripts; ...
 """
 
+import os
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -89,9 +90,12 @@ class ImportNotes:
 
 
 def format_notes(kind: str, notes: Iterable[ImportNote], *, is_complete: bool = False) -> list[str]:
-    """Notes with the same reason share a line. Unless `is_complete`, it has only the first texts, shortened."""
-    by_reason = group_pairs((note.reason, note) for note in notes)
-    return [f"{kind}: {_merge_notes(found, is_complete)}" for found in by_reason.values()]
+    """Notes share a line if they have the same reason, and their scripts have the same name.
+
+    Unless `is_complete`, the line has only the first texts, shortened.
+    """
+    similar = group_pairs(((os.path.basename(note.file), note.reason), note) for note in notes)
+    return [f"{kind}: {_merge_notes(found, is_complete)}" for found in similar.values()]
 
 
 def _merge_notes(notes: list[ImportNote], is_complete: bool) -> str:

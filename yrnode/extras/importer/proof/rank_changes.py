@@ -31,7 +31,8 @@ AT_EACH_START: dict[tuple[str, ...], str] = {
     ),
     ("YRNODE_*",): "added, so that yrnode recognizes the rank's processes, also after its own restart",
     (*IMAGE_VARIABLES, OUTER_VARIABLES): (
-        "left out, unless a script sets them; write them in `env`. Of yrnode's own environment, a rank gets only "
+        "left out, unless a script sets them or they come with `deploy.image`. "
+        "The trial lists those to write in `env`. Of the rest of yrnode's own environment, a rank gets only "
         + ", ".join(f"`{name}`" for name in _INHERITED)
     ),
     (DIRECTORY,): "one of the rank's own in `state_dir`",

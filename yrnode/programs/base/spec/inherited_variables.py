@@ -12,7 +12,7 @@ from yrnode.programs.base.spec.environment import read_script
 from yrnode.programs.base.spec.host import Host
 
 IMAGE_VARIABLES = ("TASK_QUEUE_ENABLE", "OMP_NUM_THREADS", "SOC_VERSION")
-"""The official image sets them, and ranks do not inherit them."""
+"""The official image sets them, and ranks inherit them only in a container of `yrnode deploy`."""
 _PROGRAM_PREFIXES = ("ETCD_", "ETCDCTL_", "VLLM_", "HCCL_", "DS_", "YR_", "HF_", "GLOO_", "PYTORCH_", "OMP_")
 REPORTED_PREFIXES = (*_PROGRAM_PREFIXES, *IMAGE_VARIABLES)
 """Variables that a user may expect to be passed on."""

@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from yrnode.config.own_image import read_own_image
 from yrnode.process.paths import read_text
 from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.programs.base.preflight.versions import is_at_least
@@ -45,10 +46,15 @@ def check_cann_environment(context: PreflightContext) -> list[Finding]:
     if not all(rank.env.get(variable) for rank in ranks):
         needed = f"the variables of set_env.sh ({UNVERIFIED_ON_HARDWARE})"
         return [Finding.warning(CANN_ENVIRONMENT, f"the ranks get no {variable}", needed, advice)]
-    if variable in context.host.caller_env and not context.host.cluster.env_from:
+    if variable in context.host.caller_env and not context.host.cluster.env_from and not _is_in_container(context):
         message = f"{variable} is inherited from the caller; under systemd the ranks would not get it"
         return [Finding.warning(CANN_ENVIRONMENT, message, "", advice)]
     return [Finding.ok(CANN_ENVIRONMENT, f"{variable} is set")]
+
+
+def _is_in_container(context: PreflightContext) -> bool:
+    """A container of `yrnode deploy` gives the daemon the same variables as this check."""
+    return bool(read_own_image(context.host.caller_env))
 
 
 def read_ascend_versions(root: Path, env: Mapping[str, str]) -> dict[str, str]:
