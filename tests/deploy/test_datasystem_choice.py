@@ -52,6 +52,7 @@ WHEEL = "openyuanrong_datasystem-{}-cp312-cp312-manylinux_2_34_{}.whl"
         (NOTHING, "copy, new image, no cache", "staged"),
         (OWN, "usable copy", ""),
         (OWN, "usable copy, new image", "dropped"),
+        (OWN, "usable copy, new image, kept", ""),
     ],
 )
 def test_the_choice(found, situation, outcome):
@@ -59,7 +60,7 @@ def test_the_choice(found, situation, outcome):
     bundles = SimpleNamespace(programs=["dscli"] if "given" in situation else [], build_datasystem=str)
     machine = SimpleNamespace(
         name="a",
-        supplies=SimpleNamespace(bundles=bundles),
+        supplies=SimpleNamespace(bundles=bundles, kept_programs={"dscli": Path("w")} if "kept" in situation else {}),
         host=SimpleNamespace(list_existing=lambda _: "copy" in situation),
         container=SimpleNamespace(changes_image="new image" in situation, found=SimpleNamespace(latest=True)),
         platform=Platform("3.10", "aarch64"),

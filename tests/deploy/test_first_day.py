@@ -57,10 +57,10 @@ def test_a_second_run_changes_nothing(site):
 def test_a_lost_and_another_ca(site):
     kept = (site.dir / "ca").rename(site.dir / "kept")
     with site.unchanged():
-        assert "npu1, npu2, npu3, npu4: it has certificates, but their CA is not in" in site.deploy(code=1)
+        assert "the hosts have this file and this yrnode" in site.deploy("--dry-run")
         assert not (site.dir / "ca").exists()
         subprocess.run([site.program, "certs", "--shared", "--config", site.file], check=True, capture_output=True)
-        assert "npu4: its certificates are of another CA" in site.deploy(code=1)
+        assert "the hosts keep their certificates, which are of another CA" in site.deploy("--dry-run")
     shutil.rmtree(site.dir / "ca")
     kept.rename(site.dir / "ca")
 
@@ -96,5 +96,5 @@ def test_a_fifth_host_joins_and_the_first_file_is_stale(site):
         assert "is stale: it is revision 1, and the cluster has revision 2" in site.deploy(code=1)
         site.change({f"groups.{name}.args.served-model-name": "edited" for name in file["groups"]})
         output = site.run("deploy", "cluster.yaml", code=2)
-    assert "nodes.npu5" in output
+    assert "undoes revision 2 in nodes.npu5" in output
     assert output.endswith("pass --yes to confirm\n")

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.programs.preflight.contexts import write_files
 from tests.support.commands import call_yrnode
 from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, add_podman, needs_podman
@@ -14,8 +15,9 @@ from tests.support.ssh_site import VENV, SshSite
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.own_files import INSTALLATION, list_data_entries
 from yrnode.extras.deploy.record import HostRecord
-from yrnode.extras.deploy.removal.deployment import HostDeployment
+from yrnode.extras.deploy.removal.deployment import HostDeployment, find_deployment
 from yrnode.extras.deploy.removal.file_plan import plan_files
+from yrnode.model.errors import CommandFailed
 
 STATE = "/var/lib/yrnode"
 VERSION = "venvs/0.3.0-0123456789ab"
@@ -52,20 +54,63 @@ def test_which_names_are_ours(directory, own, foreign):
     assert not is_own(f"{directory}/{foreign}")
 
 
+def call_here(function, *args):
+    return function(*json.loads(json.dumps(args, default=str)))
+
+
+def place_directories(directory):
+    return TEXT + "".join(f"{name}_dir: {directory / name}\n" for name in ("state", "run", "log"))
+
+
+def plan_local_files(clusters, *, purge):
+    host = Mock(connection=Mock(call=call_here))
+    return plan_files(HostDeployment("n0", host, HostRecord(), clusters, "", is_local=False), purge=purge)
+
+
+@pytest.mark.parametrize(
+    ("file", "etcd_of", "purge", "is_removed"),
+    [
+        ("rank-serve-0/kernel.o", "prod", True, True),
+        ("rank-serve-0/kernel.o", "prod", False, False),
+        ("rank-serve-0/hub/model.safetensors", "prod", True, False),
+        ("rank-serve-0/named/config.json", "prod", True, False),
+        ("etcd/member/db", "prod", True, True),
+        ("etcd/member/db", "other", True, False),
+    ],
+)
+def test_a_purge_spares_weights_and_the_etcd_of_another_cluster(tmp_path, file, etcd_of, purge, is_removed):
+    state = tmp_path / "state"
+    write_files(state, {file: "", "etcd/yrnode.json": json.dumps({"cluster": etcd_of, "node": "n0"})})
+    model = str((state / file).parent) if "named" in file else "demo"
+    cluster = parse_for_host(place_directories(tmp_path).replace("model: demo", f"model: {model}"))
+    assert any(map((state / file).is_relative_to, plan_local_files([cluster], purge=purge).removed)) is is_removed
+
+
+@pytest.mark.parametrize("foreign", ["record.json", "cluster.yaml", "state/revisions/1-ab.json"])
+def test_a_removal_refuses_a_host_with_a_file_of_another_cluster(tmp_path, monkeypatch, foreign):
+    monkeypatch.setattr("yrnode.extras.deploy.record.RECORD_FILE", tmp_path / "record.json")
+    monkeypatch.setattr("yrnode.extras.deploy.removal.deployment.CLUSTER_FILE", tmp_path / "cluster.yaml")
+    own = place_directories(tmp_path)
+    other = own.replace("cluster: prod", "cluster: other")
+    write_files(tmp_path, {"record.json": json.dumps({"text": own})})
+    write_files(tmp_path, {foreign: other if foreign.endswith(".yaml") else json.dumps({"text": other})})
+    connection = Mock(call=call_here)
+    machine = Mock(connection=connection, host=Mock(connection=connection))
+    machine.name = "n0"
+    with pytest.raises(CommandFailed, match="it belongs to cluster other"):
+        find_deployment(machine, Mock(cluster=parse_for_host(own)))
+
+
 @pytest.mark.parametrize("named", ["shared", "state", "state/compiled"])
 def test_a_purge_spares_the_compile_dir_that_the_user_has_named(tmp_path, named):
-    def call_here(function, *args):
-        return function(*json.loads(json.dumps(args, default=str)))
-
     default = tmp_path / "state/compiled/uid-0"
     shared = tmp_path / named / "uid-0"
     worker = tmp_path / "state/worker"
     for directory in {default, shared, worker}:
         directory.mkdir(parents=True)
-    earlier = TEXT + "".join(f"{name}_dir: {tmp_path / name}\n" for name in ("state", "run", "log"))
+    earlier = place_directories(tmp_path)
     clusters = [parse_for_host(f"{earlier}restarts: {{compile_dir: {shared.parent}}}"), parse_for_host(earlier)]
-    host = Mock(connection=Mock(call=call_here))
-    plan = plan_files(HostDeployment("n0", host, HostRecord(), clusters, "", is_local=False), purge=True)
+    plan = plan_local_files(clusters, purge=True)
     assert {path for path in plan.removed if tmp_path in path.parents} == {default, worker} - {shared}
     assert shared in plan.kept
 

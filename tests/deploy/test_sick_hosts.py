@@ -12,6 +12,7 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.extras.deploy import health, plan, steps
 from yrnode.extras.deploy.deploy_run import CheckOptions
 from yrnode.extras.deploy.fleet import HostsFailed
+from yrnode.extras.deploy.plan_facts import ObservedNode, ObservedSite
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site
 from yrnode.model.cluster import OperatorRequest
@@ -74,6 +75,8 @@ def test_on_a_serving_host_only_the_change_can_block(before, after, others, seve
     site = create_site(status, inspection=after, inspect_unchanged=lambda: before, **others)
     assert [finding.severity.value for finding in check_site(site, CheckOptions())] == [severity]
     assert site.left_out == {}
+    # `yrnode check --all` excuses nothing.
+    assert "blocker" in [finding.severity for finding in check_site(replace(site, needs_all=True), CheckOptions())]
 
 
 @pytest.mark.parametrize(
@@ -129,8 +132,8 @@ def test_a_deployment_ends_without_waiting_for_a_fenced_node(both, fenced, serve
 
 def test_a_key_that_the_fenced_node_cannot_read_is_refused_before_any_change():
     old, new = (two := TwoRevisions({"deploy.image": "serving:2"})).loaded
-    file = SimpleNamespace(path="cluster.yaml", text=new.revision.text)
-    site = replace(create_site(status := read_status(two)), file=file, cluster=new.cluster, left_out={"c": "fenced"})
+    nodes = [ObservedNode("a", status=(status := read_status(two)))]
+    site = ObservedSite("cluster.yaml", new.revision.text, new.cluster, nodes, left_out={"c": "fenced"})
     status["versions"]["reached"] = "0.3.0"
     with pytest.raises(CommandFailed, match=r"deploy needs yrnode 0.4.0 on all nodes, also on c; .* --image"):
         plan._reject_newer_settings(site, old.cluster, old.revision.text)

@@ -114,6 +114,7 @@ def check_results(results):
     lines = (
         "expected  NPUs: p0, d0: devices in use: 1\n",
         f"expected  ports: p0: port {PREFILL}:8000 (router.port) is in use by pid",
+        "warning   deploy: the deployment creates a CA in",
         "good      driver: p0, d0: 25.5.0",
         "good      vLLM for decode: d0: vLLM accepts",
     )

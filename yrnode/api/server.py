@@ -152,7 +152,7 @@ class ApiServer:
                 last_error = str(e)
 
     async def _open_port(self, factory: ConnectionFactory) -> bool:
-        if sock := _bind_port(self._host, self.port):
+        if sock := bind_port(self._host, self.port):
             self.port = sock.getsockname()[1]
             self._servers["port"] = await asyncio.get_running_loop().create_server(factory, sock=sock)
         return sock is not None
@@ -170,7 +170,7 @@ class ApiServer:
         self._node.events.emit("yrnode", EventType.API_LISTENING, Cause(Reason.RECOVERED, message))
 
 
-def _bind_port(host: str, port: int) -> socket.socket | None:
+def bind_port(host: str, port: int) -> socket.socket | None:
     """None if another process listens on the port, perhaps only for a moment."""
     try:
         is_ipv6 = ipaddress.ip_address(host).version == 6

@@ -61,6 +61,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "cluster": identity.cluster,
         "version": identity.version,
         "started_at": format_timestamp(identity.started_at),
+        "startup_settings": dict(identity.startup_settings),
         "at": format_timestamp(wall),
         "ready": not reasons,
         "reasons": list(reasons.values()),

@@ -22,7 +22,8 @@ from yrnode.extras.deploy.container_notes import format_rounds
 from yrnode.extras.deploy.deploy_run import CheckOptions, DeployRun
 from yrnode.extras.deploy.findings import reject_blockers
 from yrnode.extras.deploy.fleet import format_by_node
-from yrnode.extras.deploy.plan import Plan, build_plan
+from yrnode.extras.deploy.plan import Plan
+from yrnode.extras.deploy.planning import plan_deployment
 from yrnode.extras.deploy.site import Site, open_site
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight.finding import Severity
@@ -58,12 +59,14 @@ def run(args: argparse.Namespace) -> int:
         with _report_interruption("nothing was changed"):
             site = connections.enter_context(open_site(file, supplies, report, needs_all=False))
             warnings = _check_hosts(site, args)
-            plan = build_plan(site, is_unattended=args.yes)
+            plan = plan_deployment(site, is_unattended=args.yes)
             report(*(f"warning: {line}" for line in plan.warnings), *_format_plan(site, plan))
             if plan.has_work and not args.dry_run:
                 require_confirmation(args, "deploy", "Deploy?")
         confirm_rollout = None if args.yes else partial(require_confirmation, args, "deploy", "Roll out?")
-        deployment = DeployRun(site, plan, args.timeout, confirm_rollout, [*warnings, *plan.warnings])
+        deployment = DeployRun(
+            site, plan, args.timeout, confirm_rollout, [*plan.reversals, *warnings, *plan.warnings]
+        )
         for phase in () if args.dry_run else phases.CHANGES:
             with _report_interruption(phase.if_interrupted, "to finish, run the same command again"):
                 phase.run(deployment)
@@ -113,6 +116,7 @@ def _format_plan(site: Site, plan: Plan) -> Iterator[str]:
         yield "the hosts have this file and this yrnode"
         return
     yield f"plan for cluster {site.cluster.cluster}:"
+    yield from (f"  warning: {line}" for line in plan.reversals)
     yield from (f"  {line}" for line in format_by_node((name, "; ".join(s)) for name, s in plan.steps.items() if s))
     yield from (f"  {line}" for line in format_rounds(plan.replacement.rounds))
     if plan.pending:

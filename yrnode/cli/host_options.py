@@ -64,14 +64,16 @@ def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Suppl
     from yrnode.extras.deploy.machine import Supplies
 
     keys = keys or Deploy()
-    programs = keys.programs | dict(args.program)
-    for name, path in programs.items():
-        if not (path.is_file() or path.is_dir()):
-            source = f"--program {name}" if name in dict(args.program) else f"deploy.programs.{name}"
-            raise UsageError(f"{source}: {path} is no file or directory")
+    named = keys.programs | dict(args.program)
+    programs = {name: path for name, path in named.items() if os.path.isfile(path) or os.path.isdir(path)}
+    absent = {name: path for name, path in named.items() if name not in programs}
+    for name, _ in args.program:
+        if name in absent:
+            raise UsageError(f"--program {name}: {absent[name]} is not a file or directory")
     packages = args.packages or keys.packages
     if packages and not packages.is_dir():
-        raise UsageError(f"{'--packages' if args.packages else 'deploy.packages'} {packages}: no such directory")
+        source = "--packages" if args.packages else "deploy.packages"
+        raise UsageError(f"{source} {packages}: no such directory; name this machine's wheels with --packages")
     if args.image and not IMAGE_NAME.fullmatch(args.image):
         raise UsageError(f"--image {args.image!r} is no name of an image")
     if args.python and not PYTHON_PATH.fullmatch(args.python):
@@ -84,7 +86,7 @@ def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Suppl
         raise UsageError("--container-option needs --image")
     options = keys.container_options if "container_options" in keys.model_fields_set else None
     container = ContainerRequest(image, options, keys.mounts, _read_container_options(args))
-    return Supplies(Bundles(packages, programs), args.python or keys.python or "", container)
+    return Supplies(Bundles(packages, programs), args.python or keys.python or "", container, absent)
 
 
 def _read_container_options(args: argparse.Namespace) -> tuple[str, ...]:

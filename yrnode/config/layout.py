@@ -414,6 +414,11 @@ def hands_off(cluster: Cluster, group: str) -> bool:
     return cluster.router is not None and cluster.router.hands_off and group in list_router_groups(cluster)
 
 
+def get_startup_settings(cluster: Cluster, node: str) -> dict[str, str]:
+    """Return by key the values that a node's daemon reads only when it starts."""
+    return {f"api.{key}": str(value) for key, value in get_api_settings(cluster, node)}
+
+
 def get_api_settings(cluster: Cluster, node: str) -> Api:
     """Return the settings of a node's HTTP interface."""
     return cluster.nodes[node].api or cluster.api

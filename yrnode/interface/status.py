@@ -243,6 +243,7 @@ class StatusJson(ClusterStatusJson):
     cluster: Annotated[str, Doc("the name of the cluster")]
     version: Annotated[str, Doc("this node's version of yrnode")]
     started_at: Annotated[str, Doc("when its daemon started")]
+    startup_settings: Annotated[dict[str, str], Doc("by key, the values that change only when the daemon restarts")]
     at: Annotated[str, Doc("the time of this status")]
     ready: Annotated[bool, Doc("this node's components are ready, and its groups are served")]
     reasons: Annotated[list[str], Doc("why it is not ready")]

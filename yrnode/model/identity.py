@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
@@ -13,6 +14,8 @@ class DaemonIdentity:
     cluster: str
     version: str
     started_at: float
+    startup_settings: Mapping[str, str] = field(default_factory=dict)
+    """By key of the cluster file, the values that the daemon has read only at its start."""
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,9 @@ def stage_datasystem(machine: StagedMachine, cluster: Cluster, text: str) -> Non
     found = machine.call(find_datasystems, DatasystemRequest(text, machine.name, bool(machine.container)))
     if is_given:
         _stage_wheel(machine, found)
+    elif path := machine.supplies.kept_programs.get(DSCLI):
+        if not found.has_usable_copy:
+            raise CommandFailed(f"its datasystem does not fit the ranks' Python, and {path} is not on this machine")
     elif _keeps_copy(machine, found):
         return
     elif found.own_dscli:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from yrnode.extras.deploy.node import DeployedNode
     from yrnode.extras.deploy.plan import Plan
     from yrnode.extras.deploy.site import Site
     from yrnode.interface.status import StatusJson
@@ -36,3 +37,7 @@ class DeployRun:
     status: StatusJson = field(init=False)
     """That of the serving cluster, from `wait_until_serving` on."""
     max_model_len: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def members(self) -> list[DeployedNode]:
+        return self.site.select(self.plan.members)

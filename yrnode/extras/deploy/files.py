@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,7 @@ from yrnode.config.etcd import CA, CERT, KEY
 from yrnode.config.load import ClusterFile
 from yrnode.config.paths import DEFAULT_FILE
 from yrnode.extras.deploy.fleet import HostsFailed
+from yrnode.model.text import shorten_names
 from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, is_other_authority, issue_certificates
 from yrnode.synced_files import create_directory, replace_file
 
@@ -53,6 +55,8 @@ class Certificates:
 
     def __init__(self, cluster: Cluster, ca_dir: Path, scratch: Path) -> None:
         self.ca_dir = ca_dir
+        self.has_other_authority = False
+        """`issue` has found that the directory `ca` exists, but is not the hosts' CA."""
         self._cluster = cluster
         self._copy = scratch / "ca"
         tls = None if cluster.etcd.external else cluster.etcd.tls
@@ -64,16 +68,22 @@ class Certificates:
         return self._copy.exists() and not (self.ca_dir / CA_KEY).exists()
 
     def issue(self, hosts: Mapping[str, Present]) -> dict[str, dict[Path, File]]:
-        """Return the files for the nodes that lack some. Raises HostsFailed if the hosts have another CA."""
+        """Return the files for the nodes that lack some. Only they need the directory `ca`. Raises HostsFailed."""
         if not self.paths:
             return {}
         authorities = {name: present[self.paths[0]] for name, present in hosts.items() if self.paths[0] in present}
-        problems = {content: self._compare_authority(content) for content in set(authorities.values())}
-        if any(problems.values()):
-            raise HostsFailed((name, problems[content]) for name, content in authorities.items() if problems[content])
+        self._reject_mixed_authorities(authorities)
+        has_authority = (self.ca_dir / CA).exists()
+        if authorities and has_authority:
+            installed = next(iter(authorities.values()))
+            self.has_other_authority = self._are_different_authorities((self.ca_dir / CA).read_bytes(), installed)
         lacking = [name for name, present in hosts.items() if not present.keys() >= set(self.paths)]
         if not lacking:
             return {}
+        if authorities and (self.has_other_authority or not has_authority):
+            problem = f"it needs a certificate, but the cluster's CA is not in {self.ca_dir}"
+            advice = "restore the directory ca that was beside the cluster file at the first deployment"
+            raise HostsFailed((name, f"{problem}; {advice}") for name in lacking)
         if (self.ca_dir / CA_KEY).exists():
             shutil.copytree(self.ca_dir, self._copy)
         elif (self.ca_dir / CA).exists():
@@ -87,14 +97,21 @@ class Certificates:
         }
         return dict.fromkeys(lacking, files)
 
-    def _compare_authority(self, content: bytes) -> str:
-        advice = "restore the directory ca that was beside the cluster file at the first deployment"
-        if not (self.ca_dir / CA).exists():
-            return f"it has certificates, but their CA is not in {self.ca_dir}; {advice}"
-        installed = self._copy.with_name("installed.crt")
-        installed.write_bytes(content)
-        is_other = is_other_authority(self.ca_dir, installed)
-        return f"its certificates are of another CA than {self.ca_dir}; {advice}" if is_other else ""
+    def _reject_mixed_authorities(self, authorities: Mapping[str, bytes]) -> None:
+        """`authorities`: by node, its CA's certificate. That of a renewed CA differs, but has the same key."""
+        contents = [content for content, _ in Counter(authorities.values()).most_common()]
+        foreign = [content for content in contents[1:] if self._are_different_authorities(contents[0], content)]
+        if foreign:
+            usual = shorten_names([name for name, content in authorities.items() if content not in foreign])
+            problem = f"its certificates are of another CA than those of {usual}"
+            advice = f"remove the wrong ones from {self.paths[0].parent}, and deploy with the directory ca"
+            raise HostsFailed((name, f"{problem}; {advice}") for name in authorities if authorities[name] in foreign)
+
+    def _are_different_authorities(self, one: bytes, other: bytes) -> bool:
+        scratch = self._copy.parent
+        (scratch / CA).write_bytes(one)
+        (scratch / "other.crt").write_bytes(other)
+        return is_other_authority(scratch, scratch / "other.crt")
 
     def save(self) -> None:
         """Before a host gets a certificate. Each file is replaced atomically, and the CA's key is first."""

@@ -47,6 +47,8 @@ class Supplies:
     bundles: Bundles
     python: str = ""
     container: ContainerRequest = field(default_factory=ContainerRequest)
+    kept_programs: dict[str, Path] = field(default_factory=dict)
+    """The entries of `deploy.programs` that this machine lacks. The hosts keep their copies of them."""
 
 
 class StagedMachine:
@@ -99,6 +101,10 @@ class StagedMachine:
         python = self._stage_yrnode(self.supplies.python)
         for bundle in self.supplies.bundles.build_programs(self.platform):
             self.stage_bundle(bundle, python, self.platform)
+        for name, path in self.supplies.kept_programs.items():
+            # A new image may have another Python than the copy.
+            if self.shell.query("env", PROGRAMS_DIR / name, _choose_test_flag(name)) is None:
+                raise CommandFailed(f"its copy of {name} does not run, and {path} is not on this machine")
         if found:
             self._copy_host_programs()
 
@@ -133,7 +139,7 @@ class StagedMachine:
 
     def _try_program(self, name: str) -> None:
         try:
-            self.shell.run("env", self._locate(name), "--help" if name == "vllm-router" else "--version")
+            self.shell.run("env", self._locate(name), _choose_test_flag(name))
         except ProgramFailed as e:
             raise CommandFailed(f"the copy of {name} does not run on {self.platform.machine}: {e}") from None
 
@@ -205,3 +211,7 @@ class StagedMachine:
             self.connection.call(agent.link, PROGRAMS_DIR / name, program)
         for name in self.own_programs:
             self.host.run("rm", "-f", PROGRAMS_DIR / name)
+
+
+def _choose_test_flag(program: str) -> str:
+    return "--help" if program == "vllm-router" else "--version"

@@ -43,6 +43,7 @@ COMMAND = Path("/usr/bin/yrnode")
 UNIT = "yrnode.service"
 DAEMON_TIMEOUT_S = 180.0
 POLL_PERIOD_S = 1.0
+_BACKGROUND_COMMAND = [str(COMMAND), "run", "--init"]
 _GET_STATUS = r"""
 import socket, sys
 daemon = socket.socket(socket.AF_UNIX)
@@ -251,7 +252,7 @@ class DeployedNode:
         if self.has_systemd:
             self.machine.host.run("systemctl", "enable", "--now", UNIT)
         else:
-            self._replace_daemon([str(COMMAND), "run", "--init"], by_systemd=False)
+            self._replace_daemon(_BACKGROUND_COMMAND, by_systemd=False)
         self.wait_for_daemon()
 
     def start_container(self) -> None:
@@ -285,23 +286,30 @@ class DeployedNode:
 
     def upgrade(self) -> None:
         """Replace only the daemon. If the new one does not start, the previous one runs again."""
-        before = self.status and self.status["started_at"]
-        command = self.inspection.daemon
-        by_systemd = self.has_systemd and self.machine.host.query("systemctl", "is-active", UNIT) is not None
+        by_systemd = self._is_unit_active()
         links = {path: self._call(agent.read_link, path) for path in (INSTALL_DIR / "venv", COMMAND)}
         self._activate()
         try:
-            self._replace_daemon([str(COMMAND), *command[command.index("run") :]], by_systemd=by_systemd)
-            self.wait_for_status(
-                lambda status: status["started_at"] != before and status["version"] == __version__,
-                DAEMON_TIMEOUT_S,
-                lambda: "the previous daemon still runs, or another program has started it again",
-            )
+            self.restart_daemon()
         except CommandFailed as e:
             for path in filter(links.get, links):
                 self._call(agent.link, path, links[path])
-            self._replace_daemon(command, by_systemd=by_systemd)
+            self._replace_daemon(self.inspection.daemon, by_systemd=by_systemd)
             raise CommandFailed(f"{e}; the previous version was started again") from None
+
+    def restart_daemon(self) -> StatusJson:
+        """Restart it with the installed version. The components keep running."""
+        before = self.wait_for_daemon()["started_at"]
+        command = self.inspection.daemon or _BACKGROUND_COMMAND
+        self._replace_daemon([str(COMMAND), *command[command.index("run") :]], by_systemd=self._is_unit_active())
+        return self.wait_for_status(
+            lambda status: status["started_at"] != before and status["version"] == __version__,
+            DAEMON_TIMEOUT_S,
+            lambda: "the previous daemon still runs, or another program has started it again",
+        )
+
+    def _is_unit_active(self) -> bool:
+        return self.has_systemd and self.machine.host.query("systemctl", "is-active", UNIT) is not None
 
     def _activate(self) -> None:
         machine = self.machine

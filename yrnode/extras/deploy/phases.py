@@ -37,6 +37,7 @@ CHANGES = (
     DeployPhase(steps.apply_file, "the file may be the current revision, but its rollout has not begun"),
     DeployPhase(steps.start_new_nodes, "the started nodes keep running; no rollout has begun"),
     DeployPhase(steps.roll_out, "the file is applied; a restart that has begun continues, and the rest is pending"),
+    DeployPhase(steps.restart_daemons, "the file is rolled out; some daemons may still use their earlier ports"),
     DeployPhase(steps.wait_until_serving, "all changes are made, and the components continue to start"),
     DeployPhase(steps.report_service, "all changes are made, and the cluster serves"),
 )

@@ -1,9 +1,8 @@
-"""What a deployment will do on checked hosts, and why it must not."""
+"""What a deployment will do on checked hosts, and why it must not. No I/O."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -11,15 +10,14 @@ from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.deploy import DSCLI
 from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.config.layout import get_startup_settings
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.extras.deploy.container_notes import describe_container_change, list_container_warnings
-from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
-from yrnode.extras.deploy.node import DeployedNode
+from yrnode.extras.deploy.fleet import HostsFailed, format_by_node
 from yrnode.extras.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy, parse_for_host
-from yrnode.extras.deploy.replacement import ContainerRollout
-from yrnode.extras.deploy.site import CLUSTER_FILE, Site
+from yrnode.extras.deploy.plan_facts import ObservedNode, ObservedSite
+from yrnode.extras.deploy.replacement_scope import ReplacementScope, plan_replacement
 from yrnode.model.errors import CommandFailed
-from yrnode.model.text import WARNING_MARK, shorten_names
+from yrnode.model.text import shorten_names
 from yrnode.model.versions import FIRST_VERSION, is_before
 from yrnode.node.operator.apply import reject_fixed_changes
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
@@ -32,69 +30,98 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Plan:
-    """`steps`: by node, for people. `members`: the nodes of the running revision; the others start after `apply`.
-    `replaced`: the number of that revision, if the file differs from it. `pending`: targets of an earlier `apply`."""
-
     steps: dict[str, list[str]]
-    members: list[DeployedNode]
+    """By node, its lines in the plan."""
+    members: list[str]
+    """The nodes of the running revision. The others start after `apply`."""
+    is_stopped: bool
+    """No node runs."""
     replaced: int | None
+    """The number of the running revision, if the file differs from it."""
     changes: list[ChangeEffectJson]
+    reversals: list[str]
+    """The warnings that the file undoes later revisions."""
     warnings: list[str]
     pending: list[str]
-    replacement: ContainerRollout
+    """The targets that an earlier `apply` has left for a rollout."""
+    replacement: ReplacementScope
 
     @property
     def has_work(self) -> bool:
         return bool(self.replaced or self.pending or self.replacement.rounds) or any(self.steps.values())
 
 
-def build_plan(site: Site, *, is_unattended: bool) -> Plan:
+def build_plan(site: ObservedSite, *, is_unattended: bool) -> Plan:
     """Raises CommandFailed or UsageError."""
-    versions = run_on_all(site.nodes, DeployedNode.read_version)
-    revisions = {node.name: node.inspection.revision for node in site.nodes if node.inspection.revision}
-    used = max(revisions.values(), key=lambda revision: revision.number, default=None)
-    if problems := list(_find_problems(site, versions, revisions)):
+    if problems := list(_find_problems(site)):
         raise HostsFailed(problems)
-    steps = run_on_all(site.nodes, lambda node: list(_list_steps(node, versions[node.name])))
-    warnings = list(_list_warnings(site, versions))
-    pending = list_pending_targets(next((node.status for node in site.nodes if node.status), None))
-    if used is None or used.text == site.file.text:
-        return Plan(
-            steps,
-            site.nodes,
-            None,
-            [],
-            warnings,
-            pending,
-            ContainerRollout(site, site.cluster, has_other_changes=bool(pending)),
-        )
-    if used.older:
-        stale = f"{site.file.path} is stale: it is revision {used.older}, and the cluster has revision {used.number}"
-        if is_unattended:
-            raise CommandFailed(f"{stale}; get that with yrnode config show on a node, or go back without --yes")
-        warnings.append(f"{stale}; this undoes the later changes")
-    running = parse_for_host(used.text, f"revision {used.number}", is_stored=True)
-    reject_fixed_changes(running, site.cluster, str(site.file.path), is_stopped=site.is_stopped)
-    if site.left_out:
-        _reject_newer_settings(site, running, used.text)
-    members = [node for node in site.nodes if node.name in running.nodes]
-    changes: list[ChangeEffectJson] = [
-        {**format_config_change(c), "effect": ""} for c in diff_clusters(running, site.cluster)
-    ]
-    # Only a daemon knows the effects, and it rejects new keys until the last node is upgraded.
-    ready = [node for node in members if node.status and not node.status["config"]["blocker"]]
-    if ready and not any(node.needs_upgrade for node in site.nodes):
-        file = ready[0].machine.put(site.file.path.name, site.file.text.encode())
-        compared = json.loads(ready[0].run_yrnode("apply", file, "--dry-run", "-o", "json"))
-        changes = compared["changes"]
-        warnings += [line.removeprefix(WARNING_MARK) for line in compared["warnings"] + compared["replacements"]]
-    has_other_changes = bool(pending) or differ_beyond_deploy(used.text, site.file.text)
-    replacement = ContainerRollout(site, running, has_other_changes=has_other_changes)
+    pending = list_pending_targets(site.status)
+    has_other_changes = bool(pending)
+    running = site.cluster
+    reversals = []
+    if replaced := _find_replaced_revision(site):
+        reversals = _describe_reversal(site, replaced, is_unattended=is_unattended)
+        running = parse_for_host(replaced.text, f"revision {replaced.number}", is_stored=True)
+        reject_fixed_changes(running, site.cluster, str(site.path), is_stopped=site.is_stopped)
+        if site.left_out:
+            _reject_newer_settings(site, running, replaced.text)
+        has_other_changes |= differ_beyond_deploy(replaced.text, site.text)
+    replacement = plan_replacement(site, running, has_other_changes=has_other_changes)
+    warnings = list(_list_warnings(site))
     if replacement.rounds and has_other_changes:
         warnings.append(
             "the new containers start with the running revision; the other changes are rolled out after that"
         )
-    return Plan(steps, members, used.number or 1, changes, warnings, pending, replacement)
+    return Plan(
+        steps={node.name: list(_list_steps(node, _predict_restart_keys(site, node, running))) for node in site.nodes},
+        members=[node.name for node in site.nodes if node.name in running.nodes],
+        is_stopped=site.is_stopped,
+        replaced=(replaced.number or 1) if replaced else None,
+        changes=[{**format_config_change(change), "effect": ""} for change in diff_clusters(running, site.cluster)],
+        reversals=reversals,
+        warnings=warnings,
+        pending=pending,
+        replacement=replacement,
+    )
+
+
+def _find_replaced_revision(site: ObservedSite) -> UsedRevision | None:
+    """Return the latest revision of the hosts, unless it has the file's text."""
+
+    def get_priority(revision: UsedRevision) -> tuple[int, int, int]:
+        """A node that has joined late may lack the earlier revisions."""
+        return revision.number, revision.reversal.equal_revision, len(revision.reversal.undone_keys)
+
+    latest = max((node.revision for node in site.nodes if node.revision), key=get_priority, default=None)
+    return latest if latest and latest.text != site.text else None
+
+
+def _describe_reversal(site: ObservedSite, current: UsedRevision, *, is_unattended: bool) -> list[str]:
+    """Raises CommandFailed for an unattended deployment of an earlier revision."""
+    undone = sorted(current.reversal.undone_keys.items())
+    lines = [f"{site.path} undoes revision {number} in {shorten_names(keys)}" for number, keys in undone]
+    if equal := current.reversal.equal_revision:
+        stale = f"{site.path} is stale: it is revision {equal}, and the cluster has revision {current.number}"
+        if is_unattended:
+            raise CommandFailed(f"{stale}; get that with yrnode config show on a node, or roll back without --yes")
+        return [stale, *lines]
+    if lines:
+        lines.append("if you have edited an outdated copy, get the current file with yrnode config show")
+    return lines
+
+
+def list_restart_keys(started_with: Mapping[str, str], cluster: Cluster, node: str) -> list[str]:
+    """Return the keys of `cluster` that take effect only when the node's daemon restarts."""
+    return [key for key, value in get_startup_settings(cluster, node).items() if started_with.get(key) != value]
+
+
+def _predict_restart_keys(site: ObservedSite, node: ObservedNode, running: Cluster) -> list[str]:
+    if node.status and not (node.needs_upgrade or node.has_outdated_container):
+        return list_restart_keys(node.status["startup_settings"], site.cluster, node.name)
+    if site.is_stopped or node.name not in running.nodes:
+        return []
+    # Its new daemon starts before the file is applied.
+    return list_restart_keys(get_startup_settings(running, node.name), site.cluster, node.name)
 
 
 def list_pending_targets(status: StatusJson | None) -> list[str]:
@@ -103,28 +130,27 @@ def list_pending_targets(status: StatusJson | None) -> list[str]:
     return list(dict.fromkeys(t["name"] for t in targets if t["pending"] and not t.get("fenced_nodes")))
 
 
-def _reject_newer_settings(site: Site, running: Cluster, running_text: str) -> None:
+def _reject_newer_settings(site: ObservedSite, running: Cluster, running_text: str) -> None:
     """Raise CommandFailed if `apply` would wait for the upgrade of a node that is left out."""
-    status = next((node.status for node in site.nodes if node.status), None)
+    status = site.status
     reached = status["versions"]["reached"] if status and "versions" in status else FIRST_VERSION
     checks = list_check_versions()
     applied = find_newer_settings(running, running_text, reached, checks)
-    for setting, version in find_newer_settings(site.cluster, site.file.text, reached, checks).items():
+    for setting, version in find_newer_settings(site.cluster, site.text, reached, checks).items():
         if setting not in applied:
             problem = f"{setting} needs yrnode {version} on all nodes, also on {shorten_names(list(site.left_out))}"
             flags = ", and pass flags such as --image" if setting.startswith("deploy") else ""
-            raise CommandFailed(f"{site.file.path}: {problem}; until then, remove it from the file{flags}")
+            raise CommandFailed(f"{site.path}: {problem}; until then, remove it from the file{flags}")
 
 
-def _find_problems(
-    site: Site, versions: dict[str, str], revisions: dict[str, UsedRevision]
-) -> Iterator[tuple[str, str]]:
-    for name, version in versions.items():
-        if is_before(__version__, version):
-            yield (
-                name,
-                f"it has yrnode {version}, and this is the older {__version__}; deploy with {version} or later",
-            )
+def _find_problems(site: ObservedSite) -> Iterator[tuple[str, str]]:
+    for node in site.nodes:
+        if is_before(__version__, node.version):
+            problem = f"it has yrnode {node.version}, and this is the older {__version__}"
+            yield node.name, f"{problem}; deploy with {node.version} or later"
+        if node.listen_error:
+            yield node.name, node.listen_error
+    revisions = {node.name: node.revision for node in site.nodes if node.revision}
     first: dict[int, str] = {}
     for name, revision in revisions.items():
         other = first.setdefault(revision.number, name)
@@ -132,40 +158,44 @@ def _find_problems(
             yield name, f"its revision {revision.number} is not that of {other}, so they belong to two clusters"
 
 
-def _list_steps(node: DeployedNode, version: str) -> Iterator[str]:
-    machine = node.successor or node.machine
-    if programs := machine.list_new_programs():
-        yield f"copy {', '.join('the datasystem' if name == DSCLI else name for name in programs)}"
-    if DSCLI in machine.own_programs:
-        yield f"use the datasystem of {machine.own_programs[DSCLI]} instead of the copy"
+def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
+    if node.new_programs:
+        yield f"copy {', '.join('the datasystem' if name == DSCLI else name for name in node.new_programs)}"
+    if node.own_dscli:
+        yield f"use the datasystem of {node.own_dscli} instead of the copy"
     if node.new_files:
         yield f"write {', '.join(path.name for path in node.new_files)}"
     if node.needs_upgrade:
-        yield f"upgrade yrnode {version} to {'another build' if version == __version__ else __version__}"
-    if node.successor or node.is_interrupted:
-        yield describe_container_change(node.container)
+        yield f"upgrade yrnode {node.version} to {'another build' if node.version == __version__ else __version__}"
+    if node.container and node.container.change:
+        yield node.container.change
     elif not node.is_running:
         way = "with systemd" if node.has_systemd else "in the background"
         yield f"install yrnode {__version__}"
-        yield f"start it in {machine.container.spec.image}" if machine.container else f"start it {way}"
+        yield f"start it in {node.container.image}" if node.container else f"start it {way}"
+    if restart_keys:
+        yield f"restart only the daemon for {', '.join(restart_keys)}"
 
 
-def _list_warnings(site: Site, versions: dict[str, str]) -> Iterator[str]:
+def _list_warnings(site: ObservedSite) -> Iterator[str]:
     yield from (f"{name} is left out, because {reason}" for name, reason in site.left_out.items())
-    if site.certificates.creates_authority:
-        yield f"this creates a CA in {site.certificates.ca_dir}; keep a backup, because later deployments need it"
-    if bare := [n.name for n in site.nodes if not (n.is_running or n.has_systemd or n.machine.container)]:
+    if site.new_ca_dir:
+        yield f"the deployment creates a CA in {site.new_ca_dir}; keep a backup for new hosts and renewals"
+    if site.unused_ca_dir:
+        yield f"the hosts keep their certificates, which are of another CA than {site.unused_ca_dir}"
+    for name, path in site.kept_programs.items():
+        yield f"deploy.programs.{name}: {path} is not on this machine, so the hosts keep their copies"
+    if bare := [node.name for node in site.nodes if not (node.is_running or node.has_systemd or node.container)]:
         yield f"{shorten_names(bare)}: without systemd, yrnode does not start after a reboot; then deploy again"
-    if old := [name for name, version in versions.items() if version and is_before(version, __version__)]:
-        yield f"the upgrade restarts no rank, but after the last node there is no way back to {versions[old[-1]]}"
-    containers = {node.name: node.container for node in site.nodes if node.machine.container}
-    yield from format_by_node(list_container_warnings(containers, site.cluster.deploy))
+    if old := [node.version for node in site.nodes if node.version and is_before(node.version, __version__)]:
+        yield f"the upgrade restarts no rank, but after the last node there is no way back to {old[-1]}"
+    yield from site.container_warnings
     yield from format_by_node((n.name, line) for n in site.nodes if n.is_running for line in _warn_of_running_node(n))
 
 
-def _warn_of_running_node(node: DeployedNode) -> Iterator[str]:
-    for path in sorted(node.present_files & node.new_files.keys() - {CLUSTER_FILE}):
+def _warn_of_running_node(node: ObservedNode) -> Iterator[str]:
+    for path in node.overwritten_files:
         yield f"{path} is in use, and is replaced by a file that differs"
     has_worker = node.status and WORKER_COMPONENT in node.status["components"]
-    if has_worker and not node.successor and DSCLI in node.machine.list_new_programs():
+    if has_worker and not node.has_outdated_container and DSCLI in node.new_programs:
         yield "its worker and ranks keep their datasystem for now; to switch all at once, stop and start all nodes"

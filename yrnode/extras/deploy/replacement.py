@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from yrnode.config.cluster import Cluster
-from yrnode.config.peers import list_peers
 from yrnode.extras.deploy import replacement_status as statuses
 from yrnode.extras.deploy.container_state import PREVIOUS
 from yrnode.extras.deploy.fleet import run_on_all
@@ -21,12 +19,11 @@ from yrnode.extras.deploy.replacement_plan import (
     Round,
     divide_into_batches,
     list_unplanned_outages,
-    plan_rounds,
 )
+from yrnode.extras.deploy.replacement_scope import ReplacementScope
 from yrnode.extras.deploy.shell import ProgramFailed
-from yrnode.extras.deploy.site import Site
 from yrnode.model.errors import CommandFailed, SeveralFailures
-from yrnode.model.layout import ETCD_COMPONENT, name_service
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
@@ -42,51 +39,21 @@ class UnplannedOutage(CommandFailed):
 
 
 class ContainerRollout:
-    """The rounds in which the nodes of a site get their new containers.
+    """Carries out the rounds of a replacement. `members`: the nodes of the running revision."""
 
-    `running`: the stored revision, with which those start. `has_other_changes`: a rollout follows, which may repair
-    the groups that do not serve now.
-    """
-
-    def __init__(self, site: Site, running: Cluster, *, has_other_changes: bool) -> None:
-        self._site = site
-        members = [node for node in site.nodes if node.name in running.nodes]
+    def __init__(
+        self, scope: ReplacementScope, members: Sequence[DeployedNode], report: Callable[[str], None]
+    ) -> None:
+        self._scope = scope
         self._members = {node.name: node for node in members}
-        changing = [
-            n for n in members if n.is_interrupted or (n.successor and (n.is_running or n.inspection.revision))
-        ]
-        self.nodes = [] if site.is_stopped else changing
-        self._ignored = {n.name: _list_ignored(n, running) for n in self.nodes}
-        self._idle: frozenset[str] = frozenset()
-        self.rounds = self._plan(running, has_other_changes) if self.nodes else []
-
-    @property
-    def has_begun(self) -> bool:
-        return any(node.is_interrupted or not node.is_running for node in self.nodes)
-
-    def _plan(self, running: Cluster, has_other_changes: bool) -> list[Round]:
-        found = {name: node.status for name, node in self._members.items()}
-        for status in filter(None, found.values()):
-            if paused := ", ".join(status["service"]["paused"]):
-                raise CommandFailed(f"{paused} is paused, and would not start in a new container; run yrnode resume")
-        health = statuses.build_health(found)
-        if has_other_changes:
-            begun = health.list_groups([n.name for n in self.nodes if n.is_interrupted or not n.is_running])
-            health = statuses.build_health(found, health.groups.keys() - {*health.ready_groups, *begun})
-        self._idle = health.idle_groups
-        joined = [(name, *group.restart_with) for name, group in running.groups.items()]
-        if any(node.container.changes_image for node in self.nodes):
-            # Two versions of vLLM may be unable to exchange blocks.
-            joined += ((name, *list_peers(running, name)) for name in running.groups)
-        changes = [NodeChange(n.name, n.is_running, n.is_interrupted, bool(n.container.moves)) for n in self.nodes]
-        return plan_rounds(changes, health, joined)
+        self._report = report
 
     def run(self, timeout_s: float) -> None:
         """Raises CommandFailed, also after a return."""
         # The plan could not see the drain of a node whose container was stopped.
         started = [node for node in self._members.values() if node.machine.container and not node.is_running]
-        run_on_all([node for node in started if node not in self.nodes], self._end_drain)
-        for planned in self.rounds:
+        run_on_all([node for node in started if node.name not in self._scope.nodes], self._end_drain)
+        for planned in self._scope.rounds:
             names = ", ".join(planned.nodes)
             nodes = self._select(planned.nodes)
             try:
@@ -96,7 +63,7 @@ class ContainerRollout:
             except UnplannedOutage as e:
                 raise CommandFailed(f"{names}: {e}; see yrnode status, and deploy again") from None
             except CommandFailed as e:
-                self._site.report(f"{names}: failed, returning to the old container")
+                self._report(f"{names}: failed, returning to the old container")
                 raise SeveralFailures(*_list_lines(e), *self._return_to_old(planned, timeout_s)) from None
             run_on_all(nodes, self._finish)
 
@@ -141,7 +108,7 @@ class ContainerRollout:
             for position, batch in enumerate(batches):
                 if not self._list_broken(batch):
                     self._avoid_outage(planned, batches[position:], is_drained=True)
-                self._site.report(f"{', '.join(batch)}: starting the old container")
+                self._report(f"{', '.join(batch)}: starting the old container")
                 run_on_all(self._select(batch), DeployedNode.return_to_old_container)
                 run_on_all(self._select(batch), self._end_drain)
             self._wait_until_serving(planned, timeout_s)
@@ -150,27 +117,28 @@ class ContainerRollout:
             yield f"{names}: the return has failed too; see yrnode status, and deploy again"
         else:
             yield f"{names}: returned to the old container, which serves; the cluster file was not applied"
-        if done := [name for earlier in self.rounds[: self.rounds.index(planned)] for name in earlier.nodes]:
+        rounds = self._scope.rounds
+        if done := [name for earlier in rounds[: rounds.index(planned)] for name in earlier.nodes]:
             yield f"{', '.join(done)}: the new container stays; to go back there too, deploy the earlier file"
 
     def _drain(self, node: DeployedNode) -> None:
         status = node.read_status()
         if status is None or node.name in status["operator_requests"]:
             return
-        self._site.report(f"{node.name}: draining")
+        self._report(f"{node.name}: draining")
         try:
             node.run_yrnode("drain", *_REQUEST)
         except ProgramFailed as e:
             # As in a rollout, requests that outlast the drain do not prevent the change.
-            self._site.report(f"{node.name}: {e}")
+            self._report(f"{node.name}: {e}")
         # A drain records nothing on a node whose ranks do not run.
         if (status := node.read_status()) and node.name not in status["operator_requests"]:
             node.run_yrnode("stop", node.name, *_REQUEST)
 
     def _exchange(self, node: DeployedNode) -> None:
-        self._site.report(f"{node.name}: replacing the container")
+        self._report(f"{node.name}: replacing the container")
         node.start_container()
-        self._site.report(f"{node.name}: yrnode runs in {node.container.spec.image}")
+        self._report(f"{node.name}: yrnode runs in {node.container.spec.image}")
 
     def _end_drain(self, node: DeployedNode) -> None:
         """End the drain. A stop by an operator stays."""
@@ -184,16 +152,18 @@ class ContainerRollout:
 
     def _finish(self, node: DeployedNode) -> None:
         kept = f"; the old container is kept as {PREVIOUS}" if node.container.keep_replaced() else ""
-        self._site.report(f"{node.name}: done{kept}")
+        self._report(f"{node.name}: done{kept}")
 
     def _read_health(self) -> RoleHealth:
-        return statuses.build_health(run_on_all(self._select(self._members), _read_if_reachable), self._idle)
+        found = run_on_all(self._select(self._members), _read_if_reachable)
+        return statuses.build_health(found, self._scope.idle_groups)
 
     def _list_broken(self, names: Sequence[str]) -> list[str]:
         """Return those of the nodes whose daemon, member of etcd or router has ceased to work."""
         broken = []
         for name, status in run_on_all(self._select(names), _read_if_reachable).items():
-            if status is None or _SHARED_ROLES.intersection(statuses.list_unready(status)) - set(self._ignored[name]):
+            needed = _SHARED_ROLES.difference(self._scope.ignored[name])
+            if status is None or needed.intersection(statuses.list_unready(status)):
                 broken.append(name)
         return broken
 
@@ -215,23 +185,15 @@ class ContainerRollout:
 
         def list_awaited(node: DeployedNode) -> list[str]:
             status = node.wait_for_daemon()
-            ignored = {*self._ignored.get(node.name, ()), *waiting}
+            ignored = {*self._scope.ignored.get(node.name, ()), *waiting}
             if failure := next(statuses.list_failures(status, groups, ignored), ""):
                 raise CommandFailed(failure)
             return [f"{node.name}: {line}" for line in statuses.list_awaited(status, groups, ignored)]
 
-        self._site.report(f"{', '.join(planned.nodes)}: waiting for {', '.join(groups) or 'the components'}")
+        self._report(f"{', '.join(planned.nodes)}: waiting for {', '.join(groups) or 'the components'}")
         _restart_delayed_groups(nodes, groups)
         if awaited := _wait(lambda: chain(*run_on_all(nodes, list_awaited).values()), timeout_s):
             raise CommandFailed(f"after {format_time_span(timeout_s)}, {awaited}")
-
-
-def _list_ignored(node: DeployedNode, running: Cluster) -> list[str]:
-    """Return the components for whose failure a new container is not to blame."""
-    if node.is_interrupted or not node.is_running:
-        # Their earlier state is not known. A group that needs one of them still has to serve.
-        return list(map(name_service, running.services))
-    return statuses.list_unready(node.status)
 
 
 def _read_if_reachable(node: DeployedNode) -> StatusJson | None:

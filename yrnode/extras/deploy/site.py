@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import find_interface
-from yrnode.config.paths import DEFAULT_FILE
+from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR
 from yrnode.extras.deploy.files import SECRET, Certificates, File, list_named_files, read_named_files
 from yrnode.extras.deploy.fleet import HostsFailed, connect_all, run_on_all
 from yrnode.extras.deploy.health import find_dispensable_nodes, is_absent
 from yrnode.extras.deploy.machine import StagedMachine, Supplies
 from yrnode.extras.deploy.node import COMMAND, DeployedNode
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
-from yrnode.model.errors import CommandFailed
+from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import shorten_names
 
 if TYPE_CHECKING:
@@ -43,9 +43,8 @@ class Site:
     needs_all: bool = True
     left_out: dict[str, str] = field(default_factory=dict)
 
-    @property
-    def is_stopped(self) -> bool:
-        return not any(node.is_running or node.is_interrupted for node in self.nodes)
+    def select(self, names: Collection[str]) -> list[DeployedNode]:
+        return [node for node in self.nodes if node.name in names]
 
     def leave_out(self, problems: Mapping[str, str]) -> dict[str, str]:
         """Go on without those of these nodes that the cluster can do without. Return the problems of the others."""
@@ -102,6 +101,8 @@ def open_site(
         site = Site(file, cluster, nodes, certificates, report, needs_all)
         if problems := site.leave_out(failures):
             raise HostsFailed(problems.items())
+        for name, path in supplies.kept_programs.items():
+            _require_copies(site, name, path)
         _choose_files(site)
         report(f"checking {shorten_names([node.name for node in site.nodes])}")
         site.run_or_leave_out(lambda node: node.prepare(file.text))
@@ -112,6 +113,25 @@ def list_ssh_targets(cluster: Cluster) -> dict[str, str]:
     """Return the name for ssh of each node. It is empty for this machine."""
     # A machine behind a jump host may have the same private address as this one, so `ssh` counts first.
     return {name: n.ssh or ("" if find_interface(n.address) else n.address) for name, n in cluster.nodes.items()}
+
+
+def _require_copies(site: Site, program: str, path: Path) -> None:
+    """Raise UsageError unless the hosts have their copies of a program that this machine lacks."""
+
+    def lacks_copy(node: DeployedNode) -> bool:
+        installed = node.read_files(CLUSTER_FILE).get(CLUSTER_FILE, b"").decode(errors="replace")
+        try:
+            source = parse_for_host(installed, is_stored=True).deploy.programs.get(program)
+        except UsageError:
+            return True
+        # Another path may stand for another version.
+        is_same = source == site.cluster.deploy.programs[program]
+        return not (is_same and node.machine.host.list_existing(PROGRAMS_DIR / program))
+
+    problem = f"deploy.programs.{program}: {path} is not a file or directory"
+    lacking = [name for name, lacks in run_on_all(site.nodes, lacks_copy).items() if lacks]
+    if needed := site.leave_out(dict.fromkeys(lacking, problem)):
+        raise UsageError(f"{problem}, and there is no copy of it on {shorten_names(list(needed))}")
 
 
 def _choose_files(site: Site) -> None:

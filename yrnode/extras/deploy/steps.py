@@ -14,8 +14,9 @@ from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.extras.deploy.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
 from yrnode.extras.deploy.lengths import report_lengths
 from yrnode.extras.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
-from yrnode.extras.deploy.plan import Plan, list_pending_targets
+from yrnode.extras.deploy.plan import Plan, list_pending_targets, list_restart_keys
 from yrnode.extras.deploy.record import record_changes
+from yrnode.extras.deploy.replacement import ContainerRollout
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
@@ -33,7 +34,7 @@ def install_files(run: DeployRun) -> None:
 
     def install(node: DeployedNode) -> bool:
         record_changes(site, node)
-        is_replaced = node in plan.replacement.nodes
+        is_replaced = node.name in plan.replacement.nodes
         # The programs of a new container are installed when the old one has stopped.
         if node.is_running or not is_replaced:
             node.machine.install()
@@ -55,7 +56,7 @@ def install_files(run: DeployRun) -> None:
 def apply_to_stopped_cluster(run: DeployRun) -> None:
     """Replace the saved revision before the start, because it may be one that cannot start."""
     site = run.site
-    if site.is_stopped:
+    if run.plan.is_stopped:
         outdated = [n for n in site.nodes if n.inspection.revision and n.inspection.revision.text != site.file.text]
         run_on_all(outdated, lambda node: node.run_yrnode("apply", "--local", "--yes"))
 
@@ -65,31 +66,31 @@ def start_members(run: DeployRun) -> None:
 
 
 def _list_members_to_start(run: DeployRun) -> list[DeployedNode]:
-    return [node for node in run.plan.members if not node.is_running and node not in run.plan.replacement.nodes]
+    return [node for node in run.members if not node.is_running and node.name not in run.plan.replacement.nodes]
 
 
 def resume_replacement(run: DeployRun) -> None:
     if run.plan.replacement.has_begun:
-        run.plan.replacement.run(run.timeout_s)
+        ContainerRollout(run.plan.replacement, run.members, run.site.report).run(run.timeout_s)
 
 
 def replace_containers(run: DeployRun) -> None:
     if not run.plan.replacement.has_begun:
-        run.plan.replacement.run(run.timeout_s)
+        ContainerRollout(run.plan.replacement, run.members, run.site.report).run(run.timeout_s)
 
 
 def apply_file(run: DeployRun) -> None:
     site, plan = run.site, run.plan
-    if plan.replaced and not site.is_stopped:
-        _wait_for_etcd(plan.members)
-        run_on_all(plan.members[:1], lambda node: _apply_on_node(site, node, plan))
+    if plan.replaced and not plan.is_stopped:
+        _wait_for_etcd(run.members)
+        run_on_all(run.members[:1], lambda node: _apply_on_node(site, node, plan))
     run_on_all(site.nodes, lambda node: node.write_files(CLUSTER_FILE))
 
 
 def start_new_nodes(run: DeployRun) -> None:
     """Start the nodes that the file adds, and wait until all nodes have joined the cluster."""
     site = run.site
-    _start_nodes(site, [node for node in site.nodes if not node.is_running and node not in run.plan.members])
+    _start_nodes(site, [node for node in site.nodes if not node.is_running and node.name not in run.plan.members])
     _wait_for_etcd(site.nodes)
     _wait_for_returned_nodes(site, run.timeout_s)
 
@@ -181,7 +182,7 @@ def _wait_for_etcd(nodes: Sequence[DeployedNode]) -> None:
 
 
 def roll_out(run: DeployRun) -> None:
-    site, node = run.site, run.plan.members[0]
+    site, node = run.site, run.members[0]
     status = node.read_status()
     pending = list_pending_targets(status)
     rejections = _find_rejected_targets(site, status) if status else {}
@@ -209,6 +210,38 @@ def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
         return {}
     sick = _list_sick_nodes(site)
     return {t["name"]: t["rejection"] for t in targets if sick.intersection(read_rejecting_nodes(t))}
+
+
+def restart_daemons(run: DeployRun) -> None:
+    """Restart, one at a time, those that still use earlier values of keys such as `api.listen`."""
+    site = run.site
+    sick = _list_sick_nodes(site)
+    statuses = run_on_all(site.nodes, DeployedNode.wait_for_daemon)
+    for node in site.nodes:
+        status = statuses[node.name]
+        keys = ", ".join(list_restart_keys(status["startup_settings"], site.cluster, node.name))
+        if not keys:
+            continue
+        if node.name in sick or node.name in status["config"]["rejected"]:
+            warning = f"{node.name}: its daemon might not start again, so it keeps its {keys}; see yrnode status"
+            site.report(f"warning: {warning}")
+            run.warnings.append(warning)
+        else:
+            site.report(f"{node.name}: restarting the daemon for {keys}")
+            run_on_all([node], partial(_restart_daemon, run))
+
+
+def _restart_daemon(run: DeployRun, node: DeployedNode) -> None:
+    was_healthy = not list_troubles(node.read_status())
+    status = node.restart_daemon()
+    if keys := list_restart_keys(status["startup_settings"], run.site.cluster, node.name):
+        raise CommandFailed(f"its daemon has restarted without the file's {', '.join(keys)}; deploy again")
+    if was_healthy:
+        node.wait_for_status(
+            lambda status: not list_troubles(status),
+            min(run.timeout_s, HEALTH_TIMEOUT_S),
+            lambda: f"not healthy after the restart of its daemon: {list_troubles(node.status)[0]}",
+        )
 
 
 def wait_until_serving(run: DeployRun) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from yrnode.config.layout import list_node_servers
 from yrnode.extras.deploy.node import DeployedNode
 from yrnode.extras.deploy.on_host.trial import CollectionRequest, collect_node, verify_node
-from yrnode.extras.deploy.plan import build_plan
+from yrnode.extras.deploy.planning import plan_deployment
 from yrnode.extras.deploy.site import Site
 from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
 from yrnode.model.text import sanitize_text
@@ -25,11 +25,12 @@ def check_plan(site: Site) -> list[Finding]:
     """Return the warnings of the plan that `yrnode deploy` would show, or its reasons to refuse."""
     name = "deploy"
     try:
-        return [Finding.warning(name, line) for line in build_plan(site, is_unattended=False).warnings]
+        plan = plan_deployment(site, is_unattended=False)
     except (SeveralFailures, UsageError) as e:
         return [Finding.blocker(name, line) for line in e.lines]
     except CommandFailed as e:
         return [Finding.blocker(name, str(e))]
+    return [Finding.warning(name, line) for line in (*plan.reversals, *plan.warnings)]
 
 
 def verify_hosts(site: Site) -> VerificationReport:

@@ -216,7 +216,8 @@ def build_node(
     notifier = node.add_part(
         Notifier(state, events, lambda: library.current.cluster, node.directories.state_dir, write_notification)
     )
-    identity = DaemonIdentity(state.node_name, cluster.cluster, version, time.time())
+    startup_settings = layout.get_startup_settings(cluster, state.node_name)
+    identity = DaemonIdentity(state.node_name, cluster.cluster, version, time.time(), startup_settings)
     etcd_recovery = EtcdRecovery(revisions, groups.cluster_sync, finder)
     peers = PeerTraffic(state.node_name, http, node.credentials)
     watch = traffic_watch.TrafficWatch(state, events, node.get_running_cluster, metrics.traffic, peers)

@@ -6,22 +6,25 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import psutil
 from pydantic import BaseModel
 
+from yrnode.api.server import bind_port
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import get_node_directories
+from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR, find_file
 from yrnode.extras.deploy.on_host.agent import find_daemon
 from yrnode.extras.deploy.on_host.environment import find_daemon_process, read_environment
+from yrnode.extras.deploy.reversals import Reversal, find_reversal
 from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import UsageError
+from yrnode.model.revision import Revision
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
@@ -53,11 +56,11 @@ class InspectionRequest:
 
 @dataclass(frozen=True)
 class UsedRevision:
-    """The one that the node runs, or would start with. `older`: the number of an earlier one with the new text."""
+    """The one that the node runs, or would start with. `reversal`: the changes that the new file undoes."""
 
     number: int
     text: str
-    older: int
+    reversal: Reversal = field(default_factory=Reversal)
 
 
 @dataclass(frozen=True)
@@ -83,6 +86,8 @@ class Inspection:
     revision: UsedRevision | None
     ranks: list[RankProcess] = field(default_factory=list)
     """As the new file would start them."""
+    listen_error: str = ""
+    """Why a daemon could not start with the file's `api.listen`."""
 
 
 def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = False) -> Cluster:
@@ -139,6 +144,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         working_dir=daemon.cwd() if daemon and os.path.isdir(daemon.cwd()) else "/",
         revision=revision,
         ranks=[_describe_rank(spec) for spec in context.specs if spec.kind == "rank"],
+        listen_error=find_listen_error(cluster, node),
     )
 
 
@@ -184,15 +190,41 @@ def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path
     if file != DEFAULT_FILE:
         raise UsageError(f"its yrnode uses {file}; move that to {DEFAULT_FILE}, and restart yrnode with it")
     if current is not None:
-        older = (revision.number for revision in revisions if revision.text == request.text != current.text)
-        return UsedRevision(current.number, current.text, max(older, default=0))
+        return compare_with_history(request.text, current, revisions)
     if os.path.exists(file):
         # A daemon without a saved revision waits for etcd, or has another state_dir than the new file.
         with contextlib.suppress(UsageError):
             local = find_local_config(file, None)
             if is_node_locked(local.renderer.state_dir):
-                return UsedRevision(0, local.current.text, older=0)
+                return UsedRevision(0, local.current.text)
     return None
+
+
+def compare_with_history(text: str, current: Revision, revisions: list[Revision]) -> UsedRevision:
+    """`text`: of the new file. `revisions`: all that the node has saved."""
+    if text == current.text:
+        return UsedRevision(current.number, current.text)
+    earlier = [revision for revision in revisions if revision.number < current.number]
+    history = {current.number: parse_for_host(current.text, is_stored=True)}
+    for revision in earlier:
+        with contextlib.suppress(UsageError):
+            history[revision.number] = parse_for_host(revision.text, is_stored=True)
+    reversal = find_reversal(parse_for_host(text), history)
+    if copied := [revision.number for revision in earlier if revision.text == text]:
+        # An exact copy is also stale if the later revisions have changed only comments.
+        reversal = replace(reversal, equal_revision=max(copied))
+    return UsedRevision(current.number, current.text, reversal)
+
+
+def find_listen_error(cluster: Cluster, node: str) -> str:
+    """A port in use is not an error, because the daemon starts without it."""
+    api = get_api_settings(cluster, node)
+    try:
+        if listener := bind_port(api.host, api.port):
+            listener.close()
+    except UsageError as e:
+        return e.lines[0]
+    return ""
 
 
 def _describe_files(model: Path) -> dict[str, str]:

@@ -1,0 +1,116 @@
+"""The order in which `ContainerRollout` acts on two simulated replicas, and where it stops."""
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from yrnode.extras.deploy import replacement
+from yrnode.extras.deploy.replacement_plan import NO_QUORUM, NO_ROUTER, NodeChange, RoleHealth, plan_rounds
+from yrnode.extras.deploy.replacement_scope import ReplacementScope
+from yrnode.extras.deploy.replacement_status import REQUEST_MARK
+from yrnode.model.errors import CommandFailed
+
+HEALTHY = RoleHealth(
+    groups={"blue": ["a"], "green": ["b"]},
+    replica_sets=[["blue", "green"]],
+    members=frozenset("abc"),
+    routers=frozenset("ab"),
+    ready_groups=frozenset(["blue", "green"]),
+    ready_members=frozenset("abc"),
+    ready_routers=frozenset("ab"),
+)
+FIRST_ROUND = ["drain a", "replace a", "start a", "keep a"]
+
+
+class ReplacedHost:
+    is_running = True
+    is_interrupted = False
+
+    def __init__(self, name, actions):
+        self.name = name
+        self.is_image_broken = False
+        self._actions = actions
+        self.container = Mock(keep_replaced=lambda: actions.append(f"keep {name}"))
+        self.machine = Mock()
+        self.status = {"node": name, "operator_requests": {}, "components": {}, "groups": {}, "cluster_groups": {}}
+
+    def read_status(self):
+        return self.status
+
+    wait_for_daemon = read_status
+
+    def run_yrnode(self, verb, *_):
+        self._actions.append(f"{verb} {self.name}")
+        self.status["operator_requests"] = {} if verb == "start" else {self.name: {"command": {"note": REQUEST_MARK}}}
+
+    def start_container(self):
+        self._actions.append(f"replace {self.name}")
+        if self.is_image_broken:
+            raise CommandFailed("the container has exited")
+
+    def return_to_old_container(self):
+        self._actions.append(f"roll back {self.name}")
+
+
+class SimulatedReplacement:
+    """`lost`: the fields of the cluster's health that change after `lost_after` actions."""
+
+    def __init__(self):
+        self.actions = []
+        self.hosts = {name: ReplacedHost(name, self.actions) for name in "ab"}
+        self.lost = {}
+        self.lost_after = 0
+
+    def read_health(self, *_):
+        return replace(HEALTHY, **self.lost) if len(self.actions) >= self.lost_after else HEALTHY
+
+    def run(self):
+        rounds = plan_rounds(list(map(NodeChange, self.hosts)), HEALTHY, [])
+        scope = ReplacementScope(rounds, ignored=dict.fromkeys(self.hosts, ()))
+        replacement.ContainerRollout(scope, list(self.hosts.values()), print).run(timeout_s=0.0)
+
+
+@pytest.fixture
+def rollout(monkeypatch):
+    simulated = SimulatedReplacement()
+    monkeypatch.setattr(replacement, "DAEMON_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(replacement, "DeployedNode", ReplacedHost)
+    monkeypatch.setattr(replacement.statuses, "build_health", simulated.read_health)
+    return simulated
+
+
+def test_one_replica_after_another(rollout):
+    rollout.run()
+    assert rollout.actions == [*FIRST_ROUND, "drain b", "replace b", "start b", "keep b"]
+
+
+@pytest.mark.parametrize(
+    ("lost", "actions", "outage"),
+    [
+        ({"ready_groups": frozenset(["blue"])}, [], "no replica serves in place of blue"),
+        ({"ready_groups": frozenset(["green"])}, FIRST_ROUND, "no replica serves in place of green"),
+        ({"ready_members": frozenset("ab")}, [], NO_QUORUM),
+        ({"ready_members": frozenset("ab")}, ["drain a"], NO_QUORUM),
+        ({"ready_routers": frozenset("a")}, [], NO_ROUTER),
+    ],
+)
+def test_it_stops_before_an_unplanned_outage(rollout, lost, actions, outage):
+    rollout.lost = lost
+    rollout.lost_after = len(actions)
+    with pytest.raises(CommandFailed, match=f"stopped before an outage that the plan did not name: {outage}"):
+        rollout.run()
+    assert rollout.actions == actions
+
+
+def test_a_broken_image_is_rolled_back_and_spares_the_other_replica(rollout):
+    rollout.hosts["a"].is_image_broken = True
+    with pytest.raises(CommandFailed, match="a: the container has exited"):
+        rollout.run()
+    assert rollout.actions == ["drain a", "replace a", "roll back a", "start a"]
+
+
+def test_the_stop_of_an_operator_stays(rollout):
+    rollout.hosts["b"].status["operator_requests"] = {"b": {"command": {"note": "repair"}}}
+    rollout.run()
+    assert rollout.actions == [*FIRST_ROUND, "replace b", "keep b"]

@@ -1,0 +1,82 @@
+"""`yrnode deploy` and the trial run the same read-only phases. The hosts are fakes."""
+
+import json
+from contextlib import nullcontext
+from unittest.mock import Mock
+
+import pytest
+
+from tests.deploy.test_deploy_plan import EDIT, LISTEN, SEED, observe_site
+from tests.support.commands import call_yrnode
+from yrnode.config.layout import get_startup_settings
+from yrnode.extras.deploy import phases, planning, steps
+from yrnode.extras.deploy.deploy_run import DeployRun
+from yrnode.programs.base.preflight.finding import Finding
+
+
+@pytest.fixture
+def pretend_hosts(tmp_path, monkeypatch):
+    def pretend(observed):
+        site = Mock(file=Mock(warnings=[]), cluster=observed.cluster, nodes=[], left_out={}, select=lambda _: [])
+        monkeypatch.chdir(tmp_path)
+        observed.path.write_text(observed.text)
+        for name in ("yrnode.cli.deploy.open_site", "yrnode.cli.check.open_hosts"):
+            monkeypatch.setattr(name, lambda *_, **__: nullcontext(site))
+        monkeypatch.setattr(planning, "_observe_site", lambda _: observed)
+        monkeypatch.setattr(phases, "CHECKS", [lambda *_: [Finding.warning("disk", "a: little space")]])
+
+    return pretend
+
+
+def call_trial():
+    done = call_yrnode("check", "--all", "--trial", "--config=cluster.yaml", "-ojson")
+    return done.returncode, json.loads(done.stdout)
+
+
+def test_the_trial_has_all_warnings_of_the_deployment(pretend_hosts):
+    pretend_hosts(observe_site(EDIT, [{}, {SEED: 1}], version="0.4.0"))
+    done = call_yrnode("deploy", "cluster.yaml", "--dry-run", "-ojson")
+    assert "plan for cluster c:\n  warning: cluster.yaml undoes revision 2" in done.stderr
+    warnings = json.loads(done.stdout)["warnings"]
+    assert len(warnings) == 4
+    code, trial = call_trial()
+    assert code == 0
+    assert {check["message"] for check in trial["checks"] if check["severity"] == "warning"} >= set(warnings)
+
+
+@pytest.mark.parametrize(("edits", "version"), [({}, "99.0.0"), ({"etcd.client_port": 2479}, "")])
+def test_a_refused_plan_is_a_blocker_of_the_trial(pretend_hosts, edits, version):
+    pretend_hosts(observe_site(edits, version=version))
+    code, trial = call_trial()
+    assert (code, trial["host"]) == (1, call_yrnode("deploy", "cluster.yaml", "--dry-run").stderr.splitlines())
+
+
+@pytest.mark.parametrize(("check_error", "state"), [(KeyboardInterrupt, "nothing was changed"), (None, "second")])
+def test_ctrl_c_reports_the_state_of_its_phase(pretend_hosts, monkeypatch, check_error, state):
+    pretend_hosts(observe_site(EDIT))
+    changes = [phases.DeployPhase(Mock(), "first"), phases.DeployPhase(Mock(side_effect=KeyboardInterrupt), "second")]
+    monkeypatch.setattr(phases, "CHECKS", [Mock(side_effect=check_error, return_value=[])])
+    monkeypatch.setattr(phases, "CHANGES", changes)
+    done = call_yrnode("deploy", "cluster.yaml", "--yes")
+    assert (done.returncode, done.stderr.splitlines()[1]) == (130, f"deploy: interrupted: {state}")
+
+
+@pytest.mark.parametrize(
+    ("edits", "rejected", "findings", "restarts", "warnings"),
+    [
+        (EDIT, {}, [], 0, 0),
+        (LISTEN, {}, [], 1, 0),
+        (LISTEN, {"a": "no weights"}, [], 0, 1),
+        (LISTEN, {}, [Finding.start_blocker("models", "no weights")], 0, 1),
+    ],
+)
+def test_which_daemon_restarts(edits, rejected, findings, restarts, warnings):
+    observed = observe_site(edits)
+    status = observed.status
+    status["config"]["rejected"] = rejected
+    node = Mock(wait_for_status=lambda *_: status, read_status=lambda: status, inspection=Mock(findings=findings))
+    node.name = "a"
+    node.restart_daemon.return_value = {"startup_settings": get_startup_settings(observed.cluster, "a")}
+    run = DeployRun(Mock(cluster=observed.cluster, nodes=[node], left_out={}), Mock(), 0.0, None)
+    steps.restart_daemons(run)
+    assert (node.restart_daemon.call_count, len(run.warnings)) == (restarts, warnings)

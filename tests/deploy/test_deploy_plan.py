@@ -1,0 +1,162 @@
+"""The plan of a deployment as a function of the observed hosts."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.node.revisions.test_revision_status import read_status
+from tests.node.revisions.two_revisions import TwoRevisions, load
+from yrnode import __version__
+from yrnode.config.declarations import walk_keys
+from yrnode.config.layout import get_startup_settings
+from yrnode.extras.deploy.on_host.inspection import (
+    UsedRevision,
+    compare_with_history,
+    find_listen_error,
+    parse_for_host,
+)
+from yrnode.extras.deploy.plan import build_plan
+from yrnode.extras.deploy.plan_facts import ObservedContainer, ObservedNode, ObservedSite
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.revision import Effect, Revision
+
+BASE = {"router": None}
+SEED = "groups.blue.args.seed"
+EDIT = {"groups.green.args.max-num-seqs": 4}
+NEW_NODE = {"nodes.d.address": "10.0.0.4"}
+LISTEN = {"api.listen": "127.0.0.1:9000"}
+STOPPED = {"is_running": False, "status": None}
+NEW_IMAGE = ObservedContainer("i:2", "replace it", is_outdated=True, changes_image=True, has_moves=True)
+INSTALL = f"install yrnode {__version__}"
+RESTART = "restart only the daemon for api.listen"
+
+
+def observe_site(edits, history=({},), **of_each_node):
+    """Nodes a, b and c serve the last revision of `history`. The file has `edits`."""
+    revisions = [load(number, BASE, each).revision for number, each in enumerate(history, 1)]
+    text = load(1, BASE, edits).revision.text
+    cluster = parse_for_host(text)
+    used = compare_with_history(text, revisions[-1], revisions)
+    status = read_status(TwoRevisions({}, BASE))
+    status["startup_settings"] = get_startup_settings(load(1).cluster, "a")
+    serving = {"version": __version__, "status": status, "revision": used, "is_running": True} | of_each_node
+    nodes = [ObservedNode(name, **(serving if name in "abc" else {})) for name in cluster.nodes]
+    return ObservedSite(Path("cluster.yaml"), text, cluster, nodes)
+
+
+@pytest.mark.parametrize(
+    ("edits", "observed", "steps"),
+    [
+        ({}, {}, []),
+        (EDIT, {"new_files": [Path("/etc/yrnode/cluster.yaml")]}, ["write cluster.yaml"]),
+        ({}, {"new_programs": ["etcd", "dscli"]}, ["copy etcd, the datasystem"]),
+        ({}, {"needs_upgrade": True, "version": "0.4.0"}, [f"upgrade yrnode 0.4.0 to {__version__}"]),
+        ({}, STOPPED | {"has_systemd": False}, [INSTALL, "start it in the background"]),
+        ({}, STOPPED | {"container": ObservedContainer("i:1")}, [INSTALL, "start it in i:1"]),
+        ({}, {"container": NEW_IMAGE}, ["replace it"]),
+        (LISTEN, {}, [RESTART]),
+        (LISTEN, {"history": [LISTEN]}, [RESTART]),
+        (LISTEN, {"container": NEW_IMAGE}, ["replace it", RESTART]),
+        (LISTEN, {"container": NEW_IMAGE, "history": [LISTEN]}, ["replace it"]),
+        (LISTEN, STOPPED, [INSTALL, "start it with systemd"]),
+        ({"nodes.b.api.peer_port": 9001}, {}, []),
+        ({"nodes.a.api.peer_port": 9001}, {}, ["restart only the daemon for api.peer_port"]),
+    ],
+)
+def test_the_steps_of_a_node(edits, observed, steps):
+    plan = build_plan(observe_site(edits, **observed), is_unattended=True)
+    assert (plan.steps["a"], plan.has_work) == (steps, bool(steps or edits))
+
+
+def test_a_new_node_starts_after_the_file_is_applied():
+    plan = build_plan(observe_site(NEW_NODE), is_unattended=True)
+    assert (plan.members, plan.replaced, plan.steps["d"][0]) == (["a", "b", "c"], 1, INSTALL)
+
+
+@pytest.mark.parametrize(
+    ("observed", "rounds", "has_begun"),
+    [({}, [("a", "b"), ("c",)], False), ({"is_interrupted": True}, [("a", "b", "c")], True), (STOPPED, [], False)],
+)
+def test_the_rounds_of_a_new_image(observed, rounds, has_begun):
+    scope = build_plan(observe_site({}, container=NEW_IMAGE, **observed), is_unattended=True).replacement
+    assert ([planned.nodes for planned in scope.rounds], scope.has_begun) == (rounds, has_begun)
+
+
+@pytest.mark.parametrize(
+    ("edits", "of_c", "problem"),
+    [
+        ({}, {"version": "99.0.0"}, "c: it has yrnode 99.0.0"),
+        ({}, {"revision": UsedRevision(1, "other")}, "c: its revision 1 is not that of a"),
+        ({}, {"listen_error": "api.listen: wrong"}, "c: api.listen: wrong"),
+        ({"etcd.client_port": 2479}, {}, "cannot change while the cluster runs"),
+    ],
+)
+def test_what_a_plan_refuses(edits, of_c, problem):
+    site = observe_site(edits)
+    site.nodes[2] = replace(site.nodes[2], **of_c)
+    with pytest.raises((CommandFailed, UsageError), match=problem):
+        build_plan(site, is_unattended=False)
+
+
+@pytest.mark.parametrize(
+    ("later", "edits", "undone"),
+    [
+        ([{SEED: 1}], {SEED: 1}, {}),
+        ([{SEED: 1}], {SEED: 2}, {}),
+        ([{SEED: 1}], {}, {2: SEED}),
+        ([{SEED: 1}, {SEED: 2}], {SEED: 1}, {3: SEED}),
+        ([{SEED: 1}, {}, {SEED: 1}], {}, {4: SEED}),
+        ([{SEED: 1}, {SEED: 1} | LISTEN], {}, {2: SEED, 3: "api.listen"}),
+        ([{"deploy.image": "i:1"}, {"deploy.image": "i:2"}], {"deploy.image": "i:1"}, {3: "deploy.image"}),
+        ([{"env.HF_TOKEN": "a"}, {"env.HF_TOKEN": "b"}], {"env.HF_TOKEN": "c"}, {}),
+        ([NEW_NODE], {}, {2: "nodes.d"}),
+        ([NEW_NODE], NEW_NODE | {"nodes.d.ssh": "d"}, {}),
+    ],
+)
+def test_an_edited_file_that_undoes_a_revision(later, edits, undone):
+    plan = build_plan(observe_site(edits | EDIT, [{}, *later]), is_unattended=True)
+    assert plan.reversals[:-1] == [
+        f"cluster.yaml undoes revision {number} in {key}" for number, key in undone.items()
+    ]
+
+
+def test_an_earlier_revision_needs_a_confirmation_even_if_one_node_lacks_it():
+    site = observe_site({}, [{}, EDIT])
+    site.nodes[0] = replace(site.nodes[0], revision=UsedRevision(2, site.nodes[0].revision.text))
+    stale = "cluster.yaml is stale: it is revision 1, and the cluster has revision 2"
+    assert build_plan(site, is_unattended=False).reversals[0] == stale
+    with pytest.raises(CommandFailed, match=stale):
+        build_plan(site, is_unattended=True)
+
+
+FIRST, SECOND = (load(1, edits).revision.text for edits in ({}, EDIT))
+
+
+@pytest.mark.parametrize(
+    ("history", "text", "equal"),
+    [
+        pytest.param([FIRST, SECOND], f"{FIRST} # note", 1, id="a comment"),
+        pytest.param([FIRST, SECOND], json.dumps(json.loads(FIRST), indent=2), 1, id="formatting"),
+        pytest.param([FIRST, f"{FIRST} # note"], FIRST, 1, id="a lost comment"),
+        pytest.param([FIRST, SECOND, FIRST], f"{FIRST} # note", 0, id="a comment in the current file"),
+        pytest.param(["invalid", FIRST, SECOND], f"{FIRST} # note", 2, id="an unreadable revision"),
+    ],
+)
+def test_which_file_is_an_earlier_revision(history, text, equal):
+    revisions = [Revision(number, each) for number, each in enumerate(history, 1)]
+    assert compare_with_history(text, revisions[-1], revisions).reversal.equal_revision == equal
+
+
+@pytest.mark.parametrize(
+    ("host", "problem"), [("localhost", "not an IP address"), ("192.0.2.1", "not have the address")]
+)
+def test_an_address_with_which_no_daemon_starts(host, problem):
+    assert problem in find_listen_error(load(1, {"api.listen": f"{host}:9000"}).cluster, "a")
+
+
+def test_the_startup_settings_cover_each_key_that_needs_a_restart():
+    keys = [key for key in walk_keys(load(1).cluster) if key.declared.effect is Effect.DAEMON_RESTART]
+    assert keys
+    assert [key.path for key in keys if "api" not in key.path] == []

@@ -1,0 +1,67 @@
+"""Which local files a deployment needs beside the cluster file."""
+
+import shutil
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from tests.deploy.test_removal_limits import TEXT
+from tests.support.cluster_file import REMOTE_CLUSTER
+from yrnode.extras.deploy.files import Certificates
+from yrnode.extras.deploy.fleet import HostsFailed
+from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.extras.deploy.site import CLUSTER_FILE, Site, _require_copies
+from yrnode.model.errors import UsageError
+
+
+@pytest.fixture(scope="module")
+def authorities(tmp_path_factory):
+    """Return the directory of two CAs, and by name the files that a host may have."""
+    directory = tmp_path_factory.mktemp("authorities")
+    hosts = {"new": {}}
+    for name, ca in (("ours", "ours"), ("renewed", "ours"), ("other", "other")):
+        certificates = Certificates(parse_for_host(REMOTE_CLUSTER), directory / ca, tmp_path_factory.mktemp(name))
+        hosts[name] = {path: file.content for path, file in certificates.issue({name: {}})[name].items()}
+        certificates.save()
+    shutil.copytree(directory / "ours", directory / "keyless", ignore=shutil.ignore_patterns("ca.key"))
+    return directory, hosts
+
+
+@pytest.mark.parametrize(
+    ("ca", "second_host", "problem"),
+    [
+        ("missing", "ours", ""),
+        ("missing", "renewed", ""),
+        ("other", "ours", ""),
+        ("ours", "new", ""),
+        ("missing", "other", "b: its certificates are of another CA than those of a"),
+        ("missing", "new", "b: it needs a certificate, but the cluster's CA is not in"),
+        ("other", "new", "b: it needs a certificate, but the cluster's CA is not in"),
+        ("keyless", "new", "b: it needs a certificate, but .*ca.key is missing"),
+    ],
+)
+def test_only_a_new_certificate_needs_the_ca(authorities, tmp_path, ca, second_host, problem):
+    directory, hosts = authorities
+    certificates = Certificates(parse_for_host(REMOTE_CLUSTER), directory / ca, tmp_path)
+    with pytest.raises(HostsFailed, match=problem) if problem else nullcontext():
+        issued = certificates.issue({"a": hosts["ours"], "b": hosts[second_host]})
+        assert list(issued) == (["b"] if second_host == "new" else [])
+    assert certificates.has_other_authority is (ca == "other")
+    certificates.save()
+    assert not (directory / "missing").exists()
+
+
+@pytest.mark.parametrize(
+    ("deployed", "has_copy", "is_kept"),
+    [("./etcd", True, True), ("./etcd", False, False), ("./older-etcd", True, False), (None, True, False)],
+)
+def test_a_host_keeps_its_copy_of_a_program_that_this_machine_lacks(deployed, has_copy, is_kept):
+    text = TEXT + "deploy: {programs: {etcd: ./etcd}}"
+    node = Mock()
+    node.name = "n0"
+    node.read_files.return_value = {CLUSTER_FILE: text.replace("./etcd", deployed).encode()} if deployed else {}
+    node.machine.host.list_existing.return_value = has_copy
+    with nullcontext() if is_kept else pytest.raises(UsageError, match="there is no copy of it on n0"):
+        _require_copies(Site(Mock(), parse_for_host(text), [node], Mock(), print), "etcd", Path("/desk/etcd"))
