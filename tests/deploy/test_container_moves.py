@@ -10,8 +10,9 @@ from tests.deploy.test_image import ENTRY_POINT
 from tests.support.images import IMAGE, LIMITS, NEW_IMAGE, add_podman, build_image, needs_podman
 from tests.support.ssh_site import MODEL, SshSite
 from yrnode.extras.deploy.connection import AgentConnection
-from yrnode.extras.deploy.container import NodePaths, find_container
+from yrnode.extras.deploy.container import find_container
 from yrnode.extras.deploy.container_state import NAMES, ContainerRequest, Move, list_return_moves
+from yrnode.extras.deploy.mounts import NodePaths
 from yrnode.extras.deploy.shell import Shell
 from yrnode.model.errors import CommandFailed
 
@@ -32,8 +33,8 @@ def host(monkeypatch):
 
 
 def find(host, image, mounts=()):
-    paths = NodePaths([Path("/var/lib/yrnode")])
-    return find_container(host.shell, ContainerRequest(image, LIMITS, mounts), [Path(MODEL)], paths)
+    paths = NodePaths((MODEL,), directories=("/var/lib/yrnode",))
+    return find_container(host.shell, ContainerRequest(image, LIMITS, mounts), paths)
 
 
 def carry_out(container, moves=None):

@@ -46,6 +46,8 @@ def create_machine(number, with_cache, without_cache):
         supplies=Supplies(Bundles(None, {})),
         connection=connection,
         call=call,
+        read_driver=lambda: None,
+        use_paths=lambda _: None,
     )
 
 

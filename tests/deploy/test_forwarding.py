@@ -154,7 +154,18 @@ def test_the_switches_are_those_of_the_parsers():
     assert {name for action in actions if action.nargs == 0 for name in action.option_strings} == {"-h", *SWITCHES}
 
 
-@pytest.mark.parametrize("name", ["runner", "caller", "file_arguments", "into_container", "../../../model/errors"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "runner",
+        "caller",
+        "file_arguments",
+        "into_container",
+        "stale_mounts",
+        "../on_host/host_facts",
+        "../../../model/errors",
+    ],
+)
 def test_the_syntax_is_that_of_the_oldest_python_of_a_host(name):
     source = (ROOT / f"yrnode/extras/deploy/forwarding/{name}.py").read_text()
     assert ast.parse(source, feature_version=(3, 7)).body

@@ -18,11 +18,12 @@ from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.extras.deploy.draft import advise_flags, name_nodes
 from yrnode.extras.deploy.example_file import fill_example
 from yrnode.extras.deploy.host_names import expand_hosts
+from yrnode.extras.deploy.node_paths import list_node_paths
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.on_host.survey import Survey
 from yrnode.extras.deploy.pools import form_pools
 from yrnode.extras.deploy.recommendation import Choices, choose_addresses, name_model, write_recommendation
-from yrnode.extras.deploy.serve_line import list_named_paths, read_serve_line
+from yrnode.extras.deploy.serve_line import read_serve_line
 from yrnode.model.errors import UsageError
 from yrnode.shipped import SHIPPED
 
@@ -101,7 +102,7 @@ def test_the_command_of_a_guide(words):
         "seed": "2",
         "speculative-config": '{"model": "/models/draft"}',
     }
-    assert list_named_paths(read_serve_line(shlex.split(words))) == ["/models/draft", "/tls/a.crt", "/tls/a.key"]
+    assert list_node_paths(cluster, "h1").optional == (MODEL, "/models/draft", "/tls/a.crt", "/tls/a.key")
 
 
 @pytest.mark.parametrize(

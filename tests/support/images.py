@@ -85,6 +85,28 @@ def add_podman(host):
     return host
 
 
+def format_npu_table(count):
+    """Return the output of `npu-smi info` for idle NPUs."""
+    rule = "+===+===+===+"
+    lines = ["| NPU   Name | Health | Power(W)  Temp(C)  Hugepages-Usage(page) |"]
+    lines += ["| Chip | Bus-Id | AICore(%)  Memory-Usage(MB)  HBM-Usage(MB) |", rule]
+    for number in range(count):
+        lines += [
+            f"| {number}     910B3 | OK | 90.0  40  0 / 0 |",
+            "| 0 | 0000:20:00.0 | 0  0 / 0  2950 / 65536 |",
+            rule,
+        ]
+    return "\n".join([*lines, "| NPU  Chip | Process id | Process name | Process memory(MB) |"])
+
+
+def add_npus(host, count):
+    """Pretend NPUs. Their tool fails in a container that lacks them."""
+    for number in range(count):
+        host.sh(f"mknod /dev/davinci{number} c 1 3")
+    host.write_program("/usr/local/bin/npu-smi", f"[ -e /dev/davinci0 ] && echo '{format_npu_table(count)}'")
+    host.write("/usr/local/Ascend/driver/version.info", "Version=25.5.1\n")
+
+
 def build_image(host, name, *instructions, files=None):
     """Build a variant of IMAGE on one host. `files`: the text of further programs, by path."""
     context = host.run("mktemp", "-d")

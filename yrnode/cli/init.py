@@ -26,10 +26,12 @@ from yrnode.extras.deploy.example_file import reject_misfits
 from yrnode.extras.deploy.fleet import connect_all, run_on_all
 from yrnode.extras.deploy.host_names import expand_hosts
 from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.mounts import NodePaths
+from yrnode.extras.deploy.node_paths import select_host_paths
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.recommendation import Choices, name_model
 from yrnode.extras.deploy.role_lines import read_role_lines
-from yrnode.extras.deploy.serve_line import PAIR_ADVICE, ServeLine, list_named_paths, read_serve_line, split_lines
+from yrnode.extras.deploy.serve_line import PAIR_ADVICE, ServeLine, read_serve_line, split_lines
 from yrnode.model.errors import UsageError
 from yrnode.model.text import shorten_names
 from yrnode.shipped import find_shipped
@@ -151,20 +153,9 @@ def _draft_on_hosts(args: argparse.Namespace, nodes: dict[str, str], choices: Ch
         if not needs_copy:
             machines[0].stage = Path(scratch, "yrnode/stage")
         with connect_all(machines):
-            mounts = _choose_mounts(machines, choices) if args.image else []
-            if mounts:
-                choices = replace(choices, deploy={**choices.deploy, "mounts": mounts})
-            files = [Path(path) for path in (choices.model, *mounts)]
-            run_on_all(machines if needs_copy else [], lambda machine: machine.prepare(files))
+            paths = NodePaths(select_host_paths([choices.model]))
+            run_on_all(machines if needs_copy else [], lambda machine: machine.prepare(paths))
             return draft_file(machines, choices, example)
-
-
-def _choose_mounts(machines: Sequence[StagedMachine], choices: Choices) -> list[str]:
-    """Choose those for the paths in vLLM's flags. A path that no host has may be in the image."""
-    named = [path for line in choices.lines for path in list_named_paths(line)]
-    paths = [path for path in named if not Path(path).is_relative_to(choices.model)]
-    existing = run_on_all(machines if paths else [], lambda machine: machine.host.list_existing(*paths))
-    return sorted({path for found in existing.values() for path in found})
 
 
 def _read_prefill_hosts(args: argparse.Namespace, hosts: Sequence[str], spares: Sequence[str]) -> list[str]:

@@ -104,8 +104,7 @@ def _list_fifth_version(cluster: Cluster, _text: str) -> Iterator[str]:
         yield f"deploy.programs.{DSCLI}"
     if cluster.router is not None and cluster.router.hands_off:
         yield "router.kind: relay with prefill and decode"
-    if "handoff" in cluster.warn_only:
-        yield "warn_only: handoff"
+    yield from (f"warn_only: {name}" for name in ("handoff", "mounted scripts") if name in cluster.warn_only)
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, IMAGE_VARIABLE
-from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_FILE, INSTALL_DIR, INSTALLED_COMMAND, PROGRAMS_DIR
+from yrnode.config.paths import COMMAND_SCRIPT, INSTALL_DIR, INSTALLED_COMMAND, PROGRAMS_DIR
 from yrnode.extras.deploy import container_state as states
 from yrnode.extras.deploy.container_state import (
     CURRENT,
@@ -21,13 +21,15 @@ from yrnode.extras.deploy.container_state import (
     Move,
 )
 from yrnode.extras.deploy.image_environment import ImageEnvironment, read_image_environment
+from yrnode.extras.deploy.mounts import CONFIG_DIR, HostPath, MountChoice, NodePaths
 from yrnode.extras.deploy.on_host import agent
-from yrnode.extras.deploy.run_options import DEVICES, HOST_FILES, list_run_options
+from yrnode.extras.deploy.on_host.host_facts import describe_paths
+from yrnode.extras.deploy.run_options import DEVICES, HOST_FILES, list_run_options, remove_npus
 from yrnode.extras.deploy.runtime import NO_RESTART, RUNTIMES, Runtime, format_labels
 from yrnode.extras.deploy.shell import Shell
 from yrnode.model.errors import CommandFailed
 
-_CONFIG_DIR = Path(DEFAULT_FILE).parent
+_LIST_EXISTING = 'for path; do [ ! -e "$path" ] || printf "%s\\n" "$path"; done'
 _SAVED_LINKS = PROGRAMS_DIR.with_name("replaced")
 """The links to yrnode and the programs of the replaced container. Another image may have another Python."""
 _SAVE_LINKS = f"""
@@ -40,18 +42,6 @@ _RESTORE_LINKS = f"""
 activate_venv "$(readlink {_SAVED_LINKS}/venv)"
 rm -rf {PROGRAMS_DIR}; cp -a {_SAVED_LINKS}/bin {PROGRAMS_DIR}
 """
-
-
-@dataclass(frozen=True)
-class NodePaths:
-    """What the container of a node gets beside the files that it reads."""
-
-    directories: Sequence[Path] = ()
-    """The node writes to them."""
-    optional: Sequence[Path] = ()
-    """Further files for a new container, which are no reason to replace one."""
-    new: Sequence[Path] = ()
-    """Files that the deployment will write."""
 
 
 @dataclass
@@ -91,10 +81,13 @@ class Container:
         return Shell(self.runtime.host.connection, (self.runtime.name, "exec", CURRENT, "env"))
 
     def enter_temporary(self) -> Shell:
-        """Each command runs in a container of its own, which is like a new one of the node."""
-        options = self._list_options(self._select_existing())
+        """Each command runs in a container of its own, which is like a new one of the node without NPUs."""
+        options = remove_npus(self._list_options(self._select_existing()))
         prefix = (self.runtime.name, "run", "--rm", *options, "--entrypoint=env", self.spec.image_id)
-        return Shell(self.runtime.host.connection, prefix)
+        return Shell(self.runtime.host.connection, prefix, is_temporary=True)
+
+    def use_paths(self, request: ContainerRequest, paths: NodePaths) -> None:
+        self.goal = _build_goal(self.runtime, self.spec, request, paths, self.found)
 
     def _select_existing(self) -> ContainerSpec:
         """Docker would create the other paths."""
@@ -115,7 +108,7 @@ class Container:
         """A new container does not inherit the mounts of models that none of these cluster files names."""
         unnamed = [path for path in self.spec.files if not any(path in text for text in texts)]
         unused = {path for path in unnamed if self.runtime.host.list_existing(f"{path}/config.json")}
-        unused -= {*self.goal.needed, str(_CONFIG_DIR)}
+        unused -= {CONFIG_DIR, *self.goal.needed}
         files = tuple(path for path in self.spec.files if path not in unused)
         self.goal = replace(self.goal, spec=replace(self.spec, files=files))
 
@@ -181,15 +174,12 @@ class Container:
             raise CommandFailed(f"its container exits: {self.runtime.read_last_output(CURRENT)}")
 
 
-def find_container(
-    host: Shell, request: ContainerRequest, files: Sequence[Path], paths: NodePaths
-) -> Container | None:
+def find_container(host: Shell, request: ContainerRequest, paths: NodePaths) -> Container | None:
     """None if the node runs without one. Without an image in the request, an existing container keeps its own."""
     # Even a query changes files of a runtime, or may hang.
     is_needed = request.image or host.list_existing(COMMAND_SCRIPT)
     runtimes = [Runtime(host, name) for name in RUNTIMES if is_needed and host.connection.call(agent.which, name)]
-    directories = list(map(str, paths.directories))
-    candidates = [(runtime, runtime.read_containers(directories)) for runtime in runtimes]
+    candidates = [(runtime, runtime.read_containers(paths.directories)) for runtime in runtimes]
     candidates = [(runtime, found) for runtime, found in candidates if found.latest] or candidates
     for runtime, found in candidates:
         if request.image and (image_id := runtime.find_image_id(request.image)):
@@ -198,7 +188,7 @@ def find_container(
             image = ContainerSpec(found.latest.spec.image, found.latest.spec.image_id)
         else:
             continue
-        return Container(runtime, found, _build_goal(host, image, request, files, paths, found))
+        return Container(runtime, found, _build_goal(runtime, image, request, paths, found))
     # A runtime that does not answer seems to have no container and no image.
     answering = [runtime.name for runtime, _ in candidates if host.query(runtime.name, "ps", "-q") is not None]
     if candidates and not answering:
@@ -214,38 +204,29 @@ def find_container(
 
 
 def _build_goal(
-    host: Shell,
-    image: ContainerSpec,
-    request: ContainerRequest,
-    read: Sequence[Path],
-    paths: NodePaths,
-    found: HostContainers,
+    runtime: Runtime, image: ContainerSpec, request: ContainerRequest, paths: NodePaths, found: HostContainers
 ) -> Goal:
+    host = runtime.host
     written, flags = states.choose_options(request, found.latest)
     options = (*written, *flags)
-    files = _list_mounted_paths([*map(Path, host.list_existing(*read)), *paths.new])
-    optional = _list_mounted_paths(list(map(Path, host.list_existing(*paths.optional))))
-    # The groups start with their earlier revision, and may return to it.
-    earlier = found.latest.spec.files if found.latest else ()
-    targets = states.list_mount_targets(options)
-    # A link may lead out of the operator's mount.
-    own = [
-        path
-        for path in (*files, *optional, *earlier)
-        if not states.is_below(path, targets) or host.connection.call(agent.read_link, path)
-    ]
-    directories = tuple(map(str, (INSTALL_DIR, *paths.directories)))
-    if odd := [path for path in (*own, *directories) if ":" in path]:
+    fixed = (*HOST_FILES, CONFIG_DIR)
+    earlier = [path for path in found.latest.spec.files if path not in fixed] if found.latest else []
+    described = host.connection.call(describe_paths, *paths.needed, *paths.optional, *earlier)
+    on_host = {path: HostPath(**fields) for path, fields in described.items()}
+    choice = MountChoice(paths, on_host, earlier, states.list_mount_targets(options))
+    directories = (str(INSTALL_DIR), *paths.directories)
+    spec = replace(image, options=options, flag_options=flags, directories=directories, number=found.next_number)
+    goal = Goal(spec, (*choice.needed, *directories))
+    _reject_missing_sources(host, request, found, goal)
+    mounts = earlier
+    if not states.fits(found.active, goal):
+        mounts = choice.list_mounts(_list_in_image(runtime, spec, choice.list_doubtful_directories()))
+    if odd := [path for path in (*mounts, *directories) if ":" in path]:
         raise CommandFailed(f"{odd[0]} cannot be mounted into a container; use a path without a colon")
-    spec = replace(
-        image,
-        options=options,
-        flag_options=flags,
-        files=tuple(dict.fromkeys([*HOST_FILES, str(_CONFIG_DIR), *own])),
-        directories=directories,
-        number=found.next_number,
-    )
-    goal = Goal(spec, (*files, *directories))
+    return replace(goal, spec=replace(spec, files=tuple(dict.fromkeys([*fixed, *mounts]))))
+
+
+def _reject_missing_sources(host: Shell, request: ContainerRequest, found: HostContainers, goal: Goal) -> None:
     if lost := states.list_revival_obstacles(found, goal):
         raise CommandFailed(
             f"its kept container {PREVIOUS} needs {lost[0]}; create that path, or remove the container"
@@ -253,14 +234,16 @@ def _build_goal(
     sources = () if states.fits(found.active, goal) else (mount.partition(":")[0] for mount in request.mounts)
     if missing := [source for source in sources if not host.list_existing(source)]:
         raise CommandFailed(f"it lacks {missing[0]} of deploy.mounts; copy that there")
-    return goal
 
 
-def _list_mounted_paths(files: Sequence[Path]) -> list[str]:
-    # The image has its own CANN.
-    own = (file for file in files if {_CONFIG_DIR, Path("/usr/local/Ascend")}.isdisjoint(file.parents))
-    # The files of a snapshot of Hugging Face are links into its repository.
-    return list(dict.fromkeys(str(file.parents[1] if file.parent.name == "snapshots" else file) for file in own))
+def _list_in_image(runtime: Runtime, spec: ContainerSpec, paths: Sequence[str]) -> list[str]:
+    """Return those of the paths that the image itself has."""
+    if not paths:
+        return []
+    unmounted = tuple(option for option in spec.options if not states.list_mount_targets([option]))
+    options = remove_npus(list_run_options(ContainerSpec(spec.image, spec.image_id, unmounted), ()))
+    command = ("--entrypoint=sh", spec.image_id, "-c", _LIST_EXISTING, "sh", *paths)
+    return runtime.host.run(runtime.name, "run", "--rm", *options, *command).splitlines()
 
 
 def copy_with_libraries(host: Shell, program: str, directory: Path) -> None:

@@ -18,6 +18,7 @@ from yrnode.extras.deploy.example_file import fill_example
 from yrnode.extras.deploy.findings import compare_inspections, merge_findings
 from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
 from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.node_paths import list_node_paths
 from yrnode.extras.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node, parse_for_host
 from yrnode.extras.deploy.on_host.survey import Survey, SurveyRequest, survey_host
 from yrnode.extras.deploy.pools import Pool, form_pools
@@ -135,7 +136,8 @@ def _name_missing_flags(args: Mapping[str, object]) -> Iterator[str]:
 
 def _survey_machine(machine: StagedMachine, choices: Choices) -> Survey:
     survey = machine.call(
-        survey_host, SurveyRequest(Path(choices.model), machine.connection.user, bool(machine.container))
+        survey_host,
+        SurveyRequest(Path(choices.model), machine.connection.user, bool(machine.container), machine.read_driver()),
     )
     # A path in the file would hide the program that the operator has named.
     named = machine.supplies.bundles.programs
@@ -161,10 +163,18 @@ def _inspect_hosts(machines: Sequence[StagedMachine], text: str) -> dict[str, In
     text = re.sub(r"(?m)^  tls: .*\n", "", text)
 
     def inspect(machine: StagedMachine) -> Inspection:
+        machine.use_paths(list_node_paths(cluster, machine.name))
         if cluster.datasystem.enabled:
             stage_datasystem(machine, cluster, text)
         request = InspectionRequest(
-            text, machine.name, {}, machine.checked_programs, bool(machine.container), is_quick=True, is_draft=True
+            text,
+            machine.name,
+            {},
+            machine.checked_programs,
+            bool(machine.container),
+            is_quick=True,
+            is_draft=True,
+            driver=machine.read_driver(),
         )
         return machine.call(inspect_node, request)
 

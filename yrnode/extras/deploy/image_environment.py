@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from yrnode.extras.deploy.container_state import ContainerSpec
-from yrnode.extras.deploy.run_options import NO_LABELS, list_volumes
+from yrnode.extras.deploy.run_options import NO_LABELS, list_volumes, remove_npus
 from yrnode.extras.deploy.runtime import LABEL, Runtime
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.spec.environment import PASSED_NAMES_VARIABLE
@@ -89,7 +89,7 @@ def _read_variables(runtime: Runtime, spec: ContainerSpec, *command: str) -> tup
     options += (option for option in spec.options if option.startswith(_USED_OPTIONS))
     runtime.remove(_NAME)
     try:
-        output = runtime.host.run(runtime.name, "run", "--rm", *options, *command, timeout_s=TIMEOUT_S)
+        output = runtime.host.run(runtime.name, "run", "--rm", *remove_npus(options), *command, timeout_s=TIMEOUT_S)
     except CommandFailed:
         runtime.host.query(runtime.name, "stop", _NAME)
         raise

@@ -6,7 +6,7 @@ import copy
 import hashlib
 import platform
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
@@ -19,12 +19,15 @@ from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
 from yrnode.config.programs import ETCD_WHEEL
 from yrnode.extras.deploy.bundles import YRNODE, Bundle, Bundles
 from yrnode.extras.deploy.connection import AgentConnection, get_last_line
-from yrnode.extras.deploy.container import Container, NodePaths, copy_with_libraries, find_container
+from yrnode.extras.deploy.container import Container, copy_with_libraries, find_container
 from yrnode.extras.deploy.container_state import ContainerRequest
+from yrnode.extras.deploy.host_driver import read_driver
+from yrnode.extras.deploy.mounts import NodePaths
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.shell import ProgramFailed, Shell
 from yrnode.extras.deploy.wheels import Platform
 from yrnode.model.errors import CommandFailed
+from yrnode.programs.base.preflight.finding import DriverReadings
 
 T = TypeVar("T")
 _FIND_PROGRAM = f"""
@@ -75,6 +78,7 @@ class StagedMachine:
         """The programs of the host or the image that take the place of an earlier copy."""
         self.datasystem_problem = ""
         """Why the host gets no datasystem although it needs one, and what to do."""
+        self._driver: DriverReadings | None = None
 
     @property
     def python(self) -> Path:
@@ -93,9 +97,9 @@ class StagedMachine:
     def _locate(self, name: str) -> Path:
         return self._staged.get(self.homes[name], self.homes[name]) / "bin" / name
 
-    def prepare(self, files: Sequence[Path], paths: NodePaths | None = None) -> None:
-        """Put what the host lacks on the stage, for the container that it should have, which gets `files`."""
-        self.container = found = find_container(self.host, self.supplies.container, files, paths or NodePaths())
+    def prepare(self, paths: NodePaths) -> None:
+        """Put what the host lacks on the stage, for the container that it should have, which gets `paths`."""
+        self.container = found = find_container(self.host, self.supplies.container, paths)
         if found:
             self.shell = found.enter_temporary() if found.moves else found.enter_running()
         python = self._stage_yrnode(self.supplies.python)
@@ -107,6 +111,19 @@ class StagedMachine:
                 raise CommandFailed(f"its copy of {name} does not run, and {path} is not on this machine")
         if found:
             self._copy_host_programs()
+
+    def use_paths(self, paths: NodePaths) -> None:
+        """Change the mounts of a prepared machine. `init` knows all paths only when it has drafted the file."""
+        if found := self.container:
+            found.use_paths(self.supplies.container, paths)
+            self.shell = found.enter_temporary() if found.moves else found.enter_running()
+
+    def read_driver(self) -> DriverReadings | None:
+        """Return the state of the host's NPUs, or None if the checks can read it themselves."""
+        if not self.shell.is_temporary:
+            return None
+        self._driver = self._driver or read_driver(self.connection)
+        return self._driver
 
     def prepare_other(self, shell: Shell) -> StagedMachine:
         """Return this machine with a yrnode for another container, whose Python may differ. They share the stage."""

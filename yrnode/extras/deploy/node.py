@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import get_node_directories, list_node_groups
+from yrnode.config.layout import get_node_directories
 from yrnode.config.own_image import IMAGE_FILE
 from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALL_DIR, INSTALLED_COMMAND
 from yrnode.extras.deploy.bundles import YRNODE
-from yrnode.extras.deploy.container import Container, NodePaths
+from yrnode.extras.deploy.container import Container
 from yrnode.extras.deploy.container_state import CURRENT, Move, list_return_moves
 from yrnode.extras.deploy.datasystem import stage_datasystem
-from yrnode.extras.deploy.files import PUBLIC, File, list_named_files
+from yrnode.extras.deploy.files import PUBLIC, File
+from yrnode.extras.deploy.forwarding.stale_mounts import describe_stale_mounts
 from yrnode.extras.deploy.host_command import build_host_command
 from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.node_paths import list_node_paths
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.on_host.inspection import (
     Inspection,
@@ -74,14 +76,6 @@ class DeployedNode:
         self._cluster = cluster
         self._call = machine.connection.call
         self._own = get_node_directories(cluster, self.name)
-        written = (self._own.state_dir, self._own.log_dir, cluster.etcd.data_dir, cluster.restarts.compile_dir)
-        self._directories = list(filter(None, written))
-        models = {name: Path(group.model) for name, group in cluster.groups.items() if group.model.startswith("/")}
-        used = cluster.groups if self.name in cluster.spares.nodes else list_node_groups(cluster, self.name)
-        self._models = list(models.values())
-        self._mounts = [model for name, model in models.items() if name in used]
-        self._mounts += [*cluster.env_from, *(path for path, _ in list_named_files(cluster))]
-        self._mounts += [path for _, path in cluster.etcd.tls or () if path]
         self.has_systemd = False
 
     @property
@@ -102,9 +96,7 @@ class DeployedNode:
     def prepare(self, text: str) -> None:
         """`text`: of the cluster file."""
         machine = self.machine
-        machine.prepare(
-            self._mounts, NodePaths(self._directories, self._models, [p for p in self._mounts if p in self.new_files])
-        )
+        machine.prepare(list_node_paths(self._cluster, self.name, self.new_files))
         stage_datasystem(machine, self._cluster, text)
         self.has_systemd = not machine.container and bool(machine.host.list_existing("/run/systemd/system"))
         if machine.container:
@@ -142,7 +134,14 @@ class DeployedNode:
         staged = {path: machine.put(f"files{path}", new.content, new.mode) for path, new in self.new_files.items()}
         is_in_image = bool(machine.container)
         return InspectionRequest(
-            text, self.name, staged, machine.checked_programs, is_in_image, is_quick, is_trial=is_trial
+            text,
+            self.name,
+            staged,
+            machine.checked_programs,
+            is_in_image,
+            is_quick,
+            is_trial=is_trial,
+            driver=machine.read_driver(),
         )
 
     def inspect(self, text: str, *, is_quick: bool, is_trial: bool) -> None:
@@ -150,8 +149,11 @@ class DeployedNode:
         machine = self.successor or self.machine
         if machine.container and machine.container.moves:
             is_beside = bool(self.container.found.active or self.container.found.replaced)
-            request = replace(request, programs=machine.checked_programs, is_beside_daemon=is_beside)
+            request = replace(
+                request, programs=machine.checked_programs, is_beside_daemon=is_beside, driver=machine.read_driver()
+            )
         self.inspection = machine.call(inspect_node, request)
+        self.inspection.findings.extend(self._check_mounts())
         if machine is not self.machine:
             daemon = self.machine.call(read_daemon_command, self._own.state_dir)
             self.inspection = replace(self.inspection, daemon=daemon)
@@ -163,6 +165,22 @@ class DeployedNode:
                 self.container.drop_unused_models([revision.text, text])
             if self.successor and status["ready"]:
                 self.inspection.findings.extend(self._check_stored_revision(self.successor, request))
+
+    def _check_mounts(self) -> Iterator[Finding]:
+        missing = self.inspection.missing_paths
+        for path in self.machine.host.list_existing(*missing):
+            message = f"{missing[path]} names {path}, which the host has and the container lacks"
+            yield Finding.warning("mounts", message, "", "add it or its directory to deploy.mounts")
+        if self.machine.container and not self.container.moves and (stale := self._describe_stale_mounts()):
+            yield Finding.warning("mounts", stale)
+
+    def reject_stale_mounts(self) -> None:
+        """Raise CommandFailed if the running container lacks a change of the host's files, also one of this run."""
+        if self.machine.container and (stale := self._describe_stale_mounts()):
+            raise CommandFailed(stale)
+
+    def _describe_stale_mounts(self) -> str:
+        return str(self._call(describe_stale_mounts, self.container.runtime.name, CURRENT, self.machine.python))
 
     def _check_stored_revision(self, successor: StagedMachine, request: InspectionRequest) -> list[Finding]:
         """A new container starts with it, because the file is applied only after the last replacement."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from yrnode.extras.deploy.container_state import ContainerSpec, list_mount_targets
@@ -36,6 +37,15 @@ DEFAULTS = {
 """Each with the beginnings of the operator's options that replace it, because a runtime may reject both together."""
 CAPABILITIES = ("SYS_NICE", "IPC_LOCK", "SYS_PTRACE", "NET_ADMIN", "NET_RAW")
 """The last two are for keepalived."""
+DEVICES_VARIABLE = "ASCEND_VISIBLE_DEVICES"
+"""Ascend Docker Runtime may be the default runtime, and the image or an `--env-file` may set this variable."""
+_DEVICE_OPTION = re.compile(
+    r"--(device|device-cgroup-rule|gpus)=|--runtime=.*ascend|--annotation=cdi\.|--env=ASCEND_VISIBLE_DEVICES(=|$)"
+    r"|(--volume=|--mount=(.*,)?(source|src)=)/dev(/?([:,]|$)|/(davinci|devmm_svm|hisi_hdc|ummu|uburma))"
+)
+_PRIVILEGED = re.compile(r"--privileged(=(1|t|true))?", re.IGNORECASE)
+_OTHER_PRIVILEGES = ("--cap-add=ALL", "--security-opt=seccomp=unconfined")
+"""Under the seccomp filter of an old Docker, a recent image cannot start a thread."""
 
 
 def list_run_options(spec: ContainerSpec, devices: Iterable[str]) -> list[str]:
@@ -48,6 +58,17 @@ def list_run_options(spec: ContainerSpec, devices: Iterable[str]) -> list[str]:
         *spec.options,
     ]
     return list(dict.fromkeys(options))
+
+
+def remove_npus(options: Iterable[str]) -> list[str]:
+    """Return the options for a temporary container. The driver reserves an NPU for a container that has opened it."""
+    kept: list[str] = []
+    for option in options:
+        if _PRIVILEGED.fullmatch(option):
+            kept += _OTHER_PRIVILEGES
+        elif not _DEVICE_OPTION.match(option):
+            kept.append(option)
+    return [*dict.fromkeys(kept), f"--env={DEVICES_VARIABLE}="]
 
 
 def list_volumes(spec: ContainerSpec) -> list[str]:

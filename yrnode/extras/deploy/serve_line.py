@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,6 +15,7 @@ from yrnode.config.layout import EXECUTOR_FLAG, PARALLEL_FLAGS
 from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.ports import LAST_PORT
 from yrnode.config.vllm_arguments import parse_flags
+from yrnode.extras.deploy.node_paths import list_flag_paths
 from yrnode.extras.importer.addresses import NIC_VARIABLES
 from yrnode.extras.importer.flags import ParsedFlags, format_flag, format_flag_value, parse_number
 from yrnode.extras.importer.kv_connectors import find_role, parse_json_mapping, pop_removed_module
@@ -37,10 +38,6 @@ _LAUNCHERS = ("env", "exec", "nohup")
 _PLACEMENT_FLAGS = (*GROUP_KEYS, "data-parallel-address", "data-parallel-external-lb", "master-addr", "uds")
 _PLACEMENT_VARIABLES = (*NIC_VARIABLES, "HCCL_IF_IP", "VLLM_HOST_IP")
 """These flags and variables describe one server of the guide, and would be wrong on the other hosts."""
-_FLAGS_WITH_PATHS = (
-    *("config", "chat-template", "tokenizer", "hf-config-path", "generation-config", "speculative-config"),
-    *("tool-parser-plugin", "reasoning-parser-plugin", "lora-modules"),
-)
 _RELATIVE_PATH = re.compile(r"(\.\.?|~)/.*|(?!template_)\w[\w./-]*\.(jinja2?|py|ya?ml|pem|crt|key)")
 """vLLM finds its own chat templates by names that begin with `template_`."""
 _QUOTED_OR_SYNTAX = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\$`])*"|(?P<syntax>[$`<>|&;#]\w*)""", re.DOTALL)
@@ -146,28 +143,9 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
         role=role,
         notes=notes,
     )
-    if path := next(filter(_RELATIVE_PATH.fullmatch, _list_possible_paths(line)), None):
+    if path := next(filter(_RELATIVE_PATH.fullmatch, [*line.tls.values(), *list_flag_paths(line.args)]), None):
         raise UsageError(f"{path} after -- is for vLLM; write the absolute path that it has on the hosts")
     return line
-
-
-def list_named_paths(line: ServeLine) -> list[str]:
-    """List the files and directories that its flags make vLLM or the relay read."""
-    return sorted({text for text in _list_possible_paths(line) if re.fullmatch("/[^:]+", text)})
-
-
-def _list_possible_paths(line: ServeLine) -> Iterator[str]:
-    flags = parse_flags(line.args)
-    return _list_texts([line.tls, *map(flags.get, _FLAGS_WITH_PATHS)])
-
-
-def _list_texts(value: object) -> Iterator[str]:
-    if isinstance(value, str):
-        # An adapter is written as NAME=PATH.
-        yield re.sub(r"^[\w.-]+=", "", value)
-    elif isinstance(value, Mapping | list):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _list_texts(item)
 
 
 def _split_words(words: Sequence[str], *, is_template: bool) -> tuple[str, ...]:

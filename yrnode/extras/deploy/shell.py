@@ -25,6 +25,8 @@ class Shell:
 
     connection: AgentConnection
     prefix: tuple[str, ...] = ()
+    is_temporary: bool = False
+    """Each command gets a new container, which has no NPUs."""
 
     def run(self, *argv: object, timeout_s: float = TIMEOUT_S, on_line: Callable[[str], None] | None = None) -> str:
         """Return its output."""

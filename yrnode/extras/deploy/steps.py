@@ -272,6 +272,10 @@ def wait_until_serving(run: DeployRun) -> None:
         time.sleep(POLL_PERIOD_S)
 
 
+def reject_stale_mounts(run: DeployRun) -> None:
+    run_on_all(run.site.nodes, DeployedNode.reject_stale_mounts)
+
+
 def report_service(run: DeployRun) -> None:
     site = run.site
     site.report(run.status["service"]["headline"])

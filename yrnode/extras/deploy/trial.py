@@ -16,9 +16,6 @@ from yrnode.programs.base.preflight.finding import Finding
 from yrnode.programs.router.router_spec import find_prompt_hazard
 from yrnode.programs.vllm.client.cache_verification import NO_SECOND_RANK
 from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankReport, VerificationReport
-from yrnode.programs.vllm.preflight import npus
-
-TOOL_TIMEOUT_S = 10
 
 
 def check_plan(site: Site) -> list[Finding]:
@@ -72,7 +69,5 @@ def collect_host(
 ) -> list[dict[str, str]]:
     """Raises CommandFailed."""
     machine = node.machine
-    # The tool fails in a second container while the old one has the NPUs.
-    table = machine.host.query("timeout", str(TOOL_TIMEOUT_S), npus.TOOL, "info") if machine.container else None
     inspection = node.prepare_inspection(site.file.text, is_quick=True, is_trial=True)
-    return machine.call(collect_node, CollectionRequest(inspection, max_log_bytes, further_logs, table or ""))
+    return machine.call(collect_node, CollectionRequest(inspection, max_log_bytes, further_logs))

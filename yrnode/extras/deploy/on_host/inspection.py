@@ -19,6 +19,7 @@ from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR, find_file
+from yrnode.extras.deploy.node_paths import find_mentioned_paths
 from yrnode.extras.deploy.on_host.agent import find_daemon
 from yrnode.extras.deploy.on_host.environment import find_daemon_process, read_environment
 from yrnode.extras.deploy.reversals import Reversal, find_reversal
@@ -29,11 +30,18 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.lock import LOCK_FILE, is_node_locked
-from yrnode.programs.base.preflight.finding import Finding, apply_warn_only
+from yrnode.programs.base.preflight import mounted_scripts
+from yrnode.programs.base.preflight.finding import (
+    DriverReadings,
+    Finding,
+    PreflightContext,
+    Severity,
+    apply_warn_only,
+)
 from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.node_facts import collect_node_facts
-from yrnode.programs.vllm.preflight import model_files
+from yrnode.programs.vllm.preflight import model_files, npus
 from yrnode.programs.vllm.preflight.facts import MODEL_FACT
 from yrnode.programs.vllm.preflight.fast_recovery import COMPILED_FILES
 
@@ -52,6 +60,7 @@ class InspectionRequest:
     is_trial: bool = False
     is_beside_daemon: bool = False
     """The daemon may run in another container."""
+    driver: DriverReadings | None = None
 
 
 @dataclass(frozen=True)
@@ -88,6 +97,8 @@ class Inspection:
     """As the new file would start them."""
     listen_error: str = ""
     """Why a daemon could not start with the file's `api.listen`."""
+    missing_paths: dict[str, str] = field(default_factory=dict)
+    """The paths that a rank names and the container lacks, each with its flag or variable."""
 
 
 def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = False) -> Cluster:
@@ -126,11 +137,17 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     unused_copies = _check_unused_copies(cluster, request)
     cluster = _replace_paths(use_copies(cluster, request.programs), request.files)
     context = create_context(cluster, node, is_trial=request.is_trial or request.is_beside_daemon)
+    context = replace(context, driver=request.driver)
     # On a running node, `apply` lets vLLM check what has changed.
     findings = check_node(context, lambda _: [], is_quick=request.is_quick or daemon is not None)
     # A daemon's host is not checked for a start, but the file may name other programs and weights than it runs.
     findings += [*check_programs(list_executables(context.host)), *model_files.check_model_access(context)]
     findings += unused_copies
+    # The deployment compares all mounts with the host, which is more exact.
+    findings = [finding for finding in findings if finding.name != mounted_scripts.NAME]
+    if request.is_beside_daemon and not request.is_trial:
+        # The node's own ranks use the NPUs.
+        findings = [f for f in findings if (f.name, f.severity) != (npus.NAME, Severity.EXPECTED)]
     if is_unmounted:
         # The deployment creates and mounts the directory, so the temporary container shows the wrong file system.
         findings = [finding for finding in findings if finding.name != COMPILED_FILES]
@@ -145,6 +162,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         revision=revision,
         ranks=[_describe_rank(spec) for spec in context.specs if spec.kind == "rank"],
         listen_error=find_listen_error(cluster, node),
+        missing_paths=_find_missing_paths(context) if request.is_in_image else {},
     )
 
 
@@ -152,6 +170,15 @@ def _describe_rank(spec: ComponentSpec) -> RankProcess:
     # A script of `env_from` may export bytes that JSON cannot hold.
     env = {name: os.fsencode(value).decode(errors="replace") for name, value in spec.env.items()}
     return RankProcess(spec.argv, env, spec.unset_env)
+
+
+def _find_missing_paths(context: PreflightContext) -> dict[str, str]:
+    mentioned: dict[str, str] = {}
+    for rank in context.select_specs("rank"):
+        mentioned |= find_mentioned_paths(rank, os.environ)
+    run_dir = context.host.directories.run_dir
+    missing = (path for path in mentioned if not os.path.exists(path) and not Path(path).is_relative_to(run_dir))
+    return {path: mentioned[path] for path in missing if path.isprintable()}
 
 
 def use_copies(cluster: Cluster, copies: dict[str, Path]) -> Cluster:

@@ -20,6 +20,7 @@ from yrnode.extras.deploy.on_host.environment import read_environment
 from yrnode.model.errors import UsageError
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.base.preflight.finding import DriverReadings
 from yrnode.programs.base.spec.inherited_variables import IMAGE_VARIABLES
 from yrnode.programs.vllm.preflight import model_files, npus
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
@@ -37,6 +38,7 @@ class SurveyRequest:
     model: Path
     user: str
     is_in_image: bool
+    driver: DriverReadings | None = None
 
 
 @dataclass(frozen=True)
@@ -66,14 +68,15 @@ def survey_host(request: SurveyRequest) -> Survey:
         advice = f"write --model {snapshot.parent}" if snapshot else "correct the model's files there, or --model"
         raise UsageError(f"{model_files.describe_unreadable_config(model)}; {advice}")
     env = read_environment(None, request.is_in_image)
-    devices = _read_devices(env)
+    driver = npus.Driver(env, request.driver)
+    devices = _read_devices(driver)
     programs = {} if request.is_in_image else _find_login_programs(request.user, env["PATH"])
     # An image that sets CANN up itself may have the scripts elsewhere in its next release.
     has_cann = request.is_in_image and env.keys() >= {"ASCEND_HOME_PATH", "ATB_HOME_PATH"}
     return Survey(
         interfaces=_list_interfaces(),
         memory_bytes=psutil.virtual_memory().total,
-        npus=len(devices) or len(list(Path("/dev").glob("davinci[0-9]*"))),
+        npus=len(devices) or len(driver.list_devices()),
         npu_bytes=min((device.total_mb << 20 for device in devices.values()), default=0),
         programs=programs,
         scripts=[] if has_cann else list(filter(os.path.exists, CANN_SCRIPTS)),
@@ -86,12 +89,11 @@ def survey_host(request: SurveyRequest) -> Survey:
     )
 
 
-def _read_devices(env: Mapping[str, str]) -> dict[int, NpuDevice]:
+def _read_devices(driver: npus.Driver) -> dict[int, NpuDevice]:
     """Raises UsageError if the tool fails, because guessed sizes would stay in the file."""
-    tool = npus.find_driver_tool(env, npus.TOOL)
-    if tool is None:
+    if not driver.has_tool(npus.TOOL):
         return {}
-    result = run_command([tool, "info"], None, TOOL_TIMEOUT_S)
+    [result] = driver.run_tools([[npus.TOOL, "info"]], TOOL_TIMEOUT_S)
     has_table = "|" in result.output
     if has_table and not result.error:
         return parse_npu_info(result.output)

@@ -12,12 +12,13 @@ from pydantic_core import to_json
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories, list_router_urls
 from yrnode.config.paths import DEFAULT_FILE
-from yrnode.extras.collect.collector import TIMEOUT_S, collect_sources, describe_collection
+from yrnode.extras.collect.collector import TIMEOUT_S, Source, collect_sources, describe_collection
 from yrnode.extras.collect.sources import CollectedNode, list_sources
 from yrnode.extras.deploy.on_host.environment import read_environment
 from yrnode.extras.deploy.on_host.inspection import InspectionRequest, inspect_node, parse_for_host, reject_other_host
 from yrnode.model.errors import UsageError
 from yrnode.model.redaction import Redactor, find_secret_values
+from yrnode.programs.base.preflight.finding import DriverReadings
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.known_secrets import create_redactor, list_file_secrets
@@ -25,17 +26,15 @@ from yrnode.programs.router.router_spec import find_prompt_hazard, list_completi
 from yrnode.programs.specs import build_specs, create_host
 from yrnode.programs.vllm.client.completion import create_server
 from yrnode.programs.vllm.client.verification import VerificationReport, verify_ranks
+from yrnode.programs.vllm.preflight import npus
 from yrnode.programs.vllm.spec.verified_rank import describe_block_sharing, describe_rank
 
 
 @dataclass(frozen=True)
 class CollectionRequest:
-    """`npu_table`: the output of npu-smi outside the container, if yrnode runs in one."""
-
     inspection: InspectionRequest
     max_log_bytes: int
     further_logs: list[Path]
-    npu_table: str
 
 
 def verify_node(request: InspectionRequest) -> VerificationReport:
@@ -84,8 +83,8 @@ def collect_node(request: CollectionRequest) -> list[dict[str, str]]:
         is_trial=True,
     )
     sources = {"findings.json": lambda: findings, **list_sources(node, request.max_log_bytes)}
-    if request.npu_table:
-        sources["host/npu-smi-outside-container"] = request.npu_table.encode
+    if driver := request.inspection.driver:
+        sources |= _list_driver_sources(driver)
     files: dict[str, bytes] = {}
     redact = Redactor([*secrets, *list_spec_secrets(specs)])
     metadata = describe_collection(cluster.cluster, name, DEFAULT_FILE, error)
@@ -93,6 +92,16 @@ def collect_node(request: CollectionRequest) -> list[dict[str, str]]:
     os.nice(10)
     collect_sources(files.__setitem__, sources, redact, metadata, TIMEOUT_S)
     return [{"name": path, "text": data.decode()} for path, data in files.items()]
+
+
+def _list_driver_sources(driver: DriverReadings) -> dict[str, Source]:
+    """Return the host's readings, which replace those of this container without NPUs."""
+    texts = {"host/devices": "".join(f"/dev/davinci{number}\n" for number in driver.devices)}
+    for command, result in driver.results.items():
+        tool = command.split()[0]
+        heading = "" if tool == npus.TOOL else f"--- {command}\n"
+        texts[f"host/{tool}"] = f"{texts.get(f'host/{tool}', '')}{heading}{result.output}{result.error}\n"
+    return {name: text.encode for name, text in texts.items() if text}
 
 
 def _create_host(cluster: Cluster, request: InspectionRequest) -> Host:

@@ -62,19 +62,25 @@ def run_command(argv: Sequence[str], env: Env = None, timeout_s: float = TIMEOUT
         out, err = read_command_output(process, timeout_s, MAX_OUTPUT_BYTES)
     except subprocess.TimeoutExpired as e:
         kill_command(process)
-        error = (e.stderr or b"").decode("utf-8", "replace")
-        return CommandResult("", f"no answer within {timeout_s:g} s", error, timed_out=True)
+        return describe_timeout(timeout_s, (e.stderr or b"").decode("utf-8", "replace"))
     except OutputTooLong as e:
         kill_command(process)
         return CommandResult("", str(e))
     finally:
         close_pipes(process)
-    output = out.decode("utf-8", "replace")
-    error = err.decode("utf-8", "replace").strip()
-    if process.returncode == 0:
+    return describe_exit(process.returncode, out.decode("utf-8", "replace"), err.decode("utf-8", "replace"))
+
+
+def describe_timeout(timeout_s: float, stderr: str = "") -> CommandResult:
+    return CommandResult("", f"no answer within {timeout_s:g} s", stderr, timed_out=True)
+
+
+def describe_exit(code: int, output: str, stderr: str) -> CommandResult:
+    error = stderr.strip()
+    if code == 0:
         return CommandResult(output, stderr=error)
     message = (error or output.strip() or "no message").splitlines()[-1]
-    return CommandResult(output, f"exit code {process.returncode}: {shorten_text(message, 200)}", error)
+    return CommandResult(output, f"exit code {code}: {shorten_text(message, 200)}", error)
 
 
 def kill_command(process: subprocess.Popen[bytes]) -> None:

@@ -11,6 +11,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.model.blockers import PROTECTIVE, describe_reduction
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import read_text
+from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.base.spec.host import Host
 
 UNVERIFIED_ON_HARDWARE = "unverified on hardware"
@@ -121,6 +122,16 @@ def apply_warn_only(findings: Iterable[Finding], cluster: Cluster) -> list[Findi
 
 
 @dataclass(frozen=True)
+class DriverReadings:
+    """The state of a host's NPUs, for checks in a container that has none."""
+
+    devices: list[int]
+    """The numbers of the NPUs in /dev."""
+    results: dict[str, CommandResult]
+    """By the command line of a tool that the host has."""
+
+
+@dataclass(frozen=True)
 class PreflightContext:
     """The node that is checked."""
 
@@ -132,6 +143,7 @@ class PreflightContext:
     """Where /proc and /usr are found."""
     is_trial: bool = False
     """A deployment that yrnode has not started still serves here. No advice may lead to its end."""
+    driver: DriverReadings | None = None
 
     def select_specs(self, kind: str) -> list[ComponentSpec]:
         return [spec for spec in self.specs if spec.kind == kind]

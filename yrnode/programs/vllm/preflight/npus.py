@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
 
-from yrnode.programs.base.preflight.command import CommandResult, run_command, run_commands
-from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
+from yrnode.programs.base.preflight.command import TIMEOUT_S, CommandResult, run_command, run_commands
+from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, DriverReadings, Finding, PreflightContext
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
 
 NAME = "NPUs"
@@ -31,21 +32,48 @@ def find_driver_tool(env: Mapping[str, str], name: str) -> str | None:
     return shutil.which(name, path=f"{env.get('PATH', '')}:{TOOL_PATH}")
 
 
-def _get_tool_env(context: PreflightContext) -> Mapping[str, str]:
+def parse_device_names(names: Iterable[str]) -> list[int]:
+    """Return the numbers of the NPUs among these names of files in /dev."""
+    return sorted(int(found[1]) for name in names if (found := re.fullmatch(r"davinci(\d+)", name)))
+
+
+@dataclass(frozen=True)
+class Driver:
+    """The driver's devices and tools. With `readings` from the host, nothing is read or run here."""
+
+    env: Mapping[str, str]
+    readings: DriverReadings | None = None
+    root: Path = Path("/")
+
+    def list_devices(self) -> list[int]:
+        if self.readings:
+            return self.readings.devices
+        return parse_device_names(path.name for path in (self.root / "dev").glob("davinci*"))
+
+    def has_tool(self, name: str) -> bool:
+        if self.readings:
+            return any(command.split()[0] == name for command in self.readings.results)
+        return find_driver_tool(self.env, name) is not None
+
+    def run_tools(self, commands: Sequence[Sequence[str]], timeout_s: float = TIMEOUT_S) -> list[CommandResult]:
+        if self.readings:
+            missing = CommandResult("", "the host has no such device")
+            return [self.readings.results.get(" ".join(argv), missing) for argv in commands]
+        located = [[find_driver_tool(self.env, name) or name, *arguments] for name, *arguments in commands]
+        return run_commands(located, self.env, timeout_s)
+
+
+def create_driver(context: PreflightContext) -> Driver:
     """The PATH of a node or a group may be the only one with the driver's tools."""
     env = context.host.engine_env
     paths = (each.get("PATH") for each in (env, *(spec.env for spec in context.specs if spec.device_shares)))
-    return {**env, "PATH": ":".join(dict.fromkeys(filter(None, paths)))}
+    return Driver({**env, "PATH": ":".join(dict.fromkeys(filter(None, paths)))}, context.driver, context.root)
 
 
 def has_npus(context: PreflightContext) -> bool:
     """Whether this host or container has NPUs."""
-    tool = find_driver_tool(_get_tool_env(context), TOOL)
-    return tool is not None or _count_device_files(context) > 0
-
-
-def _count_device_files(context: PreflightContext) -> int:
-    return len(list((context.root / "dev").glob("davinci[0-9]*")))
+    driver = create_driver(context)
+    return driver.has_tool(TOOL) or bool(driver.list_devices())
 
 
 def are_npus_idle(env: Mapping[str, str]) -> bool:
@@ -75,18 +103,18 @@ def check_npus(context: PreflightContext) -> list[Finding]:
     if not has_npus(context):
         return [Finding.not_applicable(NAME, f"no {TOOL} and no /dev/davinci*: ranks run without NPUs")]
     required = get_required_devices(context)
-    path = find_driver_tool(_get_tool_env(context), TOOL)
+    driver = create_driver(context)
     if not required:
         return [Finding.not_applicable(NAME, "no rank on this node")]
-    if path is None:
+    if not driver.has_tool(TOOL):
         advice = f"mount {TOOL} into the container, as in the deployment guide"
         return [
             Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice).as_unchecked()
         ]
-    result = run_command([path, "info"], _get_tool_env(context))
+    [result] = driver.run_tools([[TOOL, "info"]])
     if context.is_trial:
-        return _evaluate_busy_npus(result, required, _count_device_files(context))
-    return evaluate_npus(result, required, context.node_running, _count_device_files(context))
+        return _evaluate_busy_npus(result, required, len(driver.list_devices()))
+    return evaluate_npus(result, required, context.node_running, len(driver.list_devices()))
 
 
 def _evaluate_busy_npus(result: CommandResult, required: Mapping[int, float], device_files: int) -> list[Finding]:
@@ -167,13 +195,13 @@ def check_npu_links(context: PreflightContext) -> list[Finding]:
         return [Finding.not_applicable(LINKS, "no NPUs")]
     if len(context.host.cluster.nodes) == 1:
         return [Finding.not_applicable(LINKS, "this is the only node")]
-    path = find_driver_tool(_get_tool_env(context), LINK_TOOL)
+    driver = create_driver(context)
     devices = sorted(get_required_devices(context))
-    if path is None:
+    if not driver.has_tool(LINK_TOOL):
         message = f"no {LINK_TOOL}"
         needed = f"{LINK_TOOL} to check them"
         return [Finding.warning(LINKS, message, needed, f"mount {LINK_TOOL} into the container")]
-    results = run_commands([build_link_command(path, device) for device in devices], _get_tool_env(context))
+    results = driver.run_tools([build_link_command(LINK_TOOL, device) for device in devices])
     return [evaluate_npu_links(dict(zip(devices, results, strict=True)))]
 
 
@@ -210,10 +238,10 @@ def check_npu_addresses(context: PreflightContext) -> list[Finding]:
     """Transfers to an NPU fail if the file has another address for it, with errors that name neither."""
     written = dict(re.findall(r"(?m)^\s*address_(\d+)\s*=\s*([\d.]+)", context.read_host_file(ADDRESS_FILE)))
     devices = [device for device in map(str, sorted(get_required_devices(context))) if device in written]
-    path = find_driver_tool(_get_tool_env(context), LINK_TOOL)
-    if path is None or not devices or context.host.cluster.has_one_node:
+    driver = create_driver(context)
+    if not driver.has_tool(LINK_TOOL) or not devices or context.host.cluster.has_one_node:
         return []
-    results = run_commands([build_address_command(path, int(device)) for device in devices], _get_tool_env(context))
+    results = driver.run_tools([build_address_command(LINK_TOOL, int(device)) for device in devices])
     found = []
     for device, result in zip(devices, results, strict=True):
         actual = re.search(r"ipaddr\s*:\s*([\d.]+)", result.output)

@@ -15,6 +15,7 @@ from yrnode.model.check_params import TimingParams
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.programs.base.preflight.network import NAME, compare_timeout
+from yrnode.programs.vllm.preflight.npus import create_driver
 from yrnode.programs.vllm.spec.cache_use import KV_TRANSFER_FLAG
 from yrnode.programs.vllm.spec.network import INTERFACES
 
@@ -77,9 +78,8 @@ def check_mooncake_ports(context: PreflightContext) -> list[Finding]:
     if not any("mooncake" in value.lower() for value in values):
         return []
     # A container may have only some devices of the host, so the highest number counts.
-    present = (path.name.removeprefix("davinci") for path in (context.root / "dev").glob("davinci*"))
     used = (device for spec in context.specs for device in spec.device_shares)
-    highest = max([0, *used, *(int(number) for number in present if number.isdecimal())])
+    highest = max([0, *used, *create_driver(context).list_devices()])
     return [_evaluate_mooncake_ports(list_node_ports(context.host.cluster, context.host.node), highest)]
 
 

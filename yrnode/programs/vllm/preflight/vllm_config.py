@@ -37,7 +37,7 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
         )
     found = []
     # The old deployment may start a rank at any moment.
-    checks = check_ranks(ranks, may_open_idle_npus=not context.is_trial)
+    checks = check_ranks(ranks, may_open_idle_npus=not context.is_trial and context.driver is None)
     for name, rank, check in zip(first_ranks, ranks, checks, strict=True):
         group = context.host.cluster.groups[name]
         found.append(evaluate_rank_check(name, group, check))

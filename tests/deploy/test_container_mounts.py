@@ -1,0 +1,147 @@
+"""Which paths and devices of its host a container gets, and how a replaced file is noticed."""
+
+import json
+import sys
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from tests.programs.preflight.contexts import create_context
+from tests.support.images import format_npu_table
+from yrnode.extras.deploy import host_driver
+from yrnode.extras.deploy.container_state import ContainerSpec, FoundContainer, Goal, fits
+from yrnode.extras.deploy.forwarding.stale_mounts import describe_stale_mounts
+from yrnode.extras.deploy.mounts import HostPath, MountChoice, NodePaths
+from yrnode.extras.deploy.node_paths import find_mentioned_paths
+from yrnode.extras.deploy.on_host.host_facts import describe_paths
+from yrnode.extras.deploy.run_options import remove_npus
+from yrnode.programs.base.preflight.mounted_scripts import check_mounted_scripts
+from yrnode.programs.vllm.preflight import npus
+
+KEY = "/srv/tls/key"
+PLAIN = HostPath(parents=["/srv/tls"])
+DIRECTORY = HostPath(is_directory=True)
+CERTBOT = ["/etc/letsencrypt/live/a", "/etc/letsencrypt/archive/a"]
+
+
+def write_program(path, script):
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+    return str(path)
+
+
+@pytest.mark.parametrize(
+    ("path", "found", "further", "expected"),
+    [
+        (KEY, PLAIN, {}, ["/srv/tls"]),
+        (KEY, HostPath(), {}, [KEY]),
+        (KEY, HostPath(exists=False), {}, []),
+        (KEY, PLAIN, {"image": ["/srv/tls"]}, [KEY]),
+        (KEY, PLAIN, {"image": ["/srv/tls"], "earlier": ["/srv/tls"]}, [KEY]),
+        (KEY, PLAIN, {"earlier": [KEY]}, ["/srv/tls"]),
+        (KEY, PLAIN, {"earlier": ["/srv/old"]}, ["/srv/tls", "/srv/old"]),
+        (KEY, PLAIN, {"earlier": ["/srv/old"], "image": ["/srv/old"]}, ["/srv/tls"]),
+        (KEY, PLAIN, {"targets": ["/srv"]}, []),
+        (KEY, PLAIN, {"targets": [KEY]}, []),
+        (KEY, PLAIN, {"targets": ["/srv/tls/other"]}, [KEY]),
+        (KEY, HostPath(is_link=True), {"targets": ["/srv"]}, [KEY]),
+        (f"{CERTBOT[0]}/key", HostPath(is_link=True, parents=CERTBOT), {}, CERTBOT),
+        *(
+            (f"{parent}/key", HostPath(parents=[parent]), {}, [f"{parent}/key"])
+            for parent in ("/opt", "/etc", "/etc/pki/tls/private", "/root/.ssh", "/home/me", "/usr/bin", "/data/yr")
+        ),
+        ("/srv/draft", DIRECTORY, {}, ["/srv/draft"]),
+        ("/srv/draft", DIRECTORY, {"image": ["/srv/draft"]}, []),
+        ("/usr", DIRECTORY, {}, []),
+        ("/data/me", replace(DIRECTORY, is_home=True), {}, []),
+    ],
+)
+def test_the_mounts_of_a_new_container(path, found, further, expected):
+    earlier = further.get("earlier", [])
+    paths = NodePaths(optional=(path,), directories=("/data/yr/state",))
+    choice = MountChoice(
+        paths, dict.fromkeys(earlier, DIRECTORY) | {path: found}, earlier, further.get("targets", [])
+    )
+    in_image = set(further.get("image", [])).intersection(choice.list_doubtful_directories())
+    assert choice.list_mounts(in_image) == expected
+
+
+@pytest.mark.parametrize(("mounted", "does_fit"), [((KEY,), True), (("/srv/tls",), True), ((), False)])
+def test_a_container_with_single_files_still_fits(mounted, does_fit):
+    choice = MountChoice(NodePaths((KEY,), ("/srv/draft",)), {KEY: PLAIN, "/srv/draft": DIRECTORY})
+    spec = ContainerSpec("image", "1", files=tuple(choice.list_mounts([])))
+    assert fits(FoundContainer(replace(spec, files=mounted), True), Goal(spec, tuple(choice.needed))) == does_fit
+
+
+@pytest.mark.parametrize(
+    ("name", "parents"),
+    [("archive/key", "archive"), ("live/key", "live archive"), ("key", ""), ("linked/key", ""), ("live/loop", "")],
+)
+def test_the_directories_that_can_replace_a_file(tmp_path, name, parents):
+    for directory in ("archive", "live"):
+        (tmp_path / directory).mkdir()
+    (tmp_path / "archive/key").touch()
+    for link, target in {"live/key": "../archive/key", "linked": "archive", "live/loop": "loop"}.items():
+        (tmp_path / link).symlink_to(target)
+    [found] = describe_paths(str(tmp_path / name)).values()
+    assert HostPath(**found).parents == [str(tmp_path / parent) for parent in parents.split()]
+
+
+@pytest.mark.parametrize(
+    ("on_host", "inside", "is_stale"),
+    [
+        ("a/new", "a/old", True),
+        ("b/old", "a/old", False),
+        ("a/new", "missing", True),
+        ("b", "a", True),
+        ("a", "a", False),
+        ("empty", "a", False),
+        ("missing", "a", False),
+    ],
+)
+def test_a_stale_mount(tmp_path, on_host, inside, is_stale):
+    for directory in ("a", "b", "empty"):
+        (tmp_path / directory).mkdir()
+    for file in (tmp_path / "a/old", tmp_path / "a/new", tmp_path / "b/old"):
+        file.write_text(file.name)
+    mount = {"Type": "bind", "Source": str(tmp_path / on_host), "Destination": str(tmp_path / inside)}
+    script = f"""[ $1 = exec ] || exec echo '{json.dumps([{"Mounts": [mount]}])}'; shift 2; exec "$@" """
+    problem = describe_stale_mounts(write_program(tmp_path / "runtime", script), "yrnode", sys.executable)
+    assert (mount["Source"] in problem) == is_stale
+
+
+@pytest.mark.parametrize(("image", "mark", "count"), [("a:1", "//deleted", 1), ("a:1", "", 0), ("", "//deleted", 0)])
+def test_a_node_notices_its_replaced_script(monkeypatch, image, mark, count):
+    monkeypatch.setenv("YRNODE_IMAGE", image)
+    mounts = f"9 1 8:1 /key.sh{mark} /opt/key.sh ro - ext4 /dev/a rw\n9 1 8:1 /b//deleted /b ro - ext4 /dev/a rw"
+    host = SimpleNamespace(cluster=SimpleNamespace(env_from=["/opt/key.sh"]))
+    assert len(check_mounted_scripts(SimpleNamespace(host=host, read_host_file=lambda _: mounts))) == count
+
+
+def test_the_paths_that_a_rank_mentions():
+    argv = ("vllm", "--a=/a", "--json", '{"x": "/b/c.json"}', "--lora", "n=/d", "--url", "http://h/v1", "org/name")
+    env = {"PATH": "/e:/usr/local/sbin", "LD_PRELOAD": "/f.so /g.so", "HOME": "/root", "X": "/usr/local/Ascend/x"}
+    found = find_mentioned_paths(SimpleNamespace(argv=argv, env=env), {"PATH": "/usr/local/sbin"})
+    of_flags = {"/a": "--a", "/b/c.json": "--json", "/d": "--lora"}
+    assert found == {**of_flags, "/e": "PATH", "/f.so": "LD_PRELOAD", "/g.so": "LD_PRELOAD"}
+
+
+def test_a_temporary_container_gets_no_npu():
+    removed = (
+        "--device=/dev/davinci0 --device=vendor/npu=all --device-cgroup-rule=a --runtime=ascend --volume=/dev:/dev "
+        "--env=ASCEND_VISIBLE_DEVICES=0-7 --mount=type=bind,src=/dev/davinci1,dst=/d --privileged --privileged=true"
+    )
+    kept = ["--volume=/dev/shm:/dev/shm", "--volume=/devel:/d", "--runtime=crun", "--privileged=false"]
+    added = ["--cap-add=ALL", "--security-opt=seccomp=unconfined", "--env=ASCEND_VISIBLE_DEVICES="]
+    assert remove_npus([*kept, *removed.split()]) == [*kept, *added]
+
+
+@pytest.mark.parametrize("script", [f"echo '{format_npu_table(16)}'", "echo broken >&2; exit 3"], ids=["good", "bad"])
+def test_the_checks_find_the_same_with_the_readings_of_the_host(tmp_path, monkeypatch, script):
+    write_program(tmp_path / "npu-smi", script)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    readings = host_driver.read_driver(SimpleNamespace(call=lambda function, *arguments: function(*arguments)))
+    direct = npus.check_npus(create_context(tmp_path, path=str(tmp_path)))
+    assert direct != npus.check_npus(create_context(tmp_path))
+    assert direct == npus.check_npus(replace(create_context(tmp_path), driver=readings))

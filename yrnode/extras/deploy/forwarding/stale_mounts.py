@@ -1,0 +1,62 @@
+"""Find the mounts in which a running container still has what its host has replaced since.
+
+The command `yrnode` of a host uses this, and it extends the agent. So it runs with Python 3.7 or later.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from typing import Any
+
+_COMPARISON_TIMEOUT_S = 20.0
+_IDENTIFY_PATHS = """
+import hashlib, json, os, sys
+
+def identify(path):
+    try:
+        found = os.stat(path)
+        if os.path.isfile(path) and found.st_size < 1 << 24:
+            with open(path, "rb") as file:
+                return hashlib.sha256(file.read()).hexdigest()
+        return [found.st_dev, found.st_ino] if os.path.isfile(path) or os.listdir(path) else ""
+    except PermissionError:
+        return None
+    except OSError:
+        return ""
+
+print(json.dumps([identify(path) for path in sys.argv[1:]]))
+"""
+"""Prints what identifies the content of each path: an empty string if it has none, and null if that is unknown."""
+_NOT_COMPARED = ("/etc/localtime", "/dev/", "/proc/", "/sys/")
+"""Updates of the system replace the first, and the kernel's files change by themselves."""
+
+
+def describe_stale_mounts(runtime: str, container: str, python: str) -> str:
+    """Return the problem and its fix, or an empty string if none was observed. `python`: in the container."""
+    try:
+        stale = _list_stale_mounts(runtime, container, python)
+    except (OSError, ValueError, LookupError, subprocess.SubprocessError):
+        return ""
+    if not stale:
+        return ""
+    problem = f"the container still has the old {', '.join(stale)}, which the host has replaced"
+    return f"{problem}; run {runtime} restart {container} there, which also restarts its ranks"
+
+
+def _list_stale_mounts(runtime: str, container: str, python: str) -> list[str]:
+    mounts = _read_json_output(runtime, "container", "inspect", container)[0]["Mounts"]
+    bound = [m for m in mounts if m["Type"] == "bind" and not f"{m['Destination']}/".startswith(_NOT_COMPARED)]
+    sources = [mount["Source"] for mount in bound]
+    targets = [mount["Destination"] for mount in bound]
+    # Another process reads the host's files too, because a network file system may hang.
+    outside = _read_json_output(sys.executable, "-ISc", _IDENTIFY_PATHS, *sources)
+    inside = _read_json_output(runtime, "exec", container, python, "-ISc", _IDENTIFY_PATHS, *targets)
+    # The manual advises to leave an empty directory in the place of deleted weights.
+    return sorted(path for at, path in enumerate(sources) if outside[at] and inside[at] not in (outside[at], None))
+
+
+def _read_json_output(*argv: str) -> Any:
+    done = subprocess.run(argv, input=b"", capture_output=True, timeout=_COMPARISON_TIMEOUT_S, check=True)
+    return json.loads(done.stdout)
