@@ -163,6 +163,7 @@ def test_the_switches_are_those_of_the_parsers():
         "into_container",
         "stale_mounts",
         "../on_host/host_facts",
+        "../on_host/packets",
         "../../../model/errors",
     ],
 )

@@ -104,7 +104,8 @@ def _list_fifth_version(cluster: Cluster, _text: str) -> Iterator[str]:
         yield f"deploy.programs.{DSCLI}"
     if cluster.router is not None and cluster.router.hands_off:
         yield "router.kind: relay with prefill and decode"
-    yield from (f"warn_only: {name}" for name in ("handoff", "mounted scripts") if name in cluster.warn_only)
+    new_checks = ("handoff", "mounted scripts", "connections")
+    yield from (f"warn_only: {name}" for name in new_checks if name in cluster.warn_only)
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {

@@ -19,7 +19,7 @@ PEER_API = "yrnode's peer API"
 class PortUsage:
     """Ports `first` to `last` of one program, and the key that defines them.
 
-    `hccl`: ports of the devices of a group. `implied`: no key defines them, so the program uses its default.
+    `hccl`: ports of the devices of `group`. `implied`: no key defines them, so the program uses its default.
     """
 
     first: int
@@ -28,6 +28,7 @@ class PortUsage:
     path: KeyPath
     hccl: bool = False
     implied: bool = False
+    group: str = ""
 
 
 def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
@@ -71,7 +72,7 @@ def find_hccl_ports(cluster: Cluster, name: str, node: str) -> PortUsage | None:
     """Return the group's ports on a node, or None if it has none or they are known only on the host."""
     if not hccl.uses_hccl(cluster, name, node) or hccl.find_configured_port(cluster, name, node, hccl.PORT_RANGE):
         return None
-    create = partial(PortUsage, what=f"HCCL of {name}", path=("groups", name), hccl=True)
+    create = partial(PortUsage, what=f"HCCL of {name}", path=("groups", name), hccl=True, group=name)
     highest = hccl.PORTS_PER_GROUP - 1
     if configured := hccl.find_configured_port(cluster, name, node, hccl.BASE_PORT):
         path, value = configured

@@ -16,6 +16,7 @@ REDUCIBLE = {
     "address": "another machine answers for this node's address, or this machine has that of another node",
     "network interface": "the host lacks an interface or address of the file, or has the address on another one",
     "listen address": "a rank would listen where its clients cannot reach it, or its socket cannot be created",
+    "connections": "over ssh: a host's packets do not arrive at a port that it needs on another host",
     "other nodes": "over ssh: the hosts differ in versions or in a model's files",
     **dict.fromkeys(
         ("etcd.user", "router.user", "relay.user", "groups.GROUP.user", "services.SERVICE.user"),

@@ -8,6 +8,8 @@ from typing import NamedTuple
 from yrnode.extras.deploy import steps
 from yrnode.extras.deploy.deploy_run import CheckOptions, DeployRun
 from yrnode.extras.deploy.old_ranks import check_rank_variables
+from yrnode.extras.deploy.network.check import check_connections
+from yrnode.extras.deploy.network.endpoint import request_endpoints
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site
 from yrnode.programs.base.preflight.finding import Finding
@@ -24,6 +26,7 @@ _REPLACING = "a replica may stay stopped, with old and new containers; do not st
 
 CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (
     check_site,
+    check_connections,
     check_rank_variables,
 )
 CHANGES = (
@@ -40,6 +43,7 @@ CHANGES = (
     DeployPhase(steps.restart_daemons, "the file is rolled out; some daemons may still use their earlier ports"),
     DeployPhase(steps.wait_until_serving, "all changes are made, and the components continue to start"),
     DeployPhase(steps.reject_stale_mounts, "all changes are made, and the cluster serves"),
+    DeployPhase(request_endpoints, "all changes are made, and the cluster serves"),
     DeployPhase(steps.report_service, "all changes are made, and the cluster serves"),
 )
 

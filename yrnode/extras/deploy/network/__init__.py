@@ -1,0 +1,1 @@
+"""Test the connections between the hosts, and from the operator's machine to the endpoint."""
