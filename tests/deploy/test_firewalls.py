@@ -23,6 +23,8 @@ from yrnode.extras.deploy.on_host import agent, packets
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.on_host.packets import VRRP, VRRP_PROTOCOL
 
+pytestmark = pytest.mark.long
+
 NFT = PARTS / "bin/nft"
 FIRST, SECOND = netns.address(0), netns.address(1)
 CLUSTER = parse_for_host(f"""

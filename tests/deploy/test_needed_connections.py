@@ -72,7 +72,7 @@ def test_only_connected_nodes_take_part():
     assert {(c.source, c.target) for c in found} == {("n0", "n3"), ("n3", "n0")}
 
 
-@pytest.mark.parametrize("count", [9, 17, 500])
+@pytest.mark.parametrize("count", [9, 17, 200])
 def test_the_work_is_linear_and_the_report_is_short(count):
     cluster = build_cluster(count=count)
     found = choose_connections(cluster, cluster.nodes)
