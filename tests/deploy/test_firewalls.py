@@ -16,9 +16,9 @@ from tests.support import netns
 from tests.support.certs import make_certs
 from tests.support.firewall import REJECT, format_firewall
 from tests.support.ssh_site import ADDRESS, PARTS, WITH_ETCD
+from yrnode.extras.deploy import network_check
 from yrnode.extras.deploy.connection import AgentConnection
-from yrnode.extras.deploy.network import check
-from yrnode.extras.deploy.network.endpoint import check_endpoints
+from yrnode.extras.deploy.endpoint_check import check_endpoints
 from yrnode.extras.deploy.on_host import agent, packets
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.on_host.packets import VRRP, VRRP_PROTOCOL
@@ -48,7 +48,7 @@ def spaces():
 
 @pytest.fixture
 def agents(spaces, monkeypatch):
-    monkeypatch.setattr(check, "CONNECT_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(network_check, "CONNECT_TIMEOUT_S", 0.5)
     with contextlib.ExitStack() as stack:
         started = {name: stack.enter_context(contextlib.closing(AgentConnection("", ""))) for name in spaces}
         for name, connection in started.items():
@@ -62,7 +62,9 @@ def load_rules(space, rules):
 
 
 def probe(agents):
-    return check.probe_connections(CLUSTER, [SimpleNamespace(name=name, connection=agents[name]) for name in agents])
+    return network_check.probe_connections(
+        CLUSTER, [SimpleNamespace(name=name, connection=agents[name]) for name in agents]
+    )
 
 
 def probe_second(agents):

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from yrnode.extras.deploy import steps
 from yrnode.extras.deploy.deploy_run import CheckOptions, DeployRun
+from yrnode.extras.deploy.endpoint_check import request_endpoints
+from yrnode.extras.deploy.network_check import check_connections
 from yrnode.extras.deploy.old_ranks import check_rank_variables
-from yrnode.extras.deploy.network.check import check_connections
-from yrnode.extras.deploy.network.endpoint import request_endpoints
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site
 from yrnode.programs.base.preflight.finding import Finding

@@ -12,8 +12,8 @@ from yrnode.extras.deploy.deploy_run import CheckOptions
 from yrnode.extras.deploy.fleet import format_by_node, run_on_all
 from yrnode.extras.deploy.health import find_dispensable_nodes
 from yrnode.extras.deploy.machine import StagedMachine
-from yrnode.extras.deploy.network.needs import NeededConnection, choose_connections
-from yrnode.extras.deploy.network.results import NAME, Reachability, classify_attempt, evaluate_connections
+from yrnode.extras.deploy.network_needs import NeededConnection, choose_connections
+from yrnode.extras.deploy.network_results import NAME, Reachability, classify_attempt, evaluate_connections
 from yrnode.extras.deploy.on_host import packets
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.site import Site

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 
 from yrnode.config.cluster import Cluster
-from yrnode.extras.deploy.network.needs import NeededConnection, select_needed
+from yrnode.extras.deploy.network_needs import NeededConnection, select_needed
 from yrnode.extras.deploy.on_host.packets import VRRP, VRRP_PROTOCOL
 from yrnode.extras.deploy.sick_hosts import NOT_CAUSED
 from yrnode.model.grouping import group_pairs

@@ -15,7 +15,7 @@ from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.extras.deploy.deploy_run import DeployRun
 from yrnode.extras.deploy.fleet import MAX_PARALLEL
-from yrnode.extras.deploy.network.results import format_firewall_command
+from yrnode.extras.deploy.network_results import format_firewall_command
 from yrnode.model.text import sanitize_text, shorten_names
 
 TIMEOUT_S = 5.0
