@@ -22,7 +22,7 @@ from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR, find_file
 from yrnode.extras.deploy.node_paths import find_mentioned_paths
 from yrnode.extras.deploy.on_host.agent import find_daemon
 from yrnode.extras.deploy.on_host.environment import find_daemon_process, read_environment
-from yrnode.extras.deploy.reversals import Reversal, find_reversal
+from yrnode.extras.deploy.on_host.reversals import Reversal, find_reversal
 from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
