@@ -62,8 +62,27 @@ def test_a_name_that_the_files_cannot_express_is_reported_with_its_key(tmp_path,
 def test_the_installed_program_tests_the_configuration(create_host, tmp_path, log, severity, text):
     program = tmp_path / "keepalived"
     program.write_text(f'echo "{log}" > "${{1#*=}}"; exit 5')
-    found = check(create_host, f"{FILE}bin: {{keepalived: [/bin/sh, {program}]}}")
+    found = check(create_host, f"{FILE}bin: {{keepalived: [/bin/sh, {program}], nft: /bin/true}}")
     assert (found[0], text in found[1]) == (severity, True)
+
+
+@pytest.mark.parametrize(
+    ("script", "severities"),
+    [
+        ("kill -SEGV $$", ["good", "warning"]),
+        ("echo 'Error: syntax error, unexpected dynamic' >&2; exit 1", ["good", "warning"]),
+        ("echo 'Operation not permitted' >&2; exit 1", ["good"]),
+    ],
+)
+def test_the_installed_nft_checks_the_rules(create_host, tmp_path, script, severities):
+    (program := tmp_path / "nft").write_text(f"ulimit -c 0; {script}")
+    host = create_host(f"{FILE}bin: {{keepalived: /bin/true, nft: [/bin/sh, {program}]}}")
+    assert [found.severity.value for found in check_keepalived(PreflightContext(host, ()))] == severities
+
+
+def test_the_sets_are_declared_first_for_nft_0_9_8(create_host):
+    before, after = address_files.format_rules(keepalived_spec.build_settings(create_host(FILE))).split("flush")
+    assert (" set " in before, " set " in after) == (True, False)
 
 
 @pytest.mark.long

@@ -137,11 +137,13 @@ def format_rules(settings: AddressSettings) -> str:
     )
     copies = "".join(f"        iif @{name} dup to {peer}\n" for peer, name in sets.items())
     drops = "".join(f"        iif @{name} drop\n" for name in sets.values())
+    # nft 0.9.8 crashes unless the sets are in the first declaration of the table.
     return f"""\
-table ip {settings.table}
+table ip {settings.table} {{
+{declarations}}}
 flush table ip {settings.table}
 table ip {settings.table} {{
-{declarations}    chain record_holder {{
+    chain record_holder {{
 {records}    }}
     chain pass_on {{
         fib daddr type != local drop

@@ -1,4 +1,4 @@
-"""Check that the installed keepalived can read the configuration that it gets."""
+"""Check that the installed keepalived and nft can read the files that they get."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ import tempfile
 from pathlib import Path
 
 from yrnode.process.paths import read_text
-from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.base.preflight.command import CommandResult, run_command
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.router import keepalived_spec
-from yrnode.programs.router.address_files import format_config_flag, format_keepalived_config
+from yrnode.programs.router.address_files import format_config_flag, format_keepalived_config, format_rules
 
 NAME = "keepalived"
+_CRASH = re.compile(r"exit code (-6|-11):")
+"""SIGABRT or SIGSEGV."""
 _UNKNOWN_KEYWORD = re.compile(r"Unknown keyword '(\w+)'")
 
 
@@ -24,14 +26,27 @@ def check_keepalived(context: PreflightContext) -> list[Finding]:
         return []
     if problem := keepalived_spec.describe_unquotable_name(host):
         return [Finding.blocker(NAME, problem)]
-    program = keepalived_spec.list_executables(host)[0]
+    program, nft = keepalived_spec.list_executables(host)
     with tempfile.TemporaryDirectory(prefix="yrnode-keepalived-") as name:
         directory = Path(name)
         config, log = directory / "keepalived.conf", directory / "log"
         config.write_text(format_keepalived_config(settings, directory, config))
         flags = f"--config-test={log}", format_config_flag(config)
         error = run_command([*find_program(program.argv, program.env), *flags], program.env).error
-        return [_evaluate_test(error, read_text(log))]
+        rules = directory / "rules.nft"
+        rules.write_text(format_rules(settings))
+        checked = run_command([*find_program(nft.argv, nft.env), "--check", "--file", str(rules)], nft.env)
+        return [_evaluate_test(error, read_text(log)), *_evaluate_rules(checked)]
+
+
+def _evaluate_rules(result: CommandResult) -> list[Finding]:
+    """Errors of the kernel do not count, because a check may lack the privileges or the modules of a start."""
+    syntax_error = re.search("syntax error.*", result.stderr)
+    if not syntax_error and not _CRASH.match(result.error):
+        return []
+    reason = syntax_error[0] if syntax_error else "it crashes"
+    message = f"bin.nft cannot read the rules of router.address, so keepalived would not start: {reason}"
+    return [Finding.warning(NAME, message, "", "install a newer nftables")]
 
 
 def _evaluate_test(error: str, log: str) -> Finding:
