@@ -61,6 +61,8 @@ def run(args: argparse.Namespace) -> int:
     for number in _SIGNALS:
         signal.signal(number, signal.default_int_handler)
     stack = DemoStack(Path(args.model) if args.model else None, args.extra, args.nodes, args.relay)
+    for note in stack.notes:
+        _print_progress(f"yrnode demo: {note}")
     timeout_s = READY_TIMEOUT_WITH_MODEL_S if args.model else READY_TIMEOUT_S + READY_TIMEOUT_PER_NODE_S * args.nodes
     try:
         return _run_once(stack, args, timeout_s) if args.once else _run_until_interrupted(stack, args.relay)
@@ -205,7 +207,7 @@ def _show_status(stack: DemoStack, heading: Sequence[str]) -> None:
     while True:
         _check_daemons(stack)
         if sys.stdout.isatty():
-            lines = [*heading, *hints, "to stop: Ctrl-C"]
+            lines = [*heading, *stack.notes, *hints, "to stop: Ctrl-C"]
             for client in clients:
                 with contextlib.suppress(CommandFailed):
                     lines += ["", *format_text(client.get_json("/status"))]

@@ -24,6 +24,7 @@ from tests.support.node import BIN
 from tests.support.waiting import scale, wait_until
 from yrnode.cli import demo as demo_command
 from yrnode.cli.client import DaemonClient
+from yrnode.config.load import load_cluster
 from yrnode.extras.demo.stack import DemoStack
 from yrnode.process import process_table
 
@@ -163,6 +164,17 @@ def test_the_demo_ends_with_all_processes_if_its_daemon_dies() -> None:
     assert child.wait(scale(60)) == 1
     assert [p for p in list_components(state) if p.state not in "ZX"] == []
     assert list_demo_directories() == set()
+
+
+@pytest.mark.parametrize("options", [{}, {"nodes": 2}, {"has_relay": True}])
+def test_without_dscli_the_cache_is_left_out(monkeypatch, options) -> None:
+    monkeypatch.setattr("yrnode.extras.demo.stack.list_programs", lambda name: [] if name == "dscli" else [name])
+    stack = DemoStack(**options)
+    try:
+        assert not load_cluster(stack.config).datasystem.enabled
+        assert "dscli is missing" in stack.notes[0]
+    finally:
+        stack.remove()
 
 
 def test_flags_without_a_model_are_rejected() -> None:
