@@ -27,6 +27,7 @@ def certs(tmp_path_factory):
     leaf = certs.cert("server").read_text()
     certs.cert("cut").write_text(leaf + certs.ca.read_text()[:200])
     certs.cert("damaged").write_text(leaf[:100] + leaf[200:])
+    certs.cert("reversed").write_text(certs.ca.read_text() + leaf)
     certs.cert("both").write_text(leaf + certs.key("server").read_text())
     locking = ["-in", certs.key("server"), "-out", certs.key("locked"), "-aes128", "-passout", "pass:word"]
     subprocess.run(["openssl", "pkey", *locking], check=True)
@@ -52,6 +53,7 @@ def fetch_certificate(url):
         ("server.pem", "server.pem", "no usable key"),
         ("server.pem", "locked.key", "without a passphrase"),
         ("server.pem", "half.key", "its own key"),
+        ("reversed.pem", "server.key", "the server's certificate first"),
         ("damaged.pem", "server.key", "cannot be used"),
     ],
 )

@@ -57,7 +57,8 @@ def read_relay_certificate(cert: Path, key: Path) -> str:
         load_context(pem)
     except ssl.SSLError as e:
         problem = f"{cert} cannot be used with {key} ({e.reason or 'damaged'})"
-        raise ValueError(f"router.relay.tls: {problem}; write a certificate and its own key") from None
+        order = ", with the server's certificate first and its issuers after it" if len(certificates) > 1 else ""
+        raise ValueError(f"router.relay.tls: {problem}; write a certificate and its own key{order}") from None
     return pem
 
 
