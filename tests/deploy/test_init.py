@@ -221,7 +221,7 @@ def test_the_host_that_differs_is_named():
         "-- A=1 --seed 1",
         "-- --config out.yaml",
         "-- --chat-template examples/a.jinja",
-        "-- 'vllm serve /m --served-model-name a > log 2>&1 &'",
+        "-- 'vllm serve /m --served-model-name a & b'",
         "-- 'vllm serve /m --served-model-name \"$N\"'",
         "-- --image serving",
         "-- --data-par 2",

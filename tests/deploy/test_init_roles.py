@@ -1,5 +1,6 @@
 """`yrnode init` with --prefill and with --example. Hosts with 8 NPUs are simulated, except in the last test."""
 
+import io
 import json
 import os
 import re
@@ -126,6 +127,21 @@ def test_no_flag_and_no_cache_is_guessed(init):
     groups = [(group.args, group.env, group.port) for group in cluster.groups.values()]
     assert groups == [({}, {"A": "1"}, 7100), ({}, {"B": "2"}, 6600)]
     assert (cluster.datasystem.enabled, cluster.router.port, str(cluster.router.tls.cert)) == (False, 8000, "/a.pem")
+
+
+def test_the_whole_templates_of_the_guide_on_stdin(init, monkeypatch):
+    blocks = [(ROOT / f"tests/extras/importer/scripts/pd/{role}/run_dp_template.sh").read_bytes() for role in "pd"]
+    stdin = io.TextIOWrapper(io.BytesIO(b"\n--\n".join(blocks)))
+    monkeypatch.setattr("yrnode.cli.init.sys", SimpleNamespace(stdin=stdin))
+    cluster = init("--hosts p[0-3],d[0-3] --prefill p[0-3] -- -")
+    assert [group.tensor_parallel for group in cluster.groups.values()] == [8, 4]
+    for group in cluster.groups.values():
+        assert ("HCCL_BUFFSIZE" in group.env, "HCCL_IF_IP" in group.env, bool(group.devices)) == (True, False, False)
+
+
+def test_an_example_takes_a_block(init):
+    for group in init(f"{EIGHT} -- 'unset A; export B=1; vllm serve /m'").groups.values():
+        assert (group.unset[-1], group.env["B"]) == ("A", "1")
 
 
 def test_hosts_with_the_names_of_their_roles(init):

@@ -8,6 +8,7 @@ import os
 import re
 import shlex
 import socket
+import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
@@ -19,6 +20,7 @@ from yrnode.cli.changes import print_progress
 from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.host_options import add_host_options, build_deploy_keys, read_supplies
 from yrnode.cli.table import print_json
+from yrnode.config.decoding import read_clean_text
 from yrnode.config.fields import NAME_PATTERN
 from yrnode.config.notify import Receiver
 from yrnode.extras.deploy.draft import Draft, draft_file, name_nodes
@@ -29,9 +31,12 @@ from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.mounts import NodePaths
 from yrnode.extras.deploy.node_paths import select_host_paths
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.extras.deploy.pasted_variables import describe_missing_variables
 from yrnode.extras.deploy.recommendation import Choices, name_model
 from yrnode.extras.deploy.role_lines import read_role_lines
-from yrnode.extras.deploy.serve_line import PAIR_ADVICE, ServeLine, read_serve_line, split_lines
+from yrnode.extras.deploy.serve_line import PAIR_ADVICE, ServeLine, read_serve_line, reject_unknown, split_lines
+from yrnode.extras.importer.model.partial_values import format_unknown
+from yrnode.extras.importer.shell.limits import MAX_FILE_BYTES
 from yrnode.model.errors import UsageError
 from yrnode.model.text import shorten_names
 from yrnode.shipped import find_shipped
@@ -84,7 +89,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--name", help="of the cluster (default: that of the model's directory)")
     add("--example", metavar="NAME", help=f"fill the hosts into an example: {', '.join(_list_examples())}")
-    add("extra", nargs="*", metavar="-- FLAG", help="the flags of the model's guide, or its whole line vllm serve …")
+    add(
+        "extra",
+        nargs="*",
+        metavar="-- FLAG",
+        help="the flags of the model's guide, or its whole block in quotes; - reads the block from stdin",
+    )
     add_host_options(parser, "what the hosts get; the file has it under deploy")
     parser.set_defaults(image=None)
     parser.epilog = "It writes cluster.yaml in this directory, or the file of --config."
@@ -130,11 +140,12 @@ def run(args: argparse.Namespace) -> int:
         stream.write(draft.text)
     cluster = parse_for_host(draft.text)
     spare_nodes = f"; spares: {', '.join(cluster.spares.nodes)}" if cluster.spares.nodes else ""
-    result: InitJson = {"file": str(file), "notes": draft.notes, "blockers": [f.line for f in draft.blockers]}
+    notes = [*draft.notes, *describe_missing_variables(os.environ, cluster)]
+    result: InitJson = {"file": str(file), "notes": notes, "blockers": [f.line for f in draft.blockers]}
     print_progress(
         args,
         f"wrote {file}: cluster {cluster.cluster}, groups {shorten_names(list(cluster.groups))}{spare_nodes}",
-        *(f"  {note}" for note in draft.notes),
+        *(f"  {note}" for note in notes),
         *(f"to correct first: {line}" for line in result["blockers"]),
         f"next: {shlex.join(['yrnode', 'deploy', str(file)])}",
     )
@@ -196,11 +207,25 @@ def _read_example(written: str, hosts: int) -> str:
 
 def _read_lines(args: argparse.Namespace) -> list[ServeLine]:
     """Read the arguments after `--`."""
+    words = _read_stdin() if args.extra == ["-"] else args.extra
     if args.prefill:
-        return [_complete_line(args, line) for line in read_role_lines(args.extra)]
-    if len(split_lines(args.extra)) > 1:
+        return [_complete_line(args, line) for line in read_role_lines(words)]
+    if len(split_lines(words)) > 1:
         raise UsageError(f"there are several lines after --; {PAIR_ADVICE}")
-    return [_complete_line(args, read_serve_line(args.extra))]
+    return [_complete_line(args, read_serve_line(words))]
+
+
+def _read_stdin() -> list[str]:
+    """Return the blocks as if they were quoted arguments. A line `--` separates those of prefill and decode."""
+    if sys.stdin.isatty():
+        print("paste the block, and press Ctrl-D on an empty line", file=sys.stderr)
+    content = sys.stdin.buffer.read(MAX_FILE_BYTES + 1)
+    if len(content) > MAX_FILE_BYTES:
+        raise UsageError(f"stdin has more than {MAX_FILE_BYTES // 1024} KB; pass only the block of the model's guide")
+    text = read_clean_text(content, "stdin")
+    if not text.strip():
+        raise UsageError("stdin is empty; pass the block of the model's guide")
+    return re.split(r"\n *(--) *\n", text)
 
 
 def _complete_line(args: argparse.Namespace, line: ServeLine) -> ServeLine:
@@ -210,7 +235,7 @@ def _complete_line(args: argparse.Namespace, line: ServeLine) -> ServeLine:
         raise UsageError(f"--{options[0]} is an option of init; write it before --")
     notes = list(line.notes)
     if args.model and line.model not in ("", args.model):
-        notes.append(f"--model replaces {line.model}")
+        notes.append(f"--model replaces {format_unknown(line.model)}")
     if (args.tensor_parallel and line.tensor_parallel) or (args.data_parallel and line.data_parallel):
         notes.append("a parallel size is given twice, and the one after -- counts")
     # That is vLLM's default, on which the command's other sizes rely.
@@ -231,6 +256,7 @@ def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str], p
     model = args.model or next(iter(models), "")
     if not model:
         raise UsageError("--model is missing; name the directory of the weights on the hosts")
+    reject_unknown("the model", model)
     if args.hosts and not os.path.isabs(model):
         raise UsageError(f"model {model}: write the absolute path that its directory has on the hosts")
     model = os.path.abspath(model)

@@ -25,7 +25,7 @@ def append_entry(text: str, section: str, entry: str) -> str:
 
 
 def set_value(text: str, path: Sequence[str], value: str) -> str:
-    """Add a value, or replace a scalar where it is written, so that it also changes for the aliases of that place.
+    """Add a value, or replace one where it is written, so that it also changes for the aliases of that place.
 
     The keys and the value are YAML on one line.
     """
@@ -37,7 +37,8 @@ def set_value(text: str, path: Sequence[str], value: str) -> str:
                 value = f"{{{inner}: {value}}}"
             return insert_entry(text, node, f"{name}: {value}")
         _, node = found
-    return text[: node.start_mark.index] + value + text[node.end_mark.index :]
+    anchor = f"&{node.anchor} " if node.anchor else ""
+    return text[: node.start_mark.index] + anchor + value + text[node.end_mark.index :]
 
 
 def _find_merged_entry(mapping: Any, name: str) -> tuple[Any, Any] | None:

@@ -124,7 +124,7 @@ def advise_flags(args: Mapping[str, object]) -> Iterator[str]:
         yield "this vLLM has no max-model-len: auto, so write a length, unless the NPUs hold the whole context"
     elif args["max-model-len"] == "auto":
         yield "max-model-len is auto: vLLM takes the longest context that fits, and deploy prints it"
-    yield "the flags of the model's guide belong after -- (its whole vllm serve line will do), or in args of the file"
+    yield "the flags and variables of the model's guide belong after -- (its whole block will do), or in the file"
     yield from _name_missing_flags(args)
 
 

@@ -85,6 +85,8 @@ def _list_settings(example: Cluster, line: ServeLine) -> Iterator[tuple[tuple[st
     for name, group in example.groups.items():
         if line.port and not example.router:
             yield ("groups", name, "port"), line.port
+        if line.unset:
+            yield ("groups", name, "unset"), list(dict.fromkeys((*group.unset, *line.unset)))
         if line.rpc_port:
             yield ("groups", name, "rpc_port"), line.rpc_port
         yield from ((("groups", name, "args", flag), value) for flag, value in _list_flags(group, line))

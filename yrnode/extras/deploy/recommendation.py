@@ -173,6 +173,7 @@ def _build_group(pool: Pool, survey: Survey, model: str, *, has_cache: bool) -> 
         "rpc_port": line.rpc_port,
         "args": {**added_flags, **line.args},
         "env": line.env,
+        "unset": list(line.unset),
         "kv_connector": store if needs_store else line.kv_connector,
     }
     return _drop_empty(group)

@@ -1,11 +1,10 @@
-"""Read the arguments after `--` of `yrnode init`: flags of `vllm serve`, or a whole command from a model's guide."""
+"""Read the arguments after `--` of `yrnode init`: flags of `vllm serve`, or a whole block from a model's guide."""
 
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from yrnode.config.connector_kinds import list_connectors
@@ -16,11 +15,22 @@ from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.ports import LAST_PORT
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.extras.deploy.node_paths import list_flag_paths
-from yrnode.extras.importer.addresses import NIC_VARIABLES
-from yrnode.extras.importer.flags import ParsedFlags, format_flag, format_flag_value, parse_number
+from yrnode.extras.deploy.pasted_command import QUOTED_COMMAND, read_pasted_command
+from yrnode.extras.deploy.pasted_text import LAUNCHERS
+from yrnode.extras.deploy.pasted_variables import format_variables, list_placement_variables
+from yrnode.extras.importer.flags import (
+    ParsedFlags,
+    format_flag,
+    format_flag_value,
+    get_flag_words,
+    parse_number,
+    reject_disguised_flags,
+)
 from yrnode.extras.importer.kv_connectors import find_role, parse_json_mapping, pop_removed_module
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
+from yrnode.extras.importer.model.partial_values import PARAMETER, format_unknown, is_known, mark_unknown
 from yrnode.extras.importer.model.started_process import StartedProcess, find_serve_arguments
+from yrnode.extras.importer.shell.wrappers import ASSIGNMENT
 from yrnode.extras.importer.vllm import DEVICES, parse_devices
 from yrnode.extras.importer.vllm_flags import parse_serve_flags
 from yrnode.model.errors import UsageError
@@ -30,17 +40,12 @@ ROLE_NAMES = {"both": "replica", "producer": "prefill", "consumer": "decode"}
 PAIR_ADVICE = "for prefill and decode, pass --prefill HOSTS and the lines of both roles"
 LAUNCHER_ARGUMENT = re.compile(r"\$(?:[1-9]|\{[1-9]\})")
 """The guides' lines for prefill and decode are templates, which get their ports and sizes from a launcher."""
-_WHOLE_LAUNCHER_ARGUMENT = re.compile(rf"""(?<=[\s"=]){LAUNCHER_ARGUMENT.pattern}(?=[\s"\\]|$)""")
+_WHOLE_LAUNCHER_ARGUMENT = re.compile(rf'(?<![^\s"=]){mark_unknown(PARAMETER, "([1-9])")}(?![^\s"])')
 _CONNECTOR_SIZES = {"tensor-parallel-size": "tp_size", "data-parallel-size": "dp_size"}
-_QUOTED_COMMAND = re.compile(r"vllm\s+serve\s|\s-m\s+vllm\.")
-_ASSIGNMENT = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
-_LAUNCHERS = ("env", "exec", "nohup")
 _PLACEMENT_FLAGS = (*GROUP_KEYS, "data-parallel-address", "data-parallel-external-lb", "master-addr", "uds")
-_PLACEMENT_VARIABLES = (*NIC_VARIABLES, "HCCL_IF_IP", "VLLM_HOST_IP")
-"""These flags and variables describe one server of the guide, and would be wrong on the other hosts."""
+"""These flags describe one server of the guide, and would be wrong on the other hosts."""
 _RELATIVE_PATH = re.compile(r"(\.\.?|~)/.*|(?!template_)\w[\w./-]*\.(jinja2?|py|ya?ml|pem|crt|key)")
 """vLLM finds its own chat templates by names that begin with `template_`."""
-_QUOTED_OR_SYNTAX = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\$`])*"|(?P<syntax>[$`<>|&;#]\w*)""", re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -48,9 +53,11 @@ class ServeLine:
     """What the operator's arguments demand. A number is 0 if they do not have it."""
 
     model: str = ""
+    """It may have unknown parts, because --model can replace it."""
     args: Mapping[str, Any] = field(default_factory=dict)
     """The flags that have no key in the cluster file."""
     env: Mapping[str, str] = field(default_factory=dict)
+    unset: Sequence[str] = ()
     tensor_parallel: int = 0
     data_parallel: int = 0
     ranks_per_host: int = 0
@@ -81,7 +88,7 @@ def split_lines(words: Sequence[str]) -> list[list[str]]:
             lines.append([])
             has_command = False
             continue
-        if _QUOTED_COMMAND.search(word) or find_serve_arguments(tuple(words[at:])) is not None:
+        if QUOTED_COMMAND.search(word) or find_serve_arguments(tuple(words[at:])) is not None:
             if has_command:
                 _reject_unclear_end(words[at - 1])
                 lines.append([])
@@ -92,19 +99,17 @@ def split_lines(words: Sequence[str]) -> list[list[str]]:
 
 def _reject_unclear_end(word: str) -> None:
     """A variable of the next command looks like a value of the last flag."""
-    if not _QUOTED_COMMAND.search(word) and (word in _LAUNCHERS or _ASSIGNMENT.fullmatch(word)):
+    if not QUOTED_COMMAND.search(word) and (word in LAUNCHERS or ASSIGNMENT.fullmatch(word)):
         raise UsageError("it is not clear where the second vllm serve line begins; write -- between the lines")
 
 
 def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLine:
     """`has_role`: whether it must be for prefill or decode alone. Raises UsageError."""
-    words = _split_words(words, is_template=has_role)
-    start = next((at for at in range(len(words)) if find_serve_arguments(words[at:]) is not None), None)
-    is_whole = start is not None
-    env = _read_assignments(words[: start or 0])
-    if not is_whole and words and (found := _ASSIGNMENT.fullmatch(words[0])):
-        raise UsageError(f"{found[1]} after -- is a variable; write vllm serve between the variables and the flags")
-    flags, notes = _parse_flags(words[start:] if is_whole else ("vllm", "serve", *words))
+    process, is_whole, omissions = read_pasted_command(words)
+    if has_role:
+        process = _restore_launcher_arguments(process)
+    env = dict(process.env)
+    flags, notes = _parse_flags(process.argv)
     role = find_role(flags)
     if has_role:
         notes += _complete_template(flags, role)
@@ -112,7 +117,7 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
         raise UsageError(f"--{KV_TRANSFER_KEY} is for {ROLE_NAMES[role]} alone; {PAIR_ADVICE}")
     model = flags.pop_text("model")
     if model and not is_whole and "/" not in model:
-        raise UsageError(f"{model!r} belongs to no option of init, and to no flag of vllm serve")
+        raise UsageError(f"{format_unknown(model)!r} belongs to no option of init, and to no flag of vllm serve")
     devices = parse_devices(env)
     if env.pop(DEVICES, None) is not None and not devices:
         raise UsageError(f"{DEVICES}: write the numbers of NPUs, such as 0,1")
@@ -125,12 +130,16 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
     hosts = _pop_count(flags, "nnodes")
     port = _pop_count(flags, "port")
     rpc_port = _pop_count(flags, "data-parallel-rpc-port")
+    notes += _remove_placement(process, model, flags, env)
+    for name, value in flags.items():
+        reject_unknown(f"--{name}", *get_flag_words(value))
     tls = _pop_certificate(flags)
-    notes += _remove_placement(flags, env)
+    env, reserved = format_variables(process, env)
     line = ServeLine(
         model=model,
         args=_format_args(flags),
         env=env,
+        unset=process.unset,
         tensor_parallel=tensor,
         data_parallel=data,
         ranks_per_host=ranks,
@@ -141,38 +150,31 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
         rpc_port=rpc_port,
         tls=tls,
         role=role,
-        notes=notes,
+        notes=[*notes, *reserved, *omissions],
     )
     if path := next(filter(_RELATIVE_PATH.fullmatch, [*line.tls.values(), *list_flag_paths(line.args)]), None):
         raise UsageError(f"{path} after -- is for vLLM; write the absolute path that it has on the hosts")
     return line
 
 
-def _split_words(words: Sequence[str], *, is_template: bool) -> tuple[str, ...]:
-    """The command may be in quotes. If its lines were joined, each backslash has left a space."""
-    if len(words) == 1 and not re.match(r"--[^\s=]+=", words[0]):
-        checked = _WHOLE_LAUNCHER_ARGUMENT.sub("", words[0]) if is_template else words[0]
-        if syntax := next(filter(None, _QUOTED_OR_SYNTAX.findall(checked)), None):
-            raise UsageError(f"{syntax!r} after -- needs a shell; write only the command, with its values")
-        try:
-            words = shlex.split(words[0].replace("\\\n", " "))
-        except ValueError as e:
-            raise UsageError(f"the command after -- cannot be read: {str(e).lower()}") from None
-    return tuple(word[1:] if word.startswith(" -") else word for word in words if word != " ")
+def reject_unknown(name: str, *values: str) -> None:
+    """The message has no value, because that may be a part of a key."""
+    if not all(map(is_known, values)):
+        raise UsageError(f"{name} after -- has a placeholder, or needs a shell; write its value")
 
 
-def _read_assignments(words: Sequence[str]) -> dict[str, str]:
-    env = {}
-    for word in words:
-        if found := _ASSIGNMENT.fullmatch(word):
-            env[found[1]] = found[2]
-        elif word not in _LAUNCHERS:
-            raise UsageError(f"{word!r} before vllm serve is no variable; remove it, or use yrnode import")
-    return env
+def _restore_launcher_arguments(process: StartedProcess) -> StartedProcess:
+    """Write them as text, as in words that the operator has quoted. yrnode assigns the NPUs itself."""
+    argv = tuple(_WHOLE_LAUNCHER_ARGUMENT.sub(r"$\1", word) for word in process.argv)
+    env = {name: _WHOLE_LAUNCHER_ARGUMENT.sub(r"$\1", value) for name, value in process.env.items()}
+    if _is_unfilled(env.get(DEVICES)):
+        del env[DEVICES]
+    return replace(process, argv=argv, env=env)
 
 
 def _parse_flags(argv: tuple[str, ...]) -> tuple[ParsedFlags, list[str]]:
     """Return the flags, and notes for the operator."""
+    reject_disguised_flags(argv, "after --")
     notes = ImportNotes()
     flags = parse_serve_flags(StartedProcess(ALL_SCRIPTS, argv), notes)
     for note in notes.not_read:
@@ -181,7 +183,7 @@ def _parse_flags(argv: tuple[str, ...]) -> tuple[ParsedFlags, list[str]]:
     for name, value in flags.items():
         if f"--{name}" in unclear:
             raise UsageError(f"--{name} after -- is an abbreviation; write the whole flag")
-        if isinstance(value, str) and is_broken_json(value):
+        if isinstance(value, str) and is_known(value) and is_broken_json(value):
             raise UsageError(f"--{name}: its value is not valid JSON; correct it, and put it in single quotes")
     lines = [f"{name} is given twice; as in vLLM, the last value counts" for name in flags.repeated]
     if "config" in flags and not notes.read:
@@ -238,7 +240,7 @@ def _pop_count(flags: ParsedFlags, name: str, lowest: int = 1) -> int:
     value = flags.pop(name)
     number = parse_number(value)
     if number is None or not lowest <= number <= LAST_PORT:
-        raise UsageError(f"{format_flag(name, value)}: write one number from {lowest} to {LAST_PORT}")
+        raise UsageError(f"{format_unknown(format_flag(name, value))}: write one number from {lowest} to {LAST_PORT}")
     return number
 
 
@@ -251,14 +253,17 @@ def _pop_certificate(flags: ParsedFlags) -> dict[str, str]:
     return {"cert": cert, "key": key or cert} if cert else {}
 
 
-def _remove_placement(flags: ParsedFlags, env: dict[str, str]) -> list[str]:
+def _remove_placement(process: StartedProcess, model: str, flags: ParsedFlags, env: dict[str, str]) -> list[str]:
     """Remove what yrnode sets for each rank, and return notes about it."""
     notes = []
     if host := flags.pop_text("host"):
-        notes.append(f"--host {host} is left out: all hosts of the network can reach the URL that deploy prints")
+        effect = "all hosts of the network can reach the URL that deploy prints"
+        notes.append(f"--host {format_unknown(host)} is left out: {effect}")
     with_ray = [name for name in (EXECUTOR_FLAG, "data-parallel-backend") if flags.get(name) == "ray"]
-    removed = [f"--{name}" for name in (*_PLACEMENT_FLAGS, *with_ray) if flags.pop(name, None) is not None]
-    removed += (name for name in _PLACEMENT_VARIABLES if env.pop(name, None) is not None)
-    if removed:
+    values = {f"--{name}": flags.pop(name) for name in (*_PLACEMENT_FLAGS, *with_ray) if name in flags}
+    variables = list_placement_variables(process, [*filter(None, (model, host)), *values.values()])
+    for name in variables:
+        env.pop(name, None)
+    if removed := [*values, *variables]:
         notes.append(f"left out, because yrnode places the ranks itself: {', '.join(removed)}")
     return notes

@@ -1,11 +1,14 @@
 """Parse the flags of a command: `serve /m --port 8000 --x a b` has the flags `port` and `x`."""
 
+import itertools
 import re
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
+from yrnode.config.characters import INVISIBLE, describe_character
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.model.errors import UsageError
 
 FlagValue: TypeAlias = bool | str | tuple[str, ...]
 """True for a flag without a value, a tuple for several values. Parts of them may be unknown."""
@@ -15,6 +18,13 @@ _COLLECTING_FLAGS = ("--middleware", "--pd-kv-events")
 """With these, each value counts."""
 _UNKNOWN_WORDS = "its value is not known, so it is left out; write its flags into args"
 _NEGATIVE_NUMBER = re.compile(r"-[0-9.]+")
+_OTHER_DASH = r"[\u2010-\u2015\u2212\ufe58\ufe63\uff0d]"
+_DISGUISED_FLAGS = (
+    re.compile(rf"^\s*(?:-[a-z0-9_.-]*)?({_OTHER_DASH}|(?<=\S){INVISIBLE.pattern})(?![\u2014\u4e00-\u9fff]+$)."),
+    re.compile(rf"^[^{{ ]*?({INVISIBLE.pattern})(?:-|{_OTHER_DASH}){{1,2}}[A-Za-z]"),
+)
+"""Such a character is in the flag's name, or stands before the flag."""
+_INDENTED_FLAG = re.compile(r"[^\s{]* +(--[a-z][\w.-]*)(=\S*)?")
 
 
 class ParsedFlags(dict[str, FlagValue]):
@@ -76,6 +86,18 @@ class ParsedFlags(dict[str, FlagValue]):
 
     def pop_words(self, name: str) -> tuple[str, ...]:
         return get_flag_words(self.pop(name, True))
+
+
+def reject_disguised_flags(argv: Sequence[str], place: str) -> None:
+    """Raise UsageError for a word that only looks like a flag, and would become a value of the flag before it."""
+    for previous, word in itertools.pairwise(argv):
+        for pattern in _DISGUISED_FLAGS:
+            if found := pattern.search(word):
+                raise UsageError(f"{place}: a flag has {describe_character(found[1])}")
+        # An option such as --worker_args has flags as its value.
+        if not previous.endswith(("args", "-w")) and (found := _INDENTED_FLAG.fullmatch(word)):
+            advice = "remove the backslash or the quotes before it"
+            raise UsageError(f"{place}: {found[1]} is part of a value, because its space is escaped; {advice}")
 
 
 def get_flag_words(value: FlagValue) -> tuple[str, ...]:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from yrnode.extras.importer import etcd_and_worker, proxy, services, vllm
+from yrnode.extras.importer.flags import reject_disguised_flags
 from yrnode.extras.importer.model import coordinator
 from yrnode.extras.importer.model.import_notes import ImportNotes
 from yrnode.extras.importer.model.partial_values import is_known
@@ -66,6 +67,9 @@ def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) 
             notes.not_read.add(process.source, process.text, reason)
     with_env = contents.list_processes_with_env()
     without_env = [member.process for member in contents.etcds] + [worker.process for worker in contents.workers]
+    for process in (*with_env, *without_env):
+        if process not in contents.services:
+            reject_disguised_flags(process.argv, str(process.source))
     notes.not_read += dict.fromkeys(note for process in (*with_env, *without_env) for note in process.unread_parts)
     _report_lost_variables(without_env, with_env, notes)
     return contents

@@ -12,6 +12,7 @@ from yrnode.extras.importer.model.partial_values import OWN_ADDRESS
 ADDRESS_VARIABLES = ("local_ip", "LOCAL_IP", "HOST_IP", "host_ip", "NODE_IP", "node_ip")
 """Variables that contain the node's own address in the guides' scripts."""
 _PYTHON = re.compile(r"python[0-9.]*")
+_MAX_PROGRAM_WORDS = 20
 _SERVER_MODULES = (("vllm.entrypoints.openai.api_server",), ("vllm.entrypoints.cli.main", "serve"))
 
 
@@ -93,6 +94,12 @@ def is_address(text: str) -> bool:
 
 def is_python(program: str) -> bool:
     return bool(_PYTHON.fullmatch(os.path.basename(program)))
+
+
+def locate_serve_command(words: tuple[str, ...]) -> int | None:
+    """Return the position at which the first command of a vLLM server begins."""
+    beginnings = (words[at : at + _MAX_PROGRAM_WORDS] for at in range(len(words)))
+    return next((at for at, argv in enumerate(beginnings) if find_serve_arguments(argv) is not None), None)
 
 
 def find_serve_arguments(argv: tuple[str, ...]) -> tuple[str, ...] | None:

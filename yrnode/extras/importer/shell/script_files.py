@@ -71,6 +71,14 @@ class GivenScripts(dict[str, GivenScript]):
             script = self[file] = self._by_path[os.path.abspath(file)] = _parse_file(file, content, budget, notes)
             self._by_name[os.path.basename(file)].append(script)
 
+    def add_text(self, name: str, text: str, budget: StepBudget) -> GivenScript:
+        """Add a script that is not a file. The caller has checked its characters. Raises UsageError."""
+        budget.source = ScriptLine(name, 1)
+        parser = ScriptParser(text, budget.source, budget)
+        body = parser.parse_all()
+        self[name] = GivenScript(name, _remove_spans(text, parser.prose), body, "", frozenset(), {})
+        return self[name]
+
     def find(self, path: str, caller: str, directory: str, address: str) -> GivenScript | None:
         """Find a script by its path, or else by its name: in the caller's folder, or the only one for this node."""
         name = os.path.basename(path)

@@ -14,9 +14,7 @@ _RESTART = "the same command again, after it has ended; yrnode restarts a compon
 _TWICE = "started several times with the same words, and read once; give each its own port"
 _IN_TURN = "without &, each run starts only after the previous one has ended; they are read as running together"
 _FAILS = "the script ends here with an error; if it needs arguments, import a script that calls it too"
-_NO_KEY = (
-    "as the script is read, vLLM gets no key and accepts every request; if it needs one, add VLLM_API_KEY to env"
-)
+NO_KEY = "as the script is read, vLLM gets no key and accepts every request; if it needs one, add VLLM_API_KEY to env"
 _API_KEY = re.compile(r"--api[-_]key|VLLM_API_KEY")
 
 
@@ -56,7 +54,7 @@ def _report_missing_key(context: RunContext) -> None:
         context.budget.spend(len(code) / 5000)
         if found := _API_KEY.search(code):
             source = ScriptLine(file, code.count("\n", 0, found.start()) + 1)
-            context.findings.unread.append(Doubt(source, found[0], _NO_KEY))
+            context.findings.unread.append(Doubt(source, found[0], NO_KEY))
 
 
 def _remove_repetitions(context: RunContext) -> list[FoundProcess]:

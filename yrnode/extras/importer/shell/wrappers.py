@@ -8,7 +8,7 @@ from yrnode.extras.importer.model.started_process import find_serve_arguments
 from yrnode.extras.importer.shell.word_parser import NAME
 
 SHELLS = ("bash", "sh", "dash", "zsh")
-_ASSIGNMENT = re.compile(rf"({NAME})=(.*)", re.DOTALL)
+ASSIGNMENT = re.compile(rf"({NAME})=(.*)", re.DOTALL)
 _OPTIONS_WITH_VALUE = {
     "command": "",
     "builtin": "",
@@ -54,7 +54,7 @@ def unwrap_command(argv: tuple[str, ...]) -> UnwrappedCommand:
             end += 2 if argv[end] in _OPTIONS_WITH_VALUE[program].split() else 1
         options = argv[at + 1 : end]
         end += program in _WITH_OPERAND
-        while program in ("env", "sudo") and end < len(argv) and (found := _ASSIGNMENT.fullmatch(argv[end])):
+        while program in ("env", "sudo") and end < len(argv) and (found := ASSIGNMENT.fullmatch(argv[end])):
             command.variables[found[1]] = found[2]
             end += 1
         if (

@@ -1,0 +1,128 @@
+"""Find the `vllm serve` process in what follows `--` of `yrnode init`. The importer reads it, and runs nothing."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple, NoReturn
+
+from yrnode.extras.deploy.pasted_text import repair_script, repair_words
+from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
+from yrnode.extras.importer.model.partial_values import MARKS
+from yrnode.extras.importer.model.started_process import StartedProcess, locate_serve_command
+from yrnode.extras.importer.shell.context import FoundProcess, RunContext
+from yrnode.extras.importer.shell.limits import StepBudget
+from yrnode.extras.importer.shell.script_files import GivenScripts
+from yrnode.extras.importer.shell.script_run import NO_KEY, list_unused_variables, run_script
+from yrnode.extras.importer.shell.state import Doubt, ShellState
+from yrnode.extras.importer.shell.wrappers import ASSIGNMENT, unwrap_command
+from yrnode.model.errors import UsageError
+
+QUOTED_COMMAND = re.compile(r"""vllm['"]?[\s\\]+serve(\s|$)|\s-m[\s\\]+vllm\.""")
+BLOCK_ADVICE = "put a whole block in quotes, or write -- - and pass it on stdin"
+_NAME = "the block"
+_HANDLES_VARIABLES = re.compile(r"(?m)^\s*export\s|\$\{?[A-Za-z_(]")
+_OTHER_COMMAND = "if it is needed, run it on the hosts before yrnode starts"
+
+
+class PastedCommand(NamedTuple):
+    process: StartedProcess
+    """Its words and variables may have unknown parts."""
+    is_whole: bool
+    """False if the operator has given only flags."""
+    notes: Sequence[str] = ()
+
+
+def read_pasted_command(words: Sequence[str]) -> PastedCommand:
+    """A single word is shell text, and several have already been split by the operator's shell. Raises UsageError."""
+    if any(mark in word for word in words for mark in ("\0", *MARKS)):
+        raise UsageError("the input after -- is not text; pass the block of the model's guide")
+    if len(words) == 1 and not re.match(r"--[^\s=]+=", words[0]):
+        return _read_text(words[0])
+    return _read_words(repair_words(words))
+
+
+def _read_words(words: tuple[str, ...]) -> PastedCommand:
+    start = locate_serve_command(words)
+    if start is None:
+        _reject_leading_variable(" ".join(words))
+        return PastedCommand(StartedProcess(ALL_SCRIPTS, ("vllm", "serve", *words)), is_whole=False)
+    variables_first = sorted(words[:start], key=lambda word: not ASSIGNMENT.fullmatch(word))
+    command = unwrap_command(("env", *variables_first, *words[start:]))
+    if command.wrappers or command.argv != words[start:]:
+        program = (command.wrappers or command.argv)[0]
+        raise UsageError(f"{program!r} before vllm serve is not a variable; remove it, {BLOCK_ADVICE}")
+    env = {name: value for name, value in command.variables.items() if value is not None}
+    unset = tuple(name for name in command.variables if name not in env)
+    return PastedCommand(StartedProcess(ALL_SCRIPTS, command.argv, env, unset=unset), is_whole=True)
+
+
+def _reject_leading_variable(text: str) -> None:
+    if found := ASSIGNMENT.match(text.lstrip().removeprefix("export ")):
+        raise UsageError(f"{found[1]} after -- is a variable, but no vllm serve follows it; {BLOCK_ADVICE}")
+
+
+def _read_text(text: str) -> PastedCommand:
+    script = repair_script(text)
+    is_whole = bool(QUOTED_COMMAND.search(script))
+    if not is_whole:
+        _reject_leading_variable(text)
+        script = repair_script(f"vllm serve {text}")
+    context = _follow_script(script)
+    servers = [found for found in context.findings.processes if found.process.serve_arguments is not None]
+    if not servers and context.findings.unread:
+        _reject(context.findings.unread[-1])
+    if len(servers) != 1:
+        raise UsageError(f"{_NAME} starts vllm serve {len(servers)} times; keep one command, or use yrnode import")
+    (server,) = servers
+    _reject_uncertain(context, server)
+    process = replace(server.process, argv=repair_words(server.process.argv))
+    return PastedCommand(process, is_whole, _describe_omissions(context, process))
+
+
+def _follow_script(text: str) -> RunContext:
+    budget = StepBudget()
+    scripts = GivenScripts((), budget, ImportNotes())
+    script = scripts.add_text(_NAME, text, budget)
+    # In a text that neither exports nor reads variables, each NAME=VALUE can only be meant for vLLM.
+    exports_all = not _HANDLES_VARIABLES.search(re.sub("'[^']*'", "", script.code))
+    state = ShellState(_NAME, os.getcwd(), exports_all=exports_all)
+    return run_script(scripts, budget, state, ScriptLine(_NAME, 0))
+
+
+def _reject_uncertain(context: RunContext, server: FoundProcess) -> None:
+    """An unknown value is not rejected here, because it may be one that yrnode sets itself."""
+    for doubt in sorted(server.doubts.difference(context.unknown_parts.values())):
+        _reject(doubt)
+    # What follows the command may be a part of it that has been cut off, such as its API key.
+    for doubt in context.findings.unread:
+        if doubt.reason == NO_KEY or doubt.source.line >= server.process.source.line:
+            _reject(doubt)
+    last = context.findings.processes[-1].process
+    if last is not server.process:
+        raise UsageError(f"{last.source}: another command follows vllm serve; remove it, or join it with a backslash")
+
+
+def _reject(doubt: Doubt) -> NoReturn:
+    redacted = NoteList()
+    redacted.add(*doubt)
+    raise UsageError(format_notes("not read", redacted)[0])
+
+
+def _describe_omissions(context: RunContext, process: StartedProcess) -> list[str]:
+    omitted = NoteList()
+    for doubt in context.findings.unread:
+        omitted.add(*doubt)
+    for doubt in list_unused_variables(context):
+        omitted.add(doubt.source, doubt.text, "not exported, so vLLM does not get it")
+    for other in context.findings.processes[:-1]:
+        omitted.add(other.process.source, other.process.text, _OTHER_COMMAND)
+    for doubt in context.dropped:
+        # A variable or a flag may name that directory.
+        if doubt.text.startswith("mkdir "):
+            omitted.add(doubt.source, doubt.text, _OTHER_COMMAND)
+    for path in process.sourced:
+        omitted.add(ALL_SCRIPTS, f"source {path}", "add it to env_from, unless the file or the image has it")
+    return format_notes("left out", omitted)
