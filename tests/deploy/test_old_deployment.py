@@ -93,6 +93,7 @@ def test_the_file_is_compared_with_the_container(written, lost):
         ({"VLLM_API_KEY": "old"}, {"VLLM_API_KEY": "new"}, ["VLLM_API_KEY=*** instead of ***"]),
         ({"OBS_SK": "abc", "PGPASSWORD": "1234", "OWN": "1"}, {}, ["OBS_SK=***, OWN=1, PGPASSWORD=***"]),
         ({"HF_ENDPOINT": "https://u:p@host"}, {}, ["HF_ENDPOINT='https://***@host'"]),
+        ({"ASCEND_VISIBLE_DEVICES": "0-7"}, {"ASCEND_VISIBLE_DEVICES": ""}, []),
         ({"SSH_TTY": "x", "SHLVL": "2", "UNWANTED": "1", "PATH": "/usr/games"}, {"PATH": "/bin"}, []),
     ],
 )

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from yrnode.extras.deploy.on_host.inspection import RankProcess
 from yrnode.extras.deploy.run_options import DEVICES_VARIABLE
+from yrnode.extras.deploy.run_options import DEVICES_VARIABLE
 from yrnode.extras.importer.model.started_process import find_serve_arguments, is_python
 from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import REDACTED, pair_with_flags
@@ -109,7 +110,9 @@ def _list_changed(env: Mapping[str, str], new: RankProcess) -> Iterator[str]:
         # The checks run in a temporary container, where it is empty.
         if name == DEVICES_VARIABLE:
             continue
-        if is_setting(name) and not _is_list(name) and new.env.get(name, value) != value:
+        # The file is rendered in a temporary container, in which the list of NPUs is empty.
+        is_comparable = is_setting(name) and not _is_list(name) and name != DEVICES_VARIABLE
+        if is_comparable and new.env.get(name, value) != value:
             yield f"{name}={_format_value(name, new.env[name])} instead of {_format_value(name, value)}"
 
 
