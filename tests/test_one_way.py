@@ -15,6 +15,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.extras.deploy.machine",  # in isolated mode
     "yrnode.extras.deploy.wheels",  # in isolated mode
     "yrnode.extras.deploy.on_host.datasystem",  # in isolated mode
+    "yrnode.extras.deploy.on_host.stale_mounts",  # in isolated mode
     "yrnode.extras.fake_vllm.faults",  # in isolated mode
     "yrnode.extras.deploy.on_host.agent",
     "yrnode.extras.demo.stack",
@@ -23,7 +24,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.process.standby_template",
     "yrnode.extras.importer.proof.intended",
 }
-"""Only the first six start the interpreter. The others use its path to find programs, show it or compare it."""
+"""Only the first seven start the interpreter. The others use its path to find programs, show it or compare it."""
 
 
 def own_interpreter(source: str) -> Iterator[int]:
@@ -47,8 +48,10 @@ READ_ANSWERS = {
     "yrnode.programs.etcd.certificate_authority",
     "yrnode.extras.deploy.wheels",
     "yrnode.extras.deploy.on_host.agent",
+    "yrnode.extras.deploy.on_host.host_facts",
+    "yrnode.extras.deploy.on_host.stale_mounts",
 }
-"""These modules limit their reads, except for the last four, which run the system's own tools.
+"""These modules limit their reads, except for the last six, which run the system's own tools.
 Use `process.output` to read the output of other programs."""
 SERVERS = (
     "yrnode.relay.",

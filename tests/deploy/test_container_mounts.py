@@ -10,11 +10,20 @@ import pytest
 from tests.programs.preflight.contexts import create_context
 from tests.support.images import format_npu_table
 from yrnode.extras.deploy import host_driver
-from yrnode.extras.deploy.container_state import ContainerSpec, FoundContainer, Goal, fits
-from yrnode.extras.deploy.forwarding.stale_mounts import describe_stale_mounts
+from yrnode.extras.deploy.container import Container
+from yrnode.extras.deploy.container_state import (
+    ContainerRequest,
+    ContainerSpec,
+    FoundContainer,
+    Goal,
+    HostContainers,
+    fits,
+)
 from yrnode.extras.deploy.mounts import HostPath, MountChoice, NodePaths
-from yrnode.extras.deploy.node_paths import find_mentioned_paths
+from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.on_host.host_facts import describe_paths
+from yrnode.extras.deploy.on_host.rank_paths import find_mentioned_paths
+from yrnode.extras.deploy.on_host.stale_mounts import describe_stale_mounts
 from yrnode.extras.deploy.run_options import remove_npus
 from yrnode.programs.base.preflight.mounted_scripts import check_mounted_scripts
 from yrnode.programs.vllm.preflight import npus
@@ -53,13 +62,14 @@ def write_program(path, script):
         ),
         ("/srv/draft", DIRECTORY, {}, ["/srv/draft"]),
         ("/srv/draft", DIRECTORY, {"image": ["/srv/draft"]}, []),
+        ("/srv/app/key", HostPath(parents=["/srv/app"]), {}, ["/srv/app/key"]),
         ("/usr", DIRECTORY, {}, []),
         ("/data/me", replace(DIRECTORY, is_home=True), {}, []),
     ],
 )
 def test_the_mounts_of_a_new_container(path, found, further, expected):
     earlier = further.get("earlier", [])
-    paths = NodePaths(optional=(path,), directories=("/data/yr/state",))
+    paths = NodePaths(optional=(path,), directories=("/data/yr/state",), mentioned=(path, "/srv/app/traces"))
     choice = MountChoice(
         paths, dict.fromkeys(earlier, DIRECTORY) | {path: found}, earlier, further.get("targets", [])
     )
@@ -107,8 +117,10 @@ def test_a_stale_mount(tmp_path, on_host, inside, is_stale):
         file.write_text(file.name)
     mount = {"Type": "bind", "Source": str(tmp_path / on_host), "Destination": str(tmp_path / inside)}
     script = f"""[ $1 = exec ] || exec echo '{json.dumps([{"Mounts": [mount]}])}'; shift 2; exec "$@" """
-    problem = describe_stale_mounts(write_program(tmp_path / "runtime", script), "yrnode", sys.executable)
+    script = f"""[ "$4" != -Im ] || exec echo '["{tmp_path}/a/old"]'; {script}"""
+    problem, is_used = describe_stale_mounts(write_program(tmp_path / "runtime", script), "yrnode", sys.executable)
     assert (mount["Source"] in problem) == is_stale
+    assert is_used == (is_stale and inside != "missing")
 
 
 @pytest.mark.parametrize(("image", "mark", "count"), [("a:1", "//deleted", 1), ("a:1", "", 0), ("", "//deleted", 0)])
@@ -116,7 +128,51 @@ def test_a_node_notices_its_replaced_script(monkeypatch, image, mark, count):
     monkeypatch.setenv("YRNODE_IMAGE", image)
     mounts = f"9 1 8:1 /key.sh{mark} /opt/key.sh ro - ext4 /dev/a rw\n9 1 8:1 /b//deleted /b ro - ext4 /dev/a rw"
     host = SimpleNamespace(cluster=SimpleNamespace(env_from=["/opt/key.sh"]))
-    assert len(check_mounted_scripts(SimpleNamespace(host=host, read_host_file=lambda _: mounts))) == count
+    found = check_mounted_scripts(SimpleNamespace(host=host, read_host_file=lambda _: mounts))
+    assert [finding.severity for finding in found] == ["warning"] * count
+
+
+def plan_container(found, options=()):
+    """Return the container for a node with KEY, and the commands that have run for it."""
+    commands = []
+    connection = SimpleNamespace(call=lambda _, *paths: {p: vars(PLAIN if p == KEY else DIRECTORY) for p in paths})
+    host = SimpleNamespace(connection=connection, run=lambda *argv: commands.append(argv) or "")
+    container = Container(SimpleNamespace(host=host, name="docker"), found, Goal(ContainerSpec("image", "1")))
+    container.use_paths(ContainerRequest(options=options), NodePaths((KEY,)))
+    return container, commands
+
+
+@pytest.mark.parametrize("place", ["current", "replaced", "previous"])
+def test_a_stopped_container_is_checked_with_its_own_mounts(place):
+    spec = ContainerSpec("image", "1", files=(KEY,), directories=("/usr/lib/yrnode",))
+    container, commands = plan_container(HostContainers(**{place: FoundContainer(spec)}))
+    assert (container.spec.files, commands) == ((KEY,), [])
+
+
+def test_the_image_is_searched_without_the_mounts_and_the_user():
+    options = ("--workdir=/w", "-w=/w", "--user=7", "--volume=/w:/w", "--ulimit=nproc=9")
+    _, [command] = plan_container(HostContainers(), options)
+    assert set(options) & set(command) == {"--ulimit=nproc=9"}
+
+
+def test_only_used_parents_are_inherited():
+    spec = ContainerSpec("old", "0", files=("/srv/a", "/srv/b", "/srv/own"), parents=("/srv/a", "/srv/b"))
+    container, _ = plan_container(HostContainers(FoundContainer(spec, True)))
+    container.drop_unused_parents([NodePaths((KEY,)), NodePaths(("/srv/a/key",))])
+    assert [path for path in container.spec.files if path.startswith("/srv")] == ["/srv/tls", "/srv/a", "/srv/own"]
+
+
+def test_no_directory_in_a_home_replaces_a_file(tmp_path, monkeypatch):
+    monkeypatch.setattr("pwd.getpwall", lambda: [SimpleNamespace(pw_dir=str(tmp_path))])
+    [found] = describe_paths(str(tmp_path / "tls/key")).values()
+    assert found["parents"] == []
+
+
+def test_a_mounted_file_keeps_its_inode(tmp_path):
+    (tmp_path / "file").write_text("the old text")
+    with (tmp_path / "file").open() as mounted:
+        agent.overwrite(str(tmp_path / "file"), 0o600, b"new")
+        assert mounted.read() == "new"
 
 
 def test_the_paths_that_a_rank_mentions():

@@ -161,7 +161,7 @@ def test_the_switches_are_those_of_the_parsers():
         "caller",
         "file_arguments",
         "into_container",
-        "stale_mounts",
+        "../on_host/stale_mounts",
         "../on_host/host_facts",
         "../on_host/packets",
         "../../../model/errors",

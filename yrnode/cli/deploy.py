@@ -71,7 +71,9 @@ def run(args: argparse.Namespace) -> int:
             with _report_interruption(phase.if_interrupted, "to finish, run the same command again"):
                 phase.run(deployment)
     print_json(args, _describe_result(deployment, is_dry_run=args.dry_run))
-    return 0
+    for line in deployment.failures:
+        print(line, file=sys.stderr)
+    return 1 if deployment.failures else 0
 
 
 @contextlib.contextmanager

@@ -104,7 +104,7 @@ def _list_fifth_version(cluster: Cluster, _text: str) -> Iterator[str]:
         yield f"deploy.programs.{DSCLI}"
     if cluster.router is not None and cluster.router.hands_off:
         yield "router.kind: relay with prefill and decode"
-    new_checks = ("handoff", "mounted scripts", "connections")
+    new_checks = ("handoff", "connections")
     yield from (f"warn_only: {name}" for name in new_checks if name in cluster.warn_only)
 
 

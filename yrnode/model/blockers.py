@@ -26,7 +26,6 @@ REDUCIBLE = {
     "models": "a model's path does not exist, or cannot be read",
     "model of GROUP": "`config.json`, the weights or a file of their index is missing or unreadable",
     "config file of vLLM": "the file of `--config` does not exist",
-    "mounted scripts": "the host has replaced a script of `env_from`, and a container of `deploy` has the old one",
     "NPUs": "both `npu-smi` and `/dev` show fewer devices than the node needs",
     "devices of a rank": "a rank's flags need other NPUs than the file gives it",
     "hash seed": "ranks that share cached blocks differ in `PYTHONHASHSEED`; for a store in `args`, it only warns. "

@@ -57,7 +57,7 @@ GENERAL_CHECKS: dict[Stage, Checks] = {
         "clock": clock_sync.check_clock_sync,
         mounted_scripts.NAME: mounted_scripts.check_mounted_scripts,
     },
-    Stage.REVISION: {mounted_scripts.NAME: mounted_scripts.check_mounted_scripts},
+    Stage.FULL: {mounted_scripts.NAME: mounted_scripts.check_mounted_scripts},
     Stage.QUICK: {
         "OOM killer": oom_killer.check_group_kill,
         ports.RANGE: ports.check_port_range,

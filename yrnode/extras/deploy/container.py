@@ -30,6 +30,7 @@ from yrnode.extras.deploy.shell import Shell
 from yrnode.model.errors import CommandFailed
 
 _LIST_EXISTING = 'for path; do [ ! -e "$path" ] || printf "%s\\n" "$path"; done'
+_FILE_OPTION = re.compile(r"--(volume|volumes-from|mount|workdir|user)=|-[wu]")
 _SAVED_LINKS = PROGRAMS_DIR.with_name("replaced")
 """The links to yrnode and the programs of the replaced container. Another image may have another Python."""
 _SAVE_LINKS = f"""
@@ -111,6 +112,21 @@ class Container:
         unused -= {CONFIG_DIR, *self.goal.needed}
         files = tuple(path for path in self.spec.files if path not in unused)
         self.goal = replace(self.goal, spec=replace(self.spec, files=files))
+
+    def drop_unused_parents(self, revisions: Sequence[NodePaths]) -> None:
+        """A new container does not inherit a directory whose files none of these revisions names."""
+        named = [path for paths in revisions for path in (*paths.needed, *paths.optional)]
+        described = self.runtime.host.connection.call(describe_paths, *named)
+        used = [*named, *(parent for fields in described.values() for parent in fields["parents"])]
+        used += (path for paths in revisions for path in paths.mentioned)
+        kept = tuple(parent for parent in self.spec.parents if any(states.is_below(path, [parent]) for path in used))
+        files = tuple(path for path in self.spec.files if path in kept or path not in self.spec.parents)
+        self.goal = replace(self.goal, spec=replace(self.spec, files=files, parents=kept))
+
+    def has_mount_at(self, path: Path) -> bool:
+        """Whether the running container mounts exactly this path."""
+        found = self.found.active
+        return found is not None and str(path) in (*found.spec.files, *states.list_mount_targets(found.spec.options))
 
     def read_containers(self) -> HostContainers:
         return self.runtime.read_containers(self.spec.directories)
@@ -218,12 +234,14 @@ def _build_goal(
     spec = replace(image, options=options, flag_options=flags, directories=directories, number=found.next_number)
     goal = Goal(spec, (*choice.needed, *directories))
     _reject_missing_sources(host, request, found, goal)
-    mounts = earlier
-    if not states.fits(found.active, goal):
-        mounts = choice.list_mounts(_list_in_image(runtime, spec, choice.list_doubtful_directories()))
+    if kept := states.find_fitting(found, goal):
+        return replace(goal, spec=replace(spec, files=kept.spec.files, parents=kept.spec.parents))
+    mounts = choice.list_mounts(_list_in_image(runtime, spec, choice.list_doubtful_directories()))
     if odd := [path for path in (*mounts, *directories) if ":" in path]:
         raise CommandFailed(f"{odd[0]} cannot be mounted into a container; use a path without a colon")
-    return replace(goal, spec=replace(spec, files=tuple(dict.fromkeys([*fixed, *mounts]))))
+    inherited = found.latest.spec.parents if found.latest else ()
+    parents = tuple(path for path in mounts if path in inherited or (path in choice.parents and path not in earlier))
+    return replace(goal, spec=replace(spec, files=tuple(dict.fromkeys([*fixed, *mounts])), parents=parents))
 
 
 def _reject_missing_sources(host: Shell, request: ContainerRequest, found: HostContainers, goal: Goal) -> None:
@@ -240,7 +258,8 @@ def _list_in_image(runtime: Runtime, spec: ContainerSpec, paths: Sequence[str]) 
     """Return those of the paths that the image itself has."""
     if not paths:
         return []
-    unmounted = tuple(option for option in spec.options if not states.list_mount_targets([option]))
+    # The working directory may be in a mount, and another user may not see all paths.
+    unmounted = tuple(option for option in spec.options if not _FILE_OPTION.match(option))
     options = remove_npus(list_run_options(ContainerSpec(spec.image, spec.image_id, unmounted), ()))
     command = ("--entrypoint=sh", spec.image_id, "-c", _LIST_EXISTING, "sh", *paths)
     return runtime.host.run(runtime.name, "run", "--rm", *options, *command).splitlines()

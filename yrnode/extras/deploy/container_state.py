@@ -48,6 +48,8 @@ class ContainerSpec:
     """Higher than that of all earlier containers of the host."""
     has_exact_options: bool = True
     """False if the options were derived from the container's settings."""
+    parents: tuple[str, ...] = ()
+    """Those of `files` that are mounted only for a file in them."""
 
 
 @dataclass(frozen=True)
@@ -157,6 +159,13 @@ def fits(found: FoundContainer | None, goal: Goal) -> bool:
         return set(old.options) == set(new.options)
     # A flag may only have another spelling, and an upgrade with the same command must replace nothing.
     return set(new.options) <= {*old.options, *new.flag_options, *map(format_mount, old.files)}
+
+
+def find_fitting(found: HostContainers, goal: Goal) -> FoundContainer | None:
+    """Return the existing container that will run, or None if a new one is created."""
+    if Move.CREATE in list_moves(found, goal):
+        return None
+    return next(each for each in (found.current, found.replaced, found.previous) if fits(each, goal))
 
 
 def list_differences(found: FoundContainer, goal: Goal) -> list[str]:

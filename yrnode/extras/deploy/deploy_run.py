@@ -34,6 +34,8 @@ class DeployRun:
     """Is called after the plan of the rollout is shown. None with --yes."""
     warnings: list[str] = field(default_factory=list)
     """Those that the phases have reported, for the JSON result."""
+    failures: list[str] = field(default_factory=list)
+    """They stop no phase. The command prints them after its result, and exits with 1."""
     status: StatusJson = field(init=False)
     """That of the serving cluster, from `wait_until_serving` on."""
     max_model_len: dict[str, int] = field(default_factory=dict)

@@ -33,6 +33,8 @@ class NodePaths:
     new: tuple[str, ...] = ()
     """The files that the deployment will write."""
     run_dir: str = ""
+    mentioned: tuple[str, ...] = ()
+    """All that looks like a path in the cluster file. A component may write there."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ class HostPath:
     is_model: bool = False
     is_home: bool = False
     parents: Sequence[str] = ()
-    """The directories of a file and of its links' targets. Empty if one is a home or has subdirectories."""
+    """The directories of a file and of its links' targets. Empty if one is in a home or has subdirectories."""
 
 
 @dataclass(frozen=True)
@@ -61,6 +63,11 @@ class MountChoice:
     def needed(self) -> list[str]:
         return [path for path in self.paths.needed if self.on_host[path].exists or path in self.paths.new]
 
+    @property
+    def parents(self) -> set[str]:
+        """The directories that may be mounted for the sake of a file."""
+        return {parent for path in self._list_named() for parent in self.on_host[path].parents}
+
     def list_doubtful_directories(self) -> list[str]:
         """Return the directories that are mounted only if the image lacks them."""
         named = self._list_named()
@@ -68,7 +75,7 @@ class MountChoice:
         directories = [
             path for path in further if self.on_host[path].is_directory and not self.on_host[path].is_model
         ]
-        return sorted({*directories, *(parent for path in named for parent in self.on_host[path].parents)})
+        return sorted({*directories, *self.parents})
 
     def list_mounts(self, in_image: Collection[str]) -> list[str]:
         """`in_image`: those of the doubtful directories that the image has."""
@@ -81,7 +88,7 @@ class MountChoice:
             elif path in self.needed or path not in in_image:
                 mounts.append(path)
         # The groups start with their earlier revision, and may roll back to it.
-        decided = {*named, *in_image, *(parent for path in named for parent in self.on_host[path].parents)}
+        decided = {*named, *in_image, *self.parents}
         mounts += (path for path in self.earlier if path not in decided or self.on_host[path].is_model)
         covering = [*self.targets, *mounts]
         # A link may lead out of the mount that contains it.
@@ -103,6 +110,9 @@ class MountChoice:
         if ":" in directory or len(PurePath(directory).parents) < 2:
             return False
         if is_below(directory, _PRIVATE_TREES) and not is_below(directory, [_CERTBOT_DIR]):
+            return False
+        others = set(self.paths.mentioned) - {*self.paths.needed, *self.paths.optional}
+        if any(is_below(path, [directory]) for path in others):
             return False
         # A runtime cannot create a mount point in a read-only mount, and the node must still write its files.
         written = [*self.paths.directories, *filter(None, [self.paths.run_dir])]

@@ -19,7 +19,6 @@ from yrnode.extras.deploy.container import Container
 from yrnode.extras.deploy.container_state import CURRENT, Move, list_return_moves
 from yrnode.extras.deploy.datasystem import stage_datasystem
 from yrnode.extras.deploy.files import PUBLIC, File
-from yrnode.extras.deploy.forwarding.stale_mounts import describe_stale_mounts
 from yrnode.extras.deploy.host_command import build_host_command
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.node_paths import list_node_paths
@@ -29,8 +28,10 @@ from yrnode.extras.deploy.on_host.inspection import (
     InspectionRequest,
     differ_beyond_deploy,
     inspect_node,
+    parse_for_host,
     read_daemon_command,
 )
+from yrnode.extras.deploy.on_host.stale_mounts import describe_stale_mounts
 from yrnode.extras.deploy.replacement_status import is_drained_by_deploy
 from yrnode.extras.deploy.shell import ProgramFailed
 from yrnode.model.errors import CommandFailed
@@ -163,6 +164,9 @@ class DeployedNode:
             revision = self.inspection.revision
             if self.successor and revision and not any(target["pending"] for target in status["config"]["targets"]):
                 self.container.drop_unused_models([revision.text, text])
+                clusters = (parse_for_host(revision.text, is_stored=True), self._cluster)
+                paths = [list_node_paths(cluster, self.name) for cluster in clusters if self.name in cluster.nodes]
+                self.container.drop_unused_parents(paths)
             if self.successor and status["ready"]:
                 self.inspection.findings.extend(self._check_stored_revision(self.successor, request))
 
@@ -171,16 +175,13 @@ class DeployedNode:
         for path in self.machine.host.list_existing(*missing):
             message = f"{missing[path]} names {path}, which the host has and the container lacks"
             yield Finding.warning("mounts", message, "", "add it or its directory to deploy.mounts")
-        if self.machine.container and not self.container.moves and (stale := self._describe_stale_mounts()):
+        if self.machine.container and not self.container.moves and (stale := self.describe_stale_mounts()):
             yield Finding.warning("mounts", stale)
 
-    def reject_stale_mounts(self) -> None:
-        """Raise CommandFailed if the running container lacks a change of the host's files, also one of this run."""
-        if self.machine.container and (stale := self._describe_stale_mounts()):
-            raise CommandFailed(stale)
-
-    def _describe_stale_mounts(self) -> str:
-        return str(self._call(describe_stale_mounts, self.container.runtime.name, CURRENT, self.machine.python))
+    def describe_stale_mounts(self, *, must_be_used: bool = False) -> str:
+        """Empty if the container has the host's present files. `must_be_used`: by the current revision."""
+        stale, is_used = self._call(describe_stale_mounts, self.container.runtime.name, CURRENT, self.machine.python)
+        return stale if is_used or not must_be_used else ""
 
     def _check_stored_revision(self, successor: StagedMachine, request: InspectionRequest) -> list[Finding]:
         """A new container starts with it, because the file is applied only after the last replacement."""
@@ -242,7 +243,8 @@ class DeployedNode:
     def write_files(self, *paths: Path) -> None:
         for path in paths:
             if new := self.new_files.pop(path, None):
-                self._call(agent.write, path, new.mode, data=new.content)
+                is_mounted = self.machine.container and self.container.has_mount_at(path)
+                self._call(agent.overwrite if is_mounted else agent.write, path, new.mode, data=new.content)
 
     def create_users(self) -> bool:
         """Return whether there are new ones. A node that has run keeps the users of its components."""

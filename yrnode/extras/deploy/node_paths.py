@@ -16,16 +16,12 @@ from yrnode.config.vllm_arguments import parse_flags
 from yrnode.extras.deploy.container_state import is_below
 from yrnode.extras.deploy.files import list_named_files
 from yrnode.extras.deploy.mounts import CONFIG_DIR, NodePaths
-from yrnode.model.spec import ComponentSpec
+from yrnode.extras.deploy.on_host.rank_paths import CANN_DIR, PATH_IN_TEXT
 
-CANN_DIR = "/usr/local/Ascend"
-"""The image has its own."""
 _FLAGS_WITH_PATHS = (
     *("config", "chat-template", "tokenizer", "hf-config-path", "generation-config", "speculative-config"),
     *("tool-parser-plugin", "reasoning-parser-plugin", "lora-modules", "ssl-certfile", "ssl-keyfile", "ssl-ca-certs"),
 )
-_SEARCH_LISTS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
-_PATH_IN_TEXT = re.compile(r"""(?:^|(?<=[\s"'=:,;\[]))/[^/\s"':,;\]][^\s"':,;\]]*""")
 
 
 def list_node_paths(cluster: Cluster, node: str, new_files: Collection[Path] = ()) -> NodePaths:
@@ -49,6 +45,7 @@ def list_node_paths(cluster: Cluster, node: str, new_files: Collection[Path] = (
         directories=tuple(str(path) for path in written if path),
         new=select_host_paths(new_files),
         run_dir=str(own.run_dir),
+        mentioned=select_host_paths(PATH_IN_TEXT.findall(cluster.model_dump_json(exclude={"deploy"}))),
     )
 
 
@@ -72,21 +69,3 @@ def _list_texts(value: object) -> Iterator[str]:
     elif isinstance(value, Mapping | list):
         for item in value.values() if isinstance(value, Mapping) else value:
             yield from _list_texts(item)
-
-
-def find_mentioned_paths(rank: ComponentSpec, image_env: Mapping[str, str]) -> dict[str, str]:
-    """Return all that looks like an absolute path in a rendered rank, each with its flag or variable."""
-    texts = list(rank.env.items())
-    flag = "the command"
-    for word in rank.argv:
-        if word.startswith("--"):
-            flag = word.partition("=")[0]
-        texts.append((flag, word))
-    # An image searches directories that it lacks, such as /usr/local/sbin.
-    searched = {path for name in _SEARCH_LISTS for path in image_env.get(name, "").split(":")}
-    return {
-        path: source
-        for source, text in texts
-        for path in _PATH_IN_TEXT.findall(text)
-        if source != "HOME" and path not in searched and not is_below(path, (CANN_DIR, "/dev", "/proc"))
-    }

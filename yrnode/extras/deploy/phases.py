@@ -42,7 +42,7 @@ CHANGES = (
     DeployPhase(steps.roll_out, "the file is applied; a restart that has begun continues, and the rest is pending"),
     DeployPhase(steps.restart_daemons, "the file is rolled out; some daemons may still use their earlier ports"),
     DeployPhase(steps.wait_until_serving, "all changes are made, and the components continue to start"),
-    DeployPhase(steps.reject_stale_mounts, "all changes are made, and the cluster serves"),
+    DeployPhase(steps.compare_mounts, "all changes are made, and the cluster serves"),
     DeployPhase(request_endpoints, "all changes are made, and the cluster serves"),
     DeployPhase(steps.report_service, "all changes are made, and the cluster serves"),
 )

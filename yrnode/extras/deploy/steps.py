@@ -272,8 +272,10 @@ def wait_until_serving(run: DeployRun) -> None:
         time.sleep(POLL_PERIOD_S)
 
 
-def reject_stale_mounts(run: DeployRun) -> None:
-    run_on_all(run.site.nodes, DeployedNode.reject_stale_mounts)
+def compare_mounts(run: DeployRun) -> None:
+    nodes = [node for node in run.site.nodes if node.machine.container]
+    problems = run_on_all(nodes, lambda node: node.describe_stale_mounts(must_be_used=True))
+    run.failures += format_by_node((name, problem) for name, problem in problems.items() if problem)
 
 
 def report_service(run: DeployRun) -> None:

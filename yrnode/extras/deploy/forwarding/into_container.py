@@ -13,7 +13,7 @@ from typing import IO, cast
 from yrnode.extras.deploy.forwarding import runner
 from yrnode.extras.deploy.forwarding.caller import ForwardedCommand
 from yrnode.extras.deploy.forwarding.file_arguments import FileArguments
-from yrnode.extras.deploy.forwarding.stale_mounts import describe_stale_mounts
+from yrnode.extras.deploy.on_host.stale_mounts import describe_stale_mounts
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 
 
@@ -47,12 +47,12 @@ def _run_in_container(runtime: str, container: str, program: str, argv: Sequence
             return process.wait() or 1
         node = os.environ.get("YRNODE_NODE")
         prefix = ["env", f"YRNODE_NODE={node}"] if node else []
-        stale = describe_stale_mounts(runtime, container, python) if _delivers_changes(argv) else ""
+        stale, is_used = describe_stale_mounts(runtime, container, python) if _delivers_changes(argv) else ("", False)
         if stale:
             print(f"warning: {socket.gethostname()}: {stale}", file=sys.stderr, flush=True)
         code = ForwardedCommand(pipes, files, f"the container {container}").run(*prefix, program)
     # The command still runs, because it may be the repair of something else.
-    if stale and not code and "--dry-run" not in argv:
+    if is_used and not code and "--dry-run" not in argv:
         return _report_error(f"{argv[0]}: it has run without the host's replaced files; see the warning above", 1, ())
     return code
 

@@ -97,6 +97,15 @@ def write(path: str, mode: int, data: bytes = b"") -> None:
     os.replace(new, path)
 
 
+def overwrite(path: str, mode: int, data: bytes = b"") -> None:
+    """Keep the inode, for a file that a container has mounted."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
+        os.fchmod(file.fileno(), mode)
+        file.write(data)
+        file.truncate()
+        os.fsync(file.fileno())
+
+
 def link(path: str, target: str) -> None:
     if read_link(path) != target:
         new = _prepare_new(path)

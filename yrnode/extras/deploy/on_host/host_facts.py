@@ -15,10 +15,11 @@ _MAX_LINKS = 8
 def describe_paths(*paths: str) -> dict[str, dict[str, object]]:
     """Return the fields of a `HostPath` for each."""
     homes = {os.path.realpath(user.pw_dir) for user in pwd.getpwall()}
+    in_homes = tuple(f"{home}/" for home in homes - {"/"})
     described: dict[str, dict[str, object]] = {}
     for path in paths:
         parents = [] if os.path.isdir(path) else _list_link_parents(path)
-        are_plain = not any(os.path.realpath(each) in homes or _has_subdirectories(each) for each in parents)
+        are_plain = not any(f"{each}/".startswith(in_homes) or _has_subdirectories(each) for each in parents)
         described[path] = {
             "exists": os.path.exists(path),
             "is_link": os.path.islink(path),

@@ -19,9 +19,9 @@ from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR, find_file
-from yrnode.extras.deploy.node_paths import find_mentioned_paths
 from yrnode.extras.deploy.on_host.agent import find_daemon
 from yrnode.extras.deploy.on_host.environment import find_daemon_process, read_environment
+from yrnode.extras.deploy.on_host.rank_paths import find_missing_paths
 from yrnode.extras.deploy.on_host.reversals import Reversal, find_reversal
 from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import UsageError
@@ -31,13 +31,7 @@ from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.lock import LOCK_FILE, is_node_locked
 from yrnode.programs.base.preflight import mounted_scripts
-from yrnode.programs.base.preflight.finding import (
-    DriverReadings,
-    Finding,
-    PreflightContext,
-    Severity,
-    apply_warn_only,
-)
+from yrnode.programs.base.preflight.finding import DriverReadings, Finding, Severity, apply_warn_only
 from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.node_facts import collect_node_facts
@@ -162,7 +156,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         revision=revision,
         ranks=[_describe_rank(spec) for spec in context.specs if spec.kind == "rank"],
         listen_error=find_listen_error(cluster, node),
-        missing_paths=_find_missing_paths(context) if request.is_in_image else {},
+        missing_paths=find_missing_paths(context) if request.is_in_image else {},
     )
 
 
@@ -170,15 +164,6 @@ def _describe_rank(spec: ComponentSpec) -> RankProcess:
     # A script of `env_from` may export bytes that JSON cannot hold.
     env = {name: os.fsencode(value).decode(errors="replace") for name, value in spec.env.items()}
     return RankProcess(spec.argv, env, spec.unset_env)
-
-
-def _find_missing_paths(context: PreflightContext) -> dict[str, str]:
-    mentioned: dict[str, str] = {}
-    for rank in context.select_specs("rank"):
-        mentioned |= find_mentioned_paths(rank, os.environ)
-    run_dir = context.host.directories.run_dir
-    missing = (path for path in mentioned if not os.path.exists(path) and not Path(path).is_relative_to(run_dir))
-    return {path: mentioned[path] for path in missing if path.isprintable()}
 
 
 def use_copies(cluster: Cluster, copies: dict[str, Path]) -> Cluster:

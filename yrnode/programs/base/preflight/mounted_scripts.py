@@ -20,11 +20,9 @@ def check_mounted_scripts(context: PreflightContext) -> list[Finding]:
         return []
     lines = context.read_host_file("/proc/self/mountinfo").splitlines()
     deleted = parse_mounts("\n".join(line for line in lines if "//deleted " in line))
-    advice = "restart the container, which also restarts its ranks"
+    advice = "if the content differs, restart the container, which also restarts its ranks"
     return [
-        Finding.start_blocker(
-            NAME, f"the container still has the old {script}, which the host has replaced", "", advice
-        )
+        Finding.warning(NAME, f"the container still has the old {script}, which the host has replaced", "", advice)
         for script in context.host.cluster.env_from
         if str(script) in deleted
     ]

@@ -5,6 +5,7 @@ The command `yrnode` of a host uses this, and it extends the agent. So it runs w
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
 import sys
@@ -17,35 +18,43 @@ import hashlib, json, os, sys
 def identify(path):
     try:
         found = os.stat(path)
+        inode = f"{found.st_dev}:{found.st_ino}"
         if os.path.isfile(path) and found.st_size < 1 << 24:
             with open(path, "rb") as file:
-                return hashlib.sha256(file.read()).hexdigest()
-        return [found.st_dev, found.st_ino] if os.path.isfile(path) or os.listdir(path) else ""
+                return [inode, hashlib.sha256(file.read()).hexdigest()]
+        return [inode] if os.path.isfile(path) or os.listdir(path) else []
     except PermissionError:
         return None
     except OSError:
-        return ""
+        return []
 
 print(json.dumps([identify(path) for path in sys.argv[1:]]))
 """
-"""Prints what identifies the content of each path: an empty string if it has none, and null if that is unknown."""
+"""Prints the inode and the hash of each path: an empty list without content, and null if that is unknown."""
 _NOT_COMPARED = ("/etc/localtime", "/dev/", "/proc/", "/sys/")
 """Updates of the system replace the first, and the kernel's files change by themselves."""
 
 
-def describe_stale_mounts(runtime: str, container: str, python: str) -> str:
-    """Return the problem and its fix, or an empty string if none was observed. `python`: in the container."""
-    try:
-        stale = _list_stale_mounts(runtime, container, python)
-    except (OSError, ValueError, LookupError, subprocess.SubprocessError):
-        return ""
+def describe_stale_mounts(runtime: str, container: str, python: str) -> tuple[str, bool]:
+    """Return the problem with its fix, and whether the cluster file names such a path.
+
+    The text is empty if no problem was observed. `python`: that of yrnode in the container.
+    """
+    stale: dict[str, str] = {}
+    used = []
+    with contextlib.suppress(OSError, ValueError, LookupError, subprocess.SubprocessError):
+        stale = _find_stale_mounts(runtime, container, python)
+        if stale:
+            used = _read_json_output(runtime, "exec", container, python, "-Im", "yrnode.extras.deploy.used_paths")
     if not stale:
-        return ""
-    problem = f"the container still has the old {', '.join(stale)}, which the host has replaced"
-    return f"{problem}; run {runtime} restart {container} there, which also restarts its ranks"
+        return "", False
+    is_used = any(f"{path}/".startswith(f"{target}/") for path in used for target in stale)
+    problem = f"the container still has the old {', '.join(sorted(stale.values()))}, which the host has replaced"
+    return f"{problem}; run {runtime} restart {container} there, which also restarts its ranks", is_used
 
 
-def _list_stale_mounts(runtime: str, container: str, python: str) -> list[str]:
+def _find_stale_mounts(runtime: str, container: str, python: str) -> dict[str, str]:
+    """Return their paths on the host, by those in the container."""
     mounts = _read_json_output(runtime, "container", "inspect", container)[0]["Mounts"]
     bound = [m for m in mounts if m["Type"] == "bind" and not f"{m['Destination']}/".startswith(_NOT_COMPARED)]
     sources = [mount["Source"] for mount in bound]
@@ -54,7 +63,8 @@ def _list_stale_mounts(runtime: str, container: str, python: str) -> list[str]:
     outside = _read_json_output(sys.executable, "-ISc", _IDENTIFY_PATHS, *sources)
     inside = _read_json_output(runtime, "exec", container, python, "-ISc", _IDENTIFY_PATHS, *targets)
     # The manual advises to leave an empty directory in the place of deleted weights.
-    return sorted(path for at, path in enumerate(sources) if outside[at] and inside[at] not in (outside[at], None))
+    compared = (at for at in range(len(bound)) if outside[at] and inside[at] is not None)
+    return {targets[at]: sources[at] for at in compared if set(outside[at]).isdisjoint(inside[at])}
 
 
 def _read_json_output(*argv: str) -> Any:

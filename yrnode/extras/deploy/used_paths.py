@@ -1,0 +1,16 @@
+"""`python -m yrnode.extras.deploy.used_paths`: print the paths that this node's current revision names, as JSON.
+
+The Python of a container's host cannot parse a cluster file.
+"""
+
+import json
+
+from yrnode.config.paths import DEFAULT_FILE
+from yrnode.extras.deploy.node_paths import list_node_paths
+from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.node.revisions.startup import find_local_config
+
+if __name__ == "__main__":
+    local = find_local_config(DEFAULT_FILE, None)
+    paths = list_node_paths(parse_for_host(local.current.text, is_stored=True), local.renderer.node)
+    print(json.dumps([DEFAULT_FILE, *paths.needed, *paths.optional, *paths.mentioned]))
