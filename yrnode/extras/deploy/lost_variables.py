@@ -109,9 +109,7 @@ def _list_changed(env: Mapping[str, str], new: RankProcess) -> Iterator[str]:
         # The checks run in a temporary container, where it is empty.
         if name == DEVICES_VARIABLE:
             continue
-        # The file is rendered in a temporary container, in which the list of NPUs is empty.
-        is_comparable = is_setting(name) and not _is_list(name) and name != DEVICES_VARIABLE
-        if is_comparable and new.env.get(name, value) != value:
+        if is_setting(name) and not _is_list(name) and new.env.get(name, value) != value:
             yield f"{name}={_format_value(name, new.env[name])} instead of {_format_value(name, value)}"
 
 
