@@ -13,8 +13,8 @@ from yrnode.config.declarations import walk_keys
 from yrnode.config.layout import get_startup_settings
 from yrnode.extras.deploy.on_host.inspection import (
     UsedRevision,
+    check_listen_address,
     compare_with_history,
-    find_listen_error,
     parse_for_host,
 )
 from yrnode.extras.deploy.plan import build_plan
@@ -89,7 +89,6 @@ def test_the_rounds_of_a_new_image(observed, rounds, has_begun):
     [
         ({}, {"version": "99.0.0"}, "c: it has yrnode 99.0.0"),
         ({}, {"revision": UsedRevision(1, "other")}, "c: its revision 1 is not that of a"),
-        ({}, {"listen_error": "api.listen: wrong"}, "c: api.listen: wrong"),
         ({"etcd.client_port": 2479}, {}, "cannot change while the cluster runs"),
     ],
 )
@@ -150,10 +149,12 @@ def test_which_file_is_an_earlier_revision(history, text, equal):
 
 
 @pytest.mark.parametrize(
-    ("host", "problem"), [("localhost", "not an IP address"), ("192.0.2.1", "not have the address")]
+    ("host", "problem"), [("localhost", "not an IP address"), ("192.0.2.1", ":9000: this host does not have")]
 )
 def test_an_address_with_which_no_daemon_starts(host, problem):
-    assert problem in find_listen_error(load(1, {"api.listen": f"{host}:9000"}).cluster, "a")
+    (finding,) = check_listen_address(load(1, {"api.listen": f"{host}:9000"}).cluster, "a")
+    assert finding.blocks_start
+    assert problem in finding.message
 
 
 def test_the_startup_settings_cover_each_key_that_needs_a_restart():

@@ -1,17 +1,22 @@
 """Which local files a deployment needs beside the cluster file."""
 
+import argparse
 import shutil
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from tests.deploy.test_deploy_plan import observe_site
 from tests.deploy.test_removal_limits import TEXT
 from tests.support.cluster_file import REMOTE_CLUSTER
+from yrnode.cli.host_options import add_host_options, read_supplies
 from yrnode.extras.deploy.files import Certificates
 from yrnode.extras.deploy.fleet import HostsFailed
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.extras.deploy.plan import build_plan
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site, _require_copies
 from yrnode.model.errors import UsageError
 
@@ -65,3 +70,13 @@ def test_a_host_keeps_its_copy_of_a_program_that_this_machine_lacks(deployed, ha
     node.machine.host.list_existing.return_value = has_copy
     with nullcontext() if is_kept else pytest.raises(UsageError, match="there is no copy of it on n0"):
         _require_copies(Site(Mock(), parse_for_host(text), [node], Mock(), print), "etcd", Path("/desk/etcd"))
+
+
+def test_a_missing_directory_of_packages_is_only_a_warning():
+    site = observe_site({"deploy.packages": "/nowhere"})
+    parser = argparse.ArgumentParser()
+    add_host_options(parser)
+    supplies = read_supplies(parser.parse_args([]), site.cluster.deploy)
+    assert supplies.bundles._packages is None
+    plan = build_plan(replace(site, absent_packages=supplies.absent_packages), is_unattended=True)
+    assert plan.warnings == ["deploy.packages: /nowhere is not on this machine, so the default wheels are used"]

@@ -71,9 +71,9 @@ def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Suppl
         if name in absent:
             raise UsageError(f"--program {name}: {absent[name]} is not a file or directory")
     packages = args.packages or keys.packages
-    if packages and not packages.is_dir():
-        source = "--packages" if args.packages else "deploy.packages"
-        raise UsageError(f"{source} {packages}: no such directory; name this machine's wheels with --packages")
+    absent_packages = packages if packages and not os.path.isdir(packages) else None
+    if absent_packages and args.packages:
+        raise UsageError(f"--packages {packages}: no such directory")
     if args.image and not IMAGE_NAME.fullmatch(args.image):
         raise UsageError(f"--image {args.image!r} is no name of an image")
     if args.python and not PYTHON_PATH.fullmatch(args.python):
@@ -86,7 +86,8 @@ def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Suppl
         raise UsageError("--container-option needs --image")
     options = keys.container_options if "container_options" in keys.model_fields_set else None
     container = ContainerRequest(image, options, keys.mounts, _read_container_options(args))
-    return Supplies(Bundles(packages, programs), args.python or keys.python or "", container, absent)
+    bundles = Bundles(None if absent_packages else packages, programs)
+    return Supplies(bundles, args.python or keys.python or "", container, absent, absent_packages)
 
 
 def _read_container_options(args: argparse.Namespace) -> tuple[str, ...]:

@@ -52,6 +52,8 @@ class Supplies:
     container: ContainerRequest = field(default_factory=ContainerRequest)
     kept_programs: dict[str, Path] = field(default_factory=dict)
     """The entries of `deploy.programs` that this machine lacks. The hosts keep their copies of them."""
+    absent_packages: Path | None = None
+    """The directory of `deploy.packages`, if this machine lacks it."""
 
 
 class StagedMachine:

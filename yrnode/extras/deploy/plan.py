@@ -148,8 +148,6 @@ def _find_problems(site: ObservedSite) -> Iterator[tuple[str, str]]:
         if is_before(__version__, node.version):
             problem = f"it has yrnode {node.version}, and this is the older {__version__}"
             yield node.name, f"{problem}; deploy with {node.version} or later"
-        if node.listen_error:
-            yield node.name, node.listen_error
     revisions = {node.name: node.revision for node in site.nodes if node.revision}
     first: dict[int, str] = {}
     for name, revision in revisions.items():
@@ -183,6 +181,8 @@ def _list_warnings(site: ObservedSite) -> Iterator[str]:
         yield f"the deployment creates a CA in {site.new_ca_dir}; keep a backup for new hosts and renewals"
     if site.unused_ca_dir:
         yield f"the hosts keep their certificates, which are of another CA than {site.unused_ca_dir}"
+    if site.absent_packages:
+        yield f"deploy.packages: {site.absent_packages} is not on this machine, so the default wheels are used"
     for name, path in site.kept_programs.items():
         yield f"deploy.programs.{name}: {path} is not on this machine, so the hosts keep their copies"
     if bare := [node.name for node in site.nodes if not (node.is_running or node.has_systemd or node.container)]:

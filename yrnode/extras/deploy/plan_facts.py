@@ -44,7 +44,6 @@ class ObservedNode:
     new_files: Sequence[Path] = ()
     overwritten_files: Sequence[Path] = ()
     """Those of the new files that exist with another content, except for the cluster file."""
-    listen_error: str = ""
 
     @property
     def has_outdated_container(self) -> bool:
@@ -69,6 +68,7 @@ class ObservedSite:
     unused_ca_dir: Path | None = None
     """The operator's directory `ca`, if the hosts have another CA."""
     kept_programs: Mapping[str, Path] = field(default_factory=dict)
+    absent_packages: Path | None = None
     container_warnings: Sequence[str] = ()
 
     @property

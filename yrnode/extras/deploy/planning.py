@@ -23,6 +23,7 @@ def plan_deployment(site: Site, *, is_unattended: bool) -> Plan:
 
 def _observe_site(site: Site) -> ObservedSite:
     containers = {node.name: node.container for node in site.nodes if node.machine.container}
+    supplies = site.nodes[0].machine.supplies
     return ObservedSite(
         path=site.file.path,
         text=site.file.text,
@@ -31,7 +32,8 @@ def _observe_site(site: Site) -> ObservedSite:
         left_out=site.left_out,
         new_ca_dir=site.certificates.ca_dir if site.certificates.creates_authority else None,
         unused_ca_dir=site.certificates.ca_dir if site.certificates.has_other_authority else None,
-        kept_programs=site.nodes[0].machine.supplies.kept_programs,
+        kept_programs=supplies.kept_programs,
+        absent_packages=supplies.absent_packages,
         container_warnings=format_by_node(list_container_warnings(containers, site.cluster.deploy)),
     )
 
@@ -52,7 +54,6 @@ def _observe_node(node: DeployedNode) -> ObservedNode:
         own_dscli=machine.own_programs.get(DSCLI),
         new_files=list(node.new_files),
         overwritten_files=sorted(node.present_files & node.new_files.keys() - {CLUSTER_FILE}),
-        listen_error=node.inspection.listen_error,
     )
 
 

@@ -30,7 +30,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.lock import LOCK_FILE, is_node_locked
-from yrnode.programs.base.preflight import mounted_scripts
+from yrnode.programs.base.preflight import mounted_scripts, ports
 from yrnode.programs.base.preflight.finding import DriverReadings, Finding, Severity, apply_warn_only
 from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
@@ -89,8 +89,6 @@ class Inspection:
     revision: UsedRevision | None
     ranks: list[RankProcess] = field(default_factory=list)
     """As the new file would start them."""
-    listen_error: str = ""
-    """Why a daemon could not start with the file's `api.listen`."""
     missing_paths: dict[str, str] = field(default_factory=dict)
     """The paths that a rank names and the container lacks, each with its flag or variable."""
 
@@ -147,7 +145,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         findings = [finding for finding in findings if finding.name != COMPILED_FILES]
     models = {group.model for group in cluster.groups.values() if os.path.isabs(group.model)}
     return Inspection(
-        findings=list(dict.fromkeys(apply_warn_only(findings, cluster))),
+        findings=[*dict.fromkeys(apply_warn_only(findings, cluster)), *check_listen_address(cluster, node)],
         facts={name: value for name, value in collect_node_facts(context).items() if not name.startswith(MODEL_FACT)},
         models={model: _describe_files(Path(model)) for model in models if os.path.isdir(model)},
         env=env,
@@ -155,7 +153,6 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         working_dir=daemon.cwd() if daemon and os.path.isdir(daemon.cwd()) else "/",
         revision=revision,
         ranks=[_describe_rank(spec) for spec in context.specs if spec.kind == "rank"],
-        listen_error=find_listen_error(cluster, node),
         missing_paths=find_missing_paths(context) if request.is_in_image else {},
     )
 
@@ -228,15 +225,16 @@ def compare_with_history(text: str, current: Revision, revisions: list[Revision]
     return UsedRevision(current.number, current.text, reversal)
 
 
-def find_listen_error(cluster: Cluster, node: str) -> str:
-    """A port in use is not an error, because the daemon starts without it."""
+def check_listen_address(cluster: Cluster, node: str) -> list[Finding]:
+    """No daemon starts with an address that it cannot bind, so `warn_only` does not apply."""
     api = get_api_settings(cluster, node)
     try:
-        if listener := bind_port(api.host, api.port):
+        # The real port is left alone, because a daemon may be about to bind it.
+        if listener := bind_port(api.host, 0):
             listener.close()
     except UsageError as e:
-        return e.lines[0]
-    return ""
+        return [Finding.start_blocker(ports.NAME, e.lines[0].replace(f"{api.host}:0:", f"{api.listen}:"))]
+    return []
 
 
 def _describe_files(model: Path) -> dict[str, str]:
