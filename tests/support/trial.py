@@ -25,7 +25,7 @@ from tests.support.waiting import scale, wait_until
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS, DRIVER_INFO
 
-IMPORT, CHECK, VERIFY, COLLECT = list_commands("docs/tutorials/trial.md", blocks_only=True)
+IMPORT, CHECK, VERIFY, COLLECT, _CHECK_WITH_CONTAINER = list_commands("docs/tutorials/trial.md", blocks_only=True)
 PREFILL, DECODE = netns.address(0), netns.address(1)
 ROUTER = f"http://{PREFILL}:8000"
 LOG = COLLECT.split()[-1]
