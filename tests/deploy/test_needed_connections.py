@@ -1,14 +1,19 @@
 """Which connections are tested, and what their results mean."""
 
+import contextlib
+
 import pytest
 
 from tests.support.cluster_file import ClusterFile
 from tests.support.pages import ROOT
 from yrnode.config.newer_settings import find_newer_settings
+from yrnode.extras.deploy.connection import AgentConnection
 from yrnode.extras.deploy.network_needs import SAMPLE_PORT, choose_connections
 from yrnode.extras.deploy.network_results import MAX_TARGETS, Reachability, classify_attempt, evaluate_connections
+from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.on_host.packets import VRRP
+from yrnode.model.errors import CommandFailed
 
 OPEN, CLOSED, UNCERTAIN, OCCUPIED = Reachability
 WIDE = {"groups.g2.ranks": {"n2": 1, "n3": 1}, "groups.g2.rpc_port": 7000, "groups.g3.ranks": {"n4": 1}}
@@ -147,3 +152,12 @@ def test_a_finding_has_both_ends_and_the_command():
 def test_an_earlier_version_does_not_get_the_new_name():
     text = build_text({"warn_only": ["connections"]})
     assert find_newer_settings(parse_for_host(text), text, "0.4.0", {}) == {"warn_only: connections": "0.5.0"}
+
+
+def test_the_agent_survives_an_error_in_a_call_without_arguments():
+    with contextlib.closing(AgentConnection("", "", as_root=False)) as connection:
+        connection.open()
+        connection.call(agent.load, "def get_python(): os.close(-1)")
+        with pytest.raises(CommandFailed, match="get_python: Bad file descriptor"):
+            connection.call(agent.get_python)
+        assert connection.call(agent.find, "/") == ["/"]

@@ -234,7 +234,8 @@ def main() -> None:
             try:
                 _reply(result=globals()[name](*arguments, *([data] if data else [])))
             except OSError as e:
-                _reply(error=f"{e.filename or arguments[0]}: {e.strerror}" if e.strerror else str(e))
+                subject = arguments[0] if arguments else name
+                _reply(error=f"{e.filename or subject}: {e.strerror}" if e.strerror else str(e))
 
 
 if __name__ == "__main__":
