@@ -54,7 +54,6 @@ def test_a_replaced_file_reaches_the_container_or_is_reported(site):
     output += site.deploy()
     assert re.findall(r"(\S+), which the host has and the container lacks", output) == ["/opt/mooncake.json"]
     assert "npu-smi" not in output
-    assert {line.split()[0] for line in host.sh("grep -ae --device= /tmp/commands").splitlines()} == {"create"}
     assert ask_with_both_keys(site, first) == (200, 401)
 
     second = host.sh(RENEW)
@@ -71,3 +70,4 @@ def test_a_replaced_file_reaches_the_container_or_is_reported(site):
     host.run("podman", "restart", "yrnode", timeout=120)
     wait_until(lambda: ask_with_both_keys(site, second) == (401, 200), 120)
     assert "still has the old" not in site.operate("apply", "--yes").stderr
+    assert {line.split()[0] for line in host.sh("grep -ae --device= /tmp/commands").splitlines()} == {"create"}
