@@ -10,7 +10,6 @@ from tests.deploy.test_image import read_rank_variables
 from tests.support.cluster_file import ClusterFile
 from tests.support.commands import call_yrnode
 from tests.support.images import LIMITS, add_podman, build_image, needs_podman
-from tests.support.ssh_site import MODEL
 from tests.support.waiting import scale
 from yrnode.config.deploy import normalize_options
 from yrnode.extras.deploy import deploy_section
@@ -158,7 +157,7 @@ def test_the_container_and_its_variables_come_along(site):
     build_image(host, "own:1", files={"/root/.bashrc": "export LD_PRELOAD=libutil.so.1"})
     options = f"{' '.join(LIMITS)} --shm-size=20g --device /dev/davinci_manager -v /data:/data -e HF_TOKEN=hunter2"
     host.sh(f"mkdir -p /data; podman run -di --name old --net=host --pids-limit=-1 {options} --entrypoint=bash own:1")
-    host.sh(f"podman exec -d old bash -ic 'HCCL_BUFFSIZE=200 vllm serve {MODEL} --port 8100'")
+    host.sh("podman exec -d old bash -ic 'HCCL_BUFFSIZE=200 vllm serve demo --port 8100'")
     host.sh(f"timeout {scale(60)} sh -c 'until pgrep -f \"bin/vllm [s]erve\"; do sleep 0.2; done'")
     site.write_file({"groups.on-npu1.port": 8100})
     trial = ("check", "--all", "--trial", "--quick", "--config=cluster.yaml")
