@@ -136,7 +136,7 @@ def build_section(containers: Sequence[OldContainer]) -> ContainerRequest:
 def format_section(containers: Sequence[OldContainer]) -> list[str]:
     """Return the lines of YAML, with a comment for everything that is left out."""
     section = build_section(containers)
-    lines = ["deploy:", f"  image: {json.dumps(section.image)}  # lacks what you have patched inside the container"]
+    lines = ["deploy:", f"  image: {json.dumps(section.image)}  # if you have patched the container, commit it"]
     for key, values in (("container_options", section.options), ("mounts", section.mounts)):
         if values:
             lines += [f"  {key}:", *(f"    - {json.dumps(value, ensure_ascii=False)}" for value in values)]

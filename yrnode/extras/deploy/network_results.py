@@ -79,7 +79,7 @@ def _describe_failures(cluster: Cluster, failed: Sequence[NeededConnection], sta
     for target in targets[:MAX_TARGETS]:
         message = f"{target} ({cluster.nodes[target].address}) {state} {_describe_sources(by_target[target])}"
         command = _format_trust_command(cluster, target)
-        advice = f"check the firewalls and the route; with firewalld, run on {target}: {command}"
+        advice = f"check the firewalls and the route; to trust the nodes in firewalld, run on {target}: {command}"
         if any(connection.port == VRRP for connection in by_target[target]):
             advice = f"VRRP must pass in both directions; {advice}"
         yield Finding.blocker(NAME, message, "", advice)
