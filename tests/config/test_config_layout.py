@@ -219,7 +219,8 @@ def one(tmp_path: Path, port: int, env: str = "") -> Cluster:
 
 def test_the_default_range_of_hccl_is_only_a_warning(tmp_path: Path) -> None:
     near = one(tmp_path, 60003)
-    assert astuple(find_hccl_ports(near, "serve", "n0")) == (60000, 60003, ANY, ("groups", "serve"), True, True)
+    expected = (60000, 60003, ANY, ("groups", "serve"), True, True, "serve")
+    assert astuple(find_hccl_ports(near, "serve", "n0")) == expected
     assert [(first.what, use.what, port) for first, use, port in find_possible_overlaps(near, "n0")] == [
         ("HCCL of serve", "group serve", 60003)
     ]

@@ -100,7 +100,7 @@ def test_a_rejected_revision_is_reported_and_only_a_sick_host_is_tolerated(rejec
     machine = SimpleNamespace(put=lambda name, _: name)
     node = SimpleNamespace(status=None, machine=machine, run_yrnode=fail, wait_for_daemon=lambda: status)
     with outcome:
-        steps._apply_file(site, node, SimpleNamespace(replaced=1))
+        steps._apply_on_node(site, node, SimpleNamespace(replaced=1))
     assert lines == ["revision 2 is current", f"  rejected by {rejecting}: no model"]
 
 
