@@ -23,6 +23,7 @@ from yrnode.model.errors import CommandFailed
 _EXIT_SSH = 255
 _EXIT_NO_ROOT = 77
 _SSH_OPTIONS = ("-T", "-oConnectTimeout=20", "-oServerAliveInterval=15")
+_DOCKER_TRAILER = re.compile(r"\n((See|Run) '.* --help'|(Error: )?failed to \w+ container(s:| named) ).*$")
 CLOSE_TIMEOUT_S = 10.0
 _logins = threading.Semaphore(8)
 """By default, the sshd of a jump host drops connections beyond ten that have not logged in."""
@@ -156,5 +157,5 @@ def _ask_password() -> str:
 
 
 def get_last_line(text: str) -> str:
-    """Docker's hint at its help does not count."""
-    return re.sub(r"\n(See|Run) '.* --help'.*$", "", text.strip()).strip().rpartition("\n")[2].strip()
+    """Docker's hint at its help and its list of failed containers do not count, because they follow the cause."""
+    return _DOCKER_TRAILER.sub("", text.strip()).strip().rpartition("\n")[2].strip()

@@ -30,12 +30,12 @@ class Shell:
 
     def run(self, *argv: object, timeout_s: float = TIMEOUT_S, on_line: Callable[[str], None] | None = None) -> str:
         """Return its output."""
-        code, out, err = self.connection.call(
-            agent.run, [*self.prefix, *argv], timeout_s, bool(on_line), on_line=on_line
-        )
-        if code:
-            raise ProgramFailed(get_last_line(err or out) or f"{argv[0]} exited with {code}")
-        return str(out).strip()
+        result = self.connection.call(agent.run, [*self.prefix, *argv], timeout_s, bool(on_line), on_line=on_line)
+        return _require_success(argv[0], *result)
+
+    def run_step(self, *argv: object, timeout_s: float = TIMEOUT_S) -> str:
+        """Like `run`, but it runs to its end even if the connection ends. The host stays locked until then."""
+        return _require_success(argv[0], *self.connection.call(agent.run_step, [*self.prefix, *argv], timeout_s))
 
     def query(self, *argv: object) -> str | None:
         """None if the program fails."""
@@ -53,3 +53,9 @@ class Shell:
     def list_existing(self, *paths: object) -> list[str]:
         """On the host."""
         return list(self.connection.call(agent.find, *(glob.escape(str(path)) for path in paths)))
+
+
+def _require_success(program: object, code: int, out: str, err: str) -> str:
+    if code:
+        raise ProgramFailed(get_last_line(err or out) or f"{program} exited with {code}")
+    return out.strip()

@@ -18,6 +18,7 @@ import socket
 import stat
 import subprocess
 import sys
+import tempfile
 import time
 import zipfile
 from collections.abc import Callable
@@ -29,7 +30,21 @@ PREFIX = "yrnode-agent "
 LOCK_TIMEOUT_S = 15.0
 EXIT_TIMEOUT_S = 60.0
 PERIOD_S = 1.0
+_STEP_RUNNER = """
+import os, signal, subprocess, sys
+timeout_s, argv = float(sys.argv[1]), sys.argv[2:]
+try:
+    process = subprocess.Popen(argv, start_new_session=True)
+    sys.exit(process.wait(timeout_s))
+except OSError as e:
+    sys.exit(f"{argv[0]}: {e.strerror}")
+except subprocess.TimeoutExpired:
+    os.killpg(process.pid, signal.SIGKILL)
+    sys.exit(f"{argv[0]} did not end within {timeout_s:.0f} s")
+"""
+"""Holds the locks during a step. The command does not get them, because a container's monitor would keep them."""
 _at_exit = contextlib.ExitStack()
+_locks: list[int] = []
 
 
 def open_stage(path: str) -> None:
@@ -37,6 +52,7 @@ def open_stage(path: str) -> None:
     stage = Path(path)
     lock = os.open(stage.parents[1], os.O_RDONLY)
     _wait(lambda: _try_lock(lock), LOCK_TIMEOUT_S, "another yrnode init, deploy or check --all is using this host")
+    _locks.append(lock)
     shutil.rmtree(stage, ignore_errors=True)
     _at_exit.callback(_remove_stage, stage)
     stage.mkdir(parents=True)
@@ -155,6 +171,18 @@ def run(argv: list[str], timeout_s: float, is_followed: bool) -> tuple[int, str,
             return process.returncode, text, err.decode(errors="replace")
     os.killpg(process.pid, signal.SIGTERM)
     raise TimeoutError(f"{argv[0]} did not end within {timeout_s:.0f} s")
+
+
+def run_step(argv: list[str], timeout_s: float) -> tuple[int, str, str]:
+    """Like `run`, but the command outlives the connection and this process. The host stays locked until it ends."""
+    runner = [sys.executable, "-I", "-B", "-c", _STEP_RUNNER, str(timeout_s), *argv]
+    with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
+        code = subprocess.Popen(
+            runner, stdin=subprocess.DEVNULL, stdout=out, stderr=err, pass_fds=_locks, start_new_session=True
+        ).wait()
+        out.seek(0)
+        err.seek(0)
+        return code, out.read().decode(errors="replace"), err.read().decode(errors="replace")
 
 
 def start_daemon(argv: list[str], env: dict[str, str], working_dir: str, log: str, lock: str) -> None:
