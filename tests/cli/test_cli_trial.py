@@ -14,7 +14,10 @@ from tests.support.revisions import change_file
 from yrnode.cli.check import _summarize_trial
 from yrnode.extras.collect.collector import SourceUnavailable, read_both_ends
 from yrnode.extras.deploy.findings import merge_findings
-from yrnode.programs.base.preflight.finding import Finding
+from yrnode.extras.deploy.old_containers import ContainerComparison
+from yrnode.extras.deploy.on_host.trial import _list_driver_sources
+from yrnode.programs.base.preflight.command import describe_exit
+from yrnode.programs.base.preflight.finding import DriverReadings, Finding
 
 
 @pytest.fixture
@@ -32,6 +35,21 @@ def test_a_check_needs_no_certificates_yet(node, run_main):
     summary = out.splitlines()[-1]
     assert summary.startswith("not checked: ")
     assert "vLLM for serve; the other checks found nothing" in summary
+
+
+def test_a_missing_image_is_reported_once():
+    blocker = Finding.blocker("old container", "the cluster file has no deploy.image")
+    repeated = Finding.warning("deploy", "a, b: the cluster file lacks the image; write deploy.image: i:1")
+    other = Finding.warning("deploy", "a: the hosts have different images")
+    assert ContainerComparison([], [blocker], None).add_findings([repeated, other]) == [other, blocker]
+
+
+@pytest.mark.parametrize(("code", "table"), [(0, b"| NPU |"), (1, None)])
+def test_the_npu_table_of_the_host_keeps_its_name_in_the_archive(code, table):
+    readings = DriverReadings([0], {"npu-smi info": describe_exit(code, "| NPU |", "")})
+    files = {name: read() for name, read in _list_driver_sources(readings).items()}
+    assert files.get("host/npu-smi-outside-container") == table
+    assert files["host/npu-smi"].startswith(b"| NPU |")
 
 
 def test_a_busy_port_leads_to_the_option(node, run_main):

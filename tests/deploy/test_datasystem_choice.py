@@ -74,6 +74,8 @@ def test_the_choice(found, situation, outcome):
     stage_datasystem(machine, parse_for_host(text), text)
     assert staged == ([(PYTHON.path, ARM)] if outcome == "staged" else [])
     assert bool(machine.own_programs) == (outcome == "dropped")
+    if outcome == "problem" and found.python:
+        assert "has the package yr.datasystem; set bin.dscli to the path" in machine.datasystem_problem
     assert bool(machine.datasystem_problem) == (outcome == "problem")
 
 

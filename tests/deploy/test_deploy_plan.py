@@ -119,6 +119,7 @@ def test_an_edited_file_that_undoes_a_revision(later, edits, undone):
     assert plan.reversals[:-1] == [
         f"cluster.yaml undoes revision {number} in {key}" for number, key in undone.items()
     ]
+    assert ("restore its redacted secrets" in str(plan.reversals)) == bool(undone)
 
 
 def test_an_earlier_revision_needs_a_confirmation_even_if_one_node_lacks_it():
@@ -126,7 +127,7 @@ def test_an_earlier_revision_needs_a_confirmation_even_if_one_node_lacks_it():
     site.nodes[0] = replace(site.nodes[0], revision=UsedRevision(2, site.nodes[0].revision.text))
     stale = "cluster.yaml is stale: it is revision 1, and the cluster has revision 2"
     assert build_plan(site, is_unattended=False).reversals[0] == stale
-    with pytest.raises(CommandFailed, match=stale):
+    with pytest.raises(CommandFailed, match=f"{stale}; .*config show, and restore its redacted secrets"):
         build_plan(site, is_unattended=True)
 
 

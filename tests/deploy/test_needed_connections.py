@@ -146,7 +146,7 @@ def test_a_finding_has_both_ends_and_the_command():
     finding = evaluate(2380, CLOSED)
     assert finding.message == "n1 (10.0.0.2) is unreachable from n0 on 2380/tcp (etcd's peer port)"
     change = "--zone=trusted --add-source=10.0.0.1 --add-source=10.0.0.3 --add-source=10.0.0.4"
-    assert finding.advice.endswith(f"run on n1: firewall-cmd {change} && firewall-cmd --permanent {change}")
+    assert finding.line.endswith(f"run on n1: firewall-cmd {change} && firewall-cmd --permanent {change}")
 
 
 def test_an_earlier_version_does_not_get_the_new_name():

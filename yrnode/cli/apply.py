@@ -100,7 +100,8 @@ def _format_comparison(result: ComparedFileJson) -> list[str]:
     lines = [title, *(changes or ["  no value has changed"]), *warnings]
     if older := result.get("older_revision"):
         age = f"this file is revision {older}, older than the current one"
-        lines.append(f"{age}: it undoes the later changes. For the current text, run: yrnode config show")
+        advice = "For the current text, with its secrets redacted, run: yrnode config show"
+        lines.append(f"{age}: it undoes the later changes. {advice}")
     return lines
 
 

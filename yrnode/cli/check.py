@@ -195,7 +195,7 @@ def _check_over_ssh(file: ClusterFile, args: argparse.Namespace) -> tuple[list[F
         old = compare_old_containers(file.cluster, args.container, supplies)
     except HostsFailed as e:
         return [Finding.blocker(NAME, line) for line in e.lines], []
-    return [*_check_all_hosts(file, args, old.supplies), *old.findings], list(map(sanitize_text, old.section))
+    return old.add_findings(_check_all_hosts(file, args, old.supplies)), list(map(sanitize_text, old.section))
 
 
 def _check_all_hosts(file: ClusterFile, args: argparse.Namespace, supplies: Supplies) -> list[Finding]:

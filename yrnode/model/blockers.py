@@ -77,5 +77,5 @@ def name_flag_check(group: str) -> str:
 
 
 def describe_reduction(name: str, warn_only: Iterable[str] = ()) -> str:
-    """Return the advice that ends a blocker. `warn_only`: the names that the file has already."""
+    """Return the note of a blocker. `warn_only`: the names that the file has already."""
     return f"to make this a warning, write warn_only: [{', '.join((*warn_only, name))}] in the cluster file"

@@ -10,6 +10,7 @@ from yrnode.extras.deploy.container_state import PREVIOUS, FoundContainer, Move,
 from yrnode.extras.deploy.replacement_plan import Round
 from yrnode.model.redaction import Redactor
 
+MISSING_IMAGE = "the cluster file lacks the image"
 _COPY = "copy one image to all hosts with docker save and docker load"
 
 
@@ -51,7 +52,7 @@ def list_container_warnings(containers: Mapping[str, Container], keys: Deploy) -
                 f"the hosts have different images; {spec.image} is {shorten_id(spec.image_id)} here; {_COPY}"
             )
         if not keys.image:
-            lines.append(f"the cluster file lacks the image; write deploy.image: {spec.image}")
+            lines.append(f"{MISSING_IMAGE}; write deploy.image: {spec.image}")
         if options := " ".join(map(Redactor(), spec.flag_options)):
             lines.append(
                 f"the cluster file lacks these options; write them under deploy.container_options: {options}"

@@ -31,7 +31,10 @@ def stage_datasystem(machine: StagedMachine, cluster: Cluster, text: str) -> Non
         if has_copy:
             machine.own_programs[DSCLI] = found.own_dscli
     elif found.python and found.python.has_sdk:
-        machine.datasystem_problem = "the ranks' Python has its own datasystem, so write its program as bin.dscli"
+        machine.datasystem_problem = (
+            "yrnode copies no datasystem, because the ranks' Python already has the package yr.datasystem; "
+            "set bin.dscli to the path of that package's dscli"
+        )
     else:
         try:
             _stage_wheel(machine, found)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from yrnode.config.cluster import Cluster
 from yrnode.extras.deploy import deploy_section
+from yrnode.extras.deploy.container_notes import MISSING_IMAGE
 from yrnode.extras.deploy.container_state import shorten_id
 from yrnode.extras.deploy.deploy_section import OldContainer
 from yrnode.extras.deploy.fleet import HostsFailed, connect_all, format_by_node, run_on_all
@@ -29,6 +30,10 @@ class ContainerComparison:
     section: list[str]
     findings: list[Finding]
     supplies: Supplies
+
+    def add_findings(self, others: Sequence[Finding]) -> list[Finding]:
+        """Return all findings of the trial. The blocker for a missing image replaces the plan's warning."""
+        return [*(finding for finding in others if MISSING_IMAGE not in finding.message), *self.findings]
 
 
 def compare_old_containers(cluster: Cluster, names: Sequence[str], supplies: Supplies) -> ContainerComparison:

@@ -98,15 +98,16 @@ def _find_replaced_revision(site: ObservedSite) -> UsedRevision | None:
 
 def _describe_reversal(site: ObservedSite, current: UsedRevision, *, is_unattended: bool) -> list[str]:
     """Raises CommandFailed for an unattended deployment of an earlier revision."""
+    fetch = "get the current file with yrnode config show, and restore its redacted secrets"
     undone = sorted(current.reversal.undone_keys.items())
     lines = [f"{site.path} undoes revision {number} in {shorten_names(keys)}" for number, keys in undone]
     if equal := current.reversal.equal_revision:
         stale = f"{site.path} is stale: it is revision {equal}, and the cluster has revision {current.number}"
         if is_unattended:
-            raise CommandFailed(f"{stale}; get that with yrnode config show on a node, or roll back without --yes")
+            raise CommandFailed(f"{stale}; {fetch}; to roll back, leave out --yes")
         return [stale, *lines]
     if lines:
-        lines.append("if you have edited an outdated copy, get the current file with yrnode config show")
+        lines.append(f"if you have edited an outdated copy, {fetch}")
     return lines
 
 

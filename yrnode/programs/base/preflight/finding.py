@@ -103,9 +103,10 @@ class Finding:
 
     @property
     def line(self) -> str:
+        """All parts in one line. The advice is last, because it may end with a command to paste."""
         message = f"{self.name}: {self.message} (needed: {self.needed})" if self.needed else self.message
-        line = f"{message}; {self.advice}" if self.advice else message
-        return f"{line} ({self.note})" if self.note else line
+        line = f"{message} ({self.note})" if self.note else message
+        return f"{line}; {self.advice}" if self.advice else line
 
 
 def apply_warn_only(findings: Iterable[Finding], cluster: Cluster) -> list[Finding]:
