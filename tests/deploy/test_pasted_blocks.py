@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.node import BIN
 from yrnode.config.load import load_cluster
-from yrnode.extras.deploy.serve_line import read_serve_line
+from yrnode.extras.deploy.serve_line import read_serve_line, split_lines
 from yrnode.extras.importer.cluster_file import import_scripts
 from yrnode.model.errors import UsageError
 
@@ -65,6 +65,37 @@ def test_a_value_stays_as_it_is(written, value):
 
 
 @pytest.mark.parametrize(
+    ("text", "args", "env"),
+    [
+        ("--x \u201ca\u201d", {"x": "\u201ca\u201d"}, {}),
+        ("--x /a\u2019s/模型\u3000甲", {"x": "/a\u2019s/模型\u3000甲"}, {}),
+        ("A=(a) B=b(1) vllm serve /m --x a)", {"x": "a)"}, {"A": "(a)", "B": "b(1)"}),
+        ("nohup A=1 'vllm' 'serve' /m", {}, {"A": "1"}),
+        ("A=1\nvllm serve /m --x \\$a", {"x": "$a"}, {"A": "1"}),
+        ("vllm serve /m --lora-modules\na=/a\nb=/b", {"lora-modules": ["a=/a", "b=/b"]}, {}),
+        ("vllm serve /m --served-model-name a\n  b c", {"served-model-name": ["a", "b", "c"]}, {}),
+        ("vllm serve /m -q\nascend", {"quantization": "ascend"}, {}),
+        ("--x 'use vllm serve here'", {"x": "use vllm serve here"}, {}),
+    ],
+)
+def test_a_single_command_is_read_as_by_0_4_0(text, args, env):
+    line = read_serve_line([text])
+    assert (line.args, line.env) == (args, env)
+    assert ("QUOTATION MARK" in str(line.notes)) == (not text.isascii())
+
+
+def test_a_value_does_not_begin_a_second_command():
+    words = ["vllm", "serve", "/m", "--x", "use vllm serve here"]
+    assert split_lines(words) == [words]
+
+
+@pytest.mark.parametrize("below", ["HF_TOKEN=secret", "curl localhost"])
+def test_a_command_below_is_not_a_model_name(below):
+    line = read_serve_line([f"vllm serve /m --served-model-name m\n{below}"])
+    assert line.args == {"served-model-name": "m"}
+
+
+@pytest.mark.parametrize(
     ("text", "message"),
     [
         ("export A=secret", "no vllm serve follows"),
@@ -81,6 +112,8 @@ def test_a_value_stays_as_it_is(written, value):
         ("[ -e /a ] && export A=1\nvllm serve /m", "its result is not known"),
         ("numactl -N 0 vllm serve /m", "words before a command"),
         ("export A=\u201c1\u201d\nvllm serve /m", "QUOTATION MARK"),
+        ("vllm serve /m --x \u2018{}\u2019", "QUOTATION MARK"),
+        ("vllm serve /m --api-key \u201ca secret\u201d", "QUOTATION MARK"),
         ("vllm serve '/m", "the block:1"),
         ("vllm serve /m\0", "not text"),
     ],

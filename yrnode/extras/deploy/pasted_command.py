@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple, NoReturn
 
-from yrnode.extras.deploy.pasted_text import repair_script, repair_words
+from yrnode.extras.deploy.pasted_text import describe_odd_characters, repair_script, repair_words, split_plain_command
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
 from yrnode.extras.importer.model.partial_values import MARKS
 from yrnode.extras.importer.model.started_process import StartedProcess, locate_serve_command
@@ -65,6 +65,8 @@ def _reject_leading_variable(text: str) -> None:
 
 
 def _read_text(text: str) -> PastedCommand:
+    if words := split_plain_command(text):
+        return _read_words(repair_words(words))._replace(notes=describe_odd_characters(text))
     script = repair_script(text)
     is_whole = bool(QUOTED_COMMAND.search(script))
     if not is_whole:

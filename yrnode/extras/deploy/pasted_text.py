@@ -11,6 +11,7 @@ from yrnode.config.decoding import clean_text, replace_spaces
 from yrnode.config.vllm_switches import is_switch
 from yrnode.extras.importer.model.partial_values import PLACEHOLDER, mark_unknown
 from yrnode.extras.importer.model.started_process import locate_serve_command
+from yrnode.extras.importer.shell.wrappers import ASSIGNMENT
 from yrnode.model.errors import UsageError
 
 LAUNCHERS = ("env", "exec", "nohup")
@@ -24,6 +25,12 @@ _QUOTED_OR_PLACEHOLDER = re.compile(f"{_QUOTED.pattern}|{_PLACEHOLDER.pattern}")
 _MISLEADING = re.compile(rf"{INVISIBLE.pattern}|[\u2018-\u201f]")
 _ARGUMENT_START = re.compile(r"""[-'"/0-9]""")
 _SHELL_SYNTAX = re.compile(r"""[$`<>|&;'"]""")
+_LITERAL = re.compile(r"""\\\S|'[^']*'|"(?:\\.|[^"\\$`])*\"""")
+_NEEDS_SHELL = re.compile(rf"{_SHELL_SYNTAX.pattern}|[#\\]|(?<![^\s=:])~")
+_CURLY_QUOTING = re.compile(r"[\u2018\u201c][^\u2018-\u201f]*[\s{[]")
+"""Around several words or JSON, such quotes cannot be part of a name."""
+_OTHER_COMMAND = re.compile(r"\n([a-z]+ +(?!--)\S|[A-Z_]+=)")
+"""A line such as `curl URL` or `KEY=VALUE`. An indented or single word continues a list of values instead."""
 _PATTERN = re.compile(r"[*?]|\[[^][]*\]|\{[^{}]*\}|\([^()]+\)")
 
 
@@ -37,6 +44,31 @@ def repair_words(words: Sequence[str]) -> tuple[str, ...]:
         elif stripped or not word:
             repaired.append(word.strip("\N{NO-BREAK SPACE}"))
     return tuple(repaired)
+
+
+def split_plain_command(text: str) -> list[str] | None:
+    """Return the words of a text that is a single command and needs no shell, else None. Lines need no backslash."""
+    cleaned = clean_text(text).replace("\\\n", " ")
+    code = _LITERAL.sub("x", cleaned)
+    if _NEEDS_SHELL.search(code) or _CURLY_QUOTING.search(code):
+        return None
+    words = shlex.split(cleaned)
+    start = locate_serve_command(tuple(words)) or 0
+    has_earlier_command = not all(word in LAUNCHERS or ASSIGNMENT.fullmatch(word) for word in words[:start])
+    has_second_server = locate_serve_command(tuple(words[start + 1 :])) is not None
+    arguments = re.split(r"\sserve\b", code, maxsplit=1)[-1]
+    if has_earlier_command or has_second_server or _OTHER_COMMAND.search(arguments):
+        return None
+    return words
+
+
+def describe_odd_characters(text: str) -> list[str]:
+    """Return notes about those outside quotes. They may be part of a name, or damage from a web page."""
+    found = _MISLEADING.search(_QUOTED.sub("", clean_text(text)))
+    if not found:
+        return []
+    name, _, advice = describe_character(found[0]).partition("; ")
+    return [f"a value after -- keeps its {name}; if that is not intended, {advice}"]
 
 
 def repair_script(text: str) -> str:
@@ -65,10 +97,13 @@ def repair_script(text: str) -> str:
     return "".join(script)
 
 
+def needs_value(word: str) -> bool:
+    return bool(re.fullmatch(r"--[\w.-]+", word)) and not is_switch(word[2:].replace("_", "-"))
+
+
 def _continues_command(previous: str, word: str) -> bool:
     """Whether a word belongs to the command even on a new line. Guides lack backslashes, or have comments there."""
-    needs_value = re.fullmatch(r"--[\w.-]+", previous) and not is_switch(previous[2:].replace("_", "-"))
-    return bool(needs_value or previous in ("vllm", "serve") or _ARGUMENT_START.match(word))
+    return bool(needs_value(previous) or previous in ("vllm", "serve") or _ARGUMENT_START.match(word))
 
 
 def _repair_part(found: re.Match[str]) -> str:

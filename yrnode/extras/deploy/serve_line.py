@@ -16,7 +16,7 @@ from yrnode.config.ports import LAST_PORT
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.extras.deploy.node_paths import list_flag_paths
 from yrnode.extras.deploy.pasted_command import QUOTED_COMMAND, read_pasted_command
-from yrnode.extras.deploy.pasted_text import LAUNCHERS
+from yrnode.extras.deploy.pasted_text import LAUNCHERS, needs_value
 from yrnode.extras.deploy.pasted_variables import format_variables, list_placement_variables
 from yrnode.extras.importer.flags import (
     ParsedFlags,
@@ -88,7 +88,8 @@ def split_lines(words: Sequence[str]) -> list[list[str]]:
             lines.append([])
             has_command = False
             continue
-        if QUOTED_COMMAND.search(word) or find_serve_arguments(tuple(words[at:])) is not None:
+        is_value = at > 0 and needs_value(words[at - 1])
+        if (QUOTED_COMMAND.search(word) and not is_value) or find_serve_arguments(tuple(words[at:])) is not None:
             if has_command:
                 _reject_unclear_end(words[at - 1])
                 lines.append([])
