@@ -152,8 +152,9 @@ set_up() {
         for pid in $(daemons); do log "the previous version still runs as pid $pid: kill -USR1 $pid, then yrnode run"; done
     fi
     prune
-    [ ! -f "/etc/systemd/system/$unit" ] || log "/etc/systemd/system/$unit overrides the package's unit: remove it," \
-        "then systemctl daemon-reload"
+    if [ -f "/etc/systemd/system/$unit" ] && [ ! -f "$root/in-container" ]; then
+        log "/etc/systemd/system/$unit overrides the package's unit: remove it, then systemctl daemon-reload"
+    fi
     [ -n "$old" ] || log "put a cluster file into /etc/yrnode/cluster.yaml (examples: /usr/share/yrnode/config), then" \
         "yrnode check && systemctl enable --now yrnode"
 }

@@ -25,6 +25,7 @@ from yrnode.extras.deploy.on_host.host_facts import describe_paths
 from yrnode.extras.deploy.on_host.rank_paths import find_mentioned_paths
 from yrnode.extras.deploy.on_host.stale_mounts import describe_stale_mounts
 from yrnode.extras.deploy.run_options import remove_npus
+from yrnode.extras.deploy.runtime import Runtime
 from yrnode.programs.base.preflight.mounted_scripts import check_mounted_scripts
 from yrnode.programs.vllm.preflight import npus
 
@@ -137,7 +138,7 @@ def plan_container(found, options=()):
     commands = []
     connection = SimpleNamespace(call=lambda _, *paths: {p: vars(PLAIN if p == KEY else DIRECTORY) for p in paths})
     host = SimpleNamespace(connection=connection, run=lambda *argv: commands.append(argv) or "")
-    container = Container(SimpleNamespace(host=host, name="docker"), found, Goal(ContainerSpec("image", "1")))
+    container = Container(Runtime(host, "docker"), found, Goal(ContainerSpec("image", "1")))
     container.use_paths(ContainerRequest(options=options), NodePaths((KEY,)))
     return container, commands
 

@@ -38,8 +38,7 @@ def find(host, image, mounts=()):
 
 
 def carry_out(container, moves=None):
-    for move in moves or container.moves:
-        container.carry_out(move, Path("/run/yrnode"))
+    container.carry_out(moves or container.moves, Path("/run/yrnode"))
     return container
 
 

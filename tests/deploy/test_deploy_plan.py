@@ -30,6 +30,7 @@ LISTEN = {"api.listen": "127.0.0.1:9000"}
 STOPPED = {"is_running": False, "status": None}
 NEW_IMAGE = ObservedContainer("i:2", "replace it", is_outdated=True, changes_image=True, has_moves=True)
 INSTALL = f"install yrnode {__version__}"
+ADOPT = "let the systemd unit yrnode manage the running container"
 RESTART = "restart only the daemon for api.listen"
 
 
@@ -56,6 +57,7 @@ def observe_site(edits, history=({},), **of_each_node):
         ({}, STOPPED | {"has_systemd": False}, [INSTALL, "start it in the background"]),
         ({}, STOPPED | {"container": ObservedContainer("i:1")}, [INSTALL, "start it in i:1"]),
         ({}, {"container": NEW_IMAGE}, ["replace it"]),
+        ({}, {"container": ObservedContainer("i:1", lacks_unit=True)}, [ADOPT]),
         (LISTEN, {}, [RESTART]),
         (LISTEN, {"history": [LISTEN]}, [RESTART]),
         (LISTEN, {"container": NEW_IMAGE}, ["replace it", RESTART]),

@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, IMAGE_VARIABLE
-from yrnode.config.paths import COMMAND_SCRIPT, INSTALL_DIR, INSTALLED_COMMAND, PROGRAMS_DIR
+from yrnode.config.paths import COMMAND_SCRIPT, INSTALL_DIR, INSTALLED_COMMAND
 from yrnode.extras.deploy import container_state as states
+from yrnode.extras.deploy.container_script import ContainerScript
 from yrnode.extras.deploy.container_state import (
     CURRENT,
     PREVIOUS,
@@ -20,29 +21,18 @@ from yrnode.extras.deploy.container_state import (
     HostContainers,
     Move,
 )
+from yrnode.extras.deploy.container_unit import install_unit
 from yrnode.extras.deploy.image_environment import ImageEnvironment, read_image_environment
 from yrnode.extras.deploy.mounts import CONFIG_DIR, HostPath, MountChoice, NodePaths
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.on_host.host_facts import describe_paths
-from yrnode.extras.deploy.run_options import DEVICES, HOST_FILES, list_run_options, remove_npus
-from yrnode.extras.deploy.runtime import NO_RESTART, RUNTIMES, Runtime, format_labels
+from yrnode.extras.deploy.run_options import DEVICES, HOST_FILES, list_needed_devices, list_run_options, remove_npus
+from yrnode.extras.deploy.runtime import RUNTIMES, Runtime, format_labels
 from yrnode.extras.deploy.shell import Shell
 from yrnode.model.errors import CommandFailed
 
 _LIST_EXISTING = 'for path; do [ ! -e "$path" ] || printf "%s\\n" "$path"; done'
 _FILE_OPTION = re.compile(r"--(volume|volumes-from|mount|workdir|user)=|-[wu]")
-_SAVED_LINKS = PROGRAMS_DIR.with_name("replaced")
-"""The links to yrnode and the programs of the replaced container. Another image may have another Python."""
-_SAVE_LINKS = f"""
-rm -rf {_SAVED_LINKS}; mkdir -p {_SAVED_LINKS} {PROGRAMS_DIR}
-cp -a {PROGRAMS_DIR} {_SAVED_LINKS}
-[ ! -L {INSTALL_DIR}/venv ] || cp -a {INSTALL_DIR}/venv {_SAVED_LINKS}
-"""
-_RESTORE_LINKS = f"""
-[ -L {_SAVED_LINKS}/venv ] || exit 0
-activate_venv "$(readlink {_SAVED_LINKS}/venv)"
-rm -rf {PROGRAMS_DIR}; cp -a {_SAVED_LINKS}/bin {PROGRAMS_DIR}
-"""
 
 
 @dataclass
@@ -84,7 +74,8 @@ class Container:
     def enter_temporary(self) -> Shell:
         """Each command runs in a container of its own, which is like a new one of the node without NPUs."""
         options = remove_npus(self._list_options(self._select_existing()))
-        prefix = (self.runtime.name, "run", "--rm", *options, "--entrypoint=env", self.spec.image_id)
+        image = self.runtime.get_reference(self.spec)
+        prefix = (self.runtime.name, "run", "--rm", *options, "--entrypoint=env", image)
         return Shell(self.runtime.host.connection, prefix, is_temporary=True)
 
     def use_paths(self, request: ContainerRequest, paths: NodePaths) -> None:
@@ -134,54 +125,30 @@ class Container:
     def can_return(self) -> bool:
         return bool(self.runtime.inspect("container", REPLACED))
 
-    def carry_out(self, move: Move, run_dir: Path) -> None:
-        runtime = self.runtime
-        match move:
-            case Move.SET_ASIDE:
-                runtime.host.run_setup(_SAVE_LINKS)
-                runtime.change("rename", CURRENT, REPLACED)
-            case Move.STOP_REPLACED:
-                runtime.change("stop", REPLACED)
-                runtime.try_restart_policy(REPLACED, NO_RESTART)
-            case Move.DISCARD:
-                runtime.remove(CURRENT)
-            case Move.KEEP_AS_PREVIOUS:
-                self._rename(CURRENT, PREVIOUS, NO_RESTART)
-            case Move.USE_REPLACED:
-                runtime.host.run_setup(_RESTORE_LINKS)
-                runtime.try_restart_policy(REPLACED, runtime.restart_policy)
-                runtime.change("rename", REPLACED, CURRENT)
-            case Move.USE_PREVIOUS:
-                self._rename(PREVIOUS, CURRENT, runtime.restart_policy)
-            case Move.CREATE:
-                self._create(run_dir)
-            case Move.START:
-                runtime.host.run("mkdir", "-p", "-m", "711", "--", *self.spec.directories)
-                runtime.change("start", CURRENT)
+    def carry_out(self, moves: Sequence[Move], run_dir: Path, before_start: Sequence[str] = ()) -> None:
+        """Make the moves in one step. `before_start`: shell commands for the time when no container runs."""
+        if self.runtime.has_systemd:
+            install_unit(self.runtime)
+        arguments = self._list_create_arguments(run_dir) if Move.CREATE in moves else ()
+        script = ContainerScript(self.runtime, self.spec.directories, arguments, before_start)
+        self.runtime.change(script.list_commands(moves))
 
     def keep_replaced(self) -> bool:
         """Make the replaced container the previous one. Return whether there was one."""
-        return self._rename(REPLACED, PREVIOUS, NO_RESTART)
+        if not self.can_return():
+            return False
+        self.runtime.change(ContainerScript(self.runtime, self.spec.directories).keep_as_previous(REPLACED))
+        return True
 
-    def _rename(self, old: str, new: str, policy: str) -> bool:
-        found = self.runtime.read_container(old, self.spec.directories)
-        if found:
-            self.runtime.change("stop", old)
-            self.runtime.remove(new)
-            self.runtime.rename(old, new, policy, found.spec)
-        return bool(found)
-
-    def _create(self, run_dir: Path) -> None:
+    def _list_create_arguments(self, run_dir: Path) -> list[str]:
         runtime = self.runtime
-        runtime.host.run("mkdir", "-p", "-m", "711", "--", *self.spec.directories)
-        if runtime.name == "podman":
-            runtime.host.query("env", "systemctl", "enable", "podman-restart.service")
-        spec = self._select_existing()
+        # The script creates the directories.
+        spec = replace(self._select_existing(), directories=self.spec.directories)
         options = [f"--name={CURRENT}", *format_labels(spec), f"--restart={runtime.restart_policy}"]
         options += ["--stop-timeout=300", f"--tmpfs={run_dir}:exec,mode=711", *self._list_options(spec)]
         # The tag may have moved since the image was checked.
         image = spec.image if runtime.find_image_id(spec.image) == spec.image_id else spec.image_id
-        runtime.change("create", *options, f"--entrypoint={INSTALLED_COMMAND}", image, "run", "--init")
+        return [*options, f"--entrypoint={INSTALLED_COMMAND}", image, "run", "--init"]
 
     def reject_exit(self) -> None:
         """Raise CommandFailed if the container has exited since its start."""
@@ -247,9 +214,15 @@ def _build_goal(
 def _reject_missing_sources(host: Shell, request: ContainerRequest, found: HostContainers, goal: Goal) -> None:
     if lost := states.list_revival_obstacles(found, goal):
         raise CommandFailed(
-            f"its kept container {PREVIOUS} needs {lost[0]}; create that path, or remove the container"
+            f"its kept container {PREVIOUS} needs {lost[0]}; restore that path, or remove the container"
         )
-    sources = () if states.fits(found.active, goal) else (mount.partition(":")[0] for mount in request.mounts)
+    if states.fits(found.active, goal):
+        return
+    if missing := [device for device in list_needed_devices(goal.spec.options) if not host.list_existing(device)]:
+        raise CommandFailed(
+            f"it lacks the device {missing[0]}; repair it, or remove it from deploy.container_options"
+        )
+    sources = (mount.partition(":")[0] for mount in request.mounts)
     if missing := [source for source in sources if not host.list_existing(source)]:
         raise CommandFailed(f"it lacks {missing[0]} of deploy.mounts; copy that there")
 
@@ -261,7 +234,7 @@ def _list_in_image(runtime: Runtime, spec: ContainerSpec, paths: Sequence[str]) 
     # The working directory may be in a mount, and another user may not see all paths.
     unmounted = tuple(option for option in spec.options if not _FILE_OPTION.match(option))
     options = remove_npus(list_run_options(ContainerSpec(spec.image, spec.image_id, unmounted), ()))
-    command = ("--entrypoint=sh", spec.image_id, "-c", _LIST_EXISTING, "sh", *paths)
+    command = ("--entrypoint=sh", runtime.get_reference(spec), "-c", _LIST_EXISTING, "sh", *paths)
     return runtime.host.run(runtime.name, "run", "--rm", *options, *command).splitlines()
 
 

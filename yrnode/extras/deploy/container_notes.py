@@ -7,11 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from yrnode.config.deploy import Deploy
 from yrnode.extras.deploy.container import Container
 from yrnode.extras.deploy.container_state import PREVIOUS, FoundContainer, Move, list_differences, shorten_id
+from yrnode.extras.deploy.container_unit import is_runtime_disabled
 from yrnode.extras.deploy.replacement_plan import Round
 from yrnode.model.redaction import Redactor
 
 MISSING_IMAGE = "the cluster file lacks the image"
 _COPY = "copy one image to all hosts with docker save and docker load"
+_RECREATE = "to recreate it with the present devices, stop it and deploy again"
 
 
 def describe_container_change(container: Container) -> str:
@@ -51,6 +53,11 @@ def list_container_warnings(containers: Mapping[str, Container], keys: Deploy) -
             lines.append(
                 f"the hosts have different images; {spec.image} is {shorten_id(spec.image_id)} here; {_COPY}"
             )
+        if is_runtime_disabled(container.runtime):
+            service = container.runtime.service
+            lines.append(
+                f"{service} does not start at boot, so yrnode does not either; run systemctl enable {service}"
+            )
         if not keys.image:
             lines.append(f"{MISSING_IMAGE}; write deploy.image: {spec.image}")
         if options := " ".join(map(Redactor(), spec.flag_options)):
@@ -80,9 +87,12 @@ def _warn_of_new_container(container: Container) -> Iterator[str]:
 
 def _warn_of_kept_container(container: Container) -> Iterator[str]:
     found = container.found.active
-    if found and container.runtime.name == "podman":
-        yield from (
-            f"its container cannot start again without {path}; create that path" for path in found.lost_mounts
-        )
+    for path in found.lost_mounts if found else ():
+        if path.startswith("/dev/"):
+            yield f"the device {path} is gone, so its container may not start again; {_RECREATE}"
+        elif container.runtime.name == "podman":
+            yield f"its container cannot start again without {path}; create that path"
+    if found and found.new_devices and not container.moves:
+        yield f"its container was created without {', '.join(found.new_devices)}; {_RECREATE}"
     if found and not container.moves and set(container.spec.flag_options) - set(found.spec.options):
         yield "a container of yrnode 0.3.0 gets new options only from the cluster file"

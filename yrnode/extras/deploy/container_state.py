@@ -54,12 +54,14 @@ class ContainerSpec:
 
 @dataclass(frozen=True)
 class FoundContainer:
-    """`lost_mounts`: mounted paths that the host no longer has. `restarts`: by the runtime, since the last start."""
-
     spec: ContainerSpec
     is_running: bool = False
     restarts: int = 0
+    """By the runtime or the unit, since the last start by a command."""
     lost_mounts: tuple[str, ...] = ()
+    """Its mounted paths and devices that the host no longer has."""
+    new_devices: tuple[str, ...] = ()
+    """The host's NPU devices that it lacks."""
 
 
 @dataclass(frozen=True)
@@ -130,7 +132,7 @@ def list_revival_obstacles(found: HostContainers, goal: Goal) -> tuple[str, ...]
 
 
 def _with_all_mounts(found: FoundContainer | None) -> FoundContainer | None:
-    return found and replace(found, lost_mounts=())
+    return found and replace(found, lost_mounts=(), new_devices=())
 
 
 def list_return_moves(found: HostContainers) -> list[Move]:
@@ -150,7 +152,7 @@ def _list_clearing_moves(found: HostContainers) -> list[Move]:
 
 
 def fits(found: FoundContainer | None, goal: Goal) -> bool:
-    if found is None or (found.lost_mounts and not found.is_running):
+    if found is None or ((found.lost_mounts or found.new_devices) and not found.is_running):
         return False
     old, new = found.spec, goal.spec
     if (old.image, old.image_id) != (new.image, new.image_id) or _list_unmounted(old, goal):
@@ -180,6 +182,7 @@ def list_differences(found: FoundContainer, goal: Goal) -> list[str]:
     lines += (f"loses {option}" for option in old.options if option not in new.options)
     lines += (f"mounts {path}" for path in _list_unmounted(old, goal))
     lines += (f"{path} is gone" for path in found.lost_mounts)
+    lines += (f"gets {device}" for device in found.new_devices)
     return lines
 
 

@@ -45,13 +45,14 @@ class ImageEnvironment:
 
 
 def read_image_environment(runtime: Runtime, spec: ContainerSpec) -> ImageEnvironment:
-    without_entry_point = ("--entrypoint=sh", spec.image_id, "-c")
-    entry_point = (runtime.inspect("image", spec.image_id).get("Config") or {}).get("Entrypoint")
+    image = runtime.get_reference(spec)
+    without_entry_point = ("--entrypoint=sh", image, "-c")
+    entry_point = (runtime.inspect("image", image).get("Config") or {}).get("Entrypoint")
     warning = ""
     if entry_point and not _BARE_SHELL.fullmatch(" ".join(entry_point)):
         plain, _ = _read_variables(runtime, spec, *without_entry_point, _PRINT_VARIABLES)
         try:
-            entered, in_shell = _read_variables(runtime, spec, spec.image_id, "sh", "-c", _PRINT_WITH_BASHRC)
+            entered, in_shell = _read_variables(runtime, spec, image, "sh", "-c", _PRINT_WITH_BASHRC)
         except CommandFailed as e:
             problem = f"the entry point of {spec.image} has failed to run a command ({e})"
             warning = f"{problem}; name its scripts under env_from"

@@ -15,7 +15,7 @@ from pydantic import TypeAdapter
 from pydantic_core import to_json
 
 from yrnode import __version__
-from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
+from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR, VERSION_LINK
 from yrnode.config.programs import ETCD_WHEEL
 from yrnode.extras.deploy.bundles import YRNODE, Bundle, Bundles
 from yrnode.extras.deploy.connection import AgentConnection, get_last_line
@@ -217,7 +217,12 @@ class StagedMachine:
         return [name for name, target in links.items() if target != str(self.homes[name] / "bin" / name)]
 
     def install(self) -> None:
-        """Keep the programs on the stage. The daemon still has its earlier version."""
+        """Install the programs of the stage. The daemon still has its earlier version."""
+        self.keep_staged()
+        self.host.run("sh", "-ec", "\n".join(self.list_link_commands()))
+
+    def keep_staged(self) -> None:
+        """Move the programs from the stage to their directories. Nothing uses them before they are linked."""
         homes = self._staged.keys() & self.homes.values()
         for home in homes & self._scripts.keys():
             self._write_program(self._scripts[home], self._staged[home], home)
@@ -226,10 +231,21 @@ class StagedMachine:
         for home in homes:
             script = 'mkdir -p "${2%/*}"; mv -T "$1" "$2"; ! command -v restorecon || restorecon -R "$2" || :'
             self.host.run_setup(script, self._staged.pop(home), home)
-        for name, program in self.programs.items():
-            self.connection.call(agent.link, PROGRAMS_DIR / name, program)
-        for name in self.own_programs:
-            self.host.run("rm", "-f", PROGRAMS_DIR / name)
+
+    def list_link_commands(self) -> list[str]:
+        """Return the shell commands after which the daemon finds the kept programs."""
+        links = [_format_link(PROGRAMS_DIR / name, program) for name, program in self.programs.items()]
+        return [*links, *(f"rm -f {PROGRAMS_DIR / name}" for name in self.own_programs)]
+
+    def format_activation(self) -> str:
+        """Return the shell command after which the next daemon has this version."""
+        return _format_link(VERSION_LINK, self.homes[YRNODE].relative_to(INSTALL_DIR))
+
+
+def _format_link(path: Path, target: Path) -> str:
+    """The link is replaced atomically. Both paths are yrnode's own, so they need no quotes."""
+    new = path.with_name(f".{path.name}.new")
+    return f"mkdir -p {path.parent}; ln -sfn {target} {new}; mv -fT {new} {path}"
 
 
 def _choose_test_flag(program: str) -> str:

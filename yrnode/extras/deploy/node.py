@@ -13,10 +13,11 @@ from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.own_image import IMAGE_FILE
-from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALL_DIR, INSTALLED_COMMAND
+from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALLED_COMMAND, VERSION_LINK
 from yrnode.extras.deploy.bundles import YRNODE
 from yrnode.extras.deploy.container import Container
-from yrnode.extras.deploy.container_state import CURRENT, Move, list_return_moves
+from yrnode.extras.deploy.container_state import CURRENT, list_return_moves
+from yrnode.extras.deploy.container_unit import has_active_unit, install_unit
 from yrnode.extras.deploy.datasystem import stage_datasystem
 from yrnode.extras.deploy.files import PUBLIC, File
 from yrnode.extras.deploy.host_command import build_host_command
@@ -33,7 +34,7 @@ from yrnode.extras.deploy.on_host.inspection import (
 )
 from yrnode.extras.deploy.on_host.stale_mounts import describe_stale_mounts
 from yrnode.extras.deploy.replacement_status import is_drained_by_deploy
-from yrnode.extras.deploy.shell import ProgramFailed
+from yrnode.extras.deploy.shell import UNIT, ProgramFailed
 from yrnode.model.errors import CommandFailed
 from yrnode.process.lock import LOCK_FILE
 from yrnode.programs.base.preflight.finding import Finding, Severity
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
 
 COMMAND = Path("/usr/bin/yrnode")
-UNIT = "yrnode.service"
 DAEMON_TIMEOUT_S = 180.0
 POLL_PERIOD_S = 1.0
 _BACKGROUND_COMMAND = [str(COMMAND), "run", "--init"]
@@ -78,6 +78,8 @@ class DeployedNode:
         self._call = machine.connection.call
         self._own = get_node_directories(cluster, self.name)
         self.has_systemd = False
+        self.lacks_unit = False
+        """Its container runs without the unit, as after a deployment by 0.4.0 or after `docker start`."""
 
     @property
     def is_running(self) -> bool:
@@ -99,22 +101,23 @@ class DeployedNode:
         machine = self.machine
         machine.prepare(list_node_paths(self._cluster, self.name, self.new_files))
         stage_datasystem(machine, self._cluster, text)
-        self.has_systemd = not machine.container and bool(machine.host.list_existing("/run/systemd/system"))
+        self.has_systemd = machine.host.has_systemd()
         if machine.container:
             self._prepare_container()
+        elif self.has_systemd:
+            self._reject_foreign_unit()
         if machine.host.list_existing(COMMAND) and not self._call(agent.read_link, COMMAND):
             raise CommandFailed(f"its {COMMAND} is a file, which a link would replace; rename it")
-        unit = (
-            machine.host.run("systemctl", "show", "-p", "ExecStart", "-p", "KillMode", UNIT)
-            if self.has_systemd
-            else ""
-        )
+
+    def _reject_foreign_unit(self) -> None:
+        unit = self.machine.host.run("systemctl", "show", "-p", "ExecStart", "-p", "KillMode", UNIT)
         if "path=" in unit and not (f"path={COMMAND} " in unit and "KillMode=process" in unit):
             raise CommandFailed(f"its {UNIT} needs ExecStart={COMMAND} and KillMode=process; correct or remove it")
 
     def _prepare_container(self) -> None:
         found = self.container.found
         self.is_interrupted = bool(found.replaced)
+        self.lacks_unit = self.has_systemd and bool(found.active) and not has_active_unit(self.container.runtime)
         if not (found.active or found.replaced) and self._call(agent.is_locked, self._own.state_dir / LOCK_FILE):
             raise CommandFailed("yrnode runs there without a container; stop and disable it, or name no image")
         if self.container.is_outdated:
@@ -246,6 +249,12 @@ class DeployedNode:
                 is_mounted = self.machine.container and self.container.has_mount_at(path)
                 self._call(agent.overwrite if is_mounted else agent.write, path, new.mode, data=new.content)
 
+    def add_missing_unit(self) -> None:
+        """The unit adopts the running container."""
+        if self.lacks_unit:
+            install_unit(self.container.runtime)
+            self.machine.host.run("systemctl", "start", UNIT)
+
     def create_users(self) -> bool:
         """Return whether there are new ones. A node that has run keeps the users of its components."""
         if self.machine.container or self.inspection.revision:
@@ -257,10 +266,10 @@ class DeployedNode:
             self._launch()
         except CommandFailed:
             # It would try for ever. A node that has run may have components, which a stop would end.
+            if self.has_systemd and not self.inspection.revision:
+                self.machine.host.query("systemctl", "disable", "--now", UNIT)
             if self.machine.container and not self.inspection.revision:
                 self.machine.host.query(self.container.runtime.name, "stop", CURRENT)
-            elif self.has_systemd and not self.inspection.revision:
-                self.machine.host.query("systemctl", "disable", "--now", UNIT)
             raise
 
     def _launch(self) -> None:
@@ -277,22 +286,17 @@ class DeployedNode:
 
     def start_container(self) -> None:
         """Run the container that the node should have. One that does not fit is stopped and set aside."""
-        self.machine = self.successor or self.machine
-        self.machine.shell = self.container.enter_running()
-        moves = self.container.moves
-        for move in (move for move in moves if move is not Move.START):
-            self.container.carry_out(move, self._own.run_dir)
-        self.machine.install()
-        self._activate()
-        if Move.START in moves:
-            self.container.carry_out(Move.START, self._own.run_dir)
-            self._wait_for_container()
-        self.wait_for_daemon()
+        self.machine = machine = self.successor or self.machine
+        machine.shell = self.container.enter_running()
+        machine.keep_staged()
+        self._install_command()
+        links = [*machine.list_link_commands(), machine.format_activation()]
+        self.container.carry_out(self.container.moves, self._own.run_dir, before_start=links)
+        self._wait_for_container()
         self._has_new_daemon = True
 
     def return_to_old_container(self) -> None:
-        for move in list_return_moves(self.container.read_containers()):
-            self.container.carry_out(move, self._own.run_dir)
+        self.container.carry_out(list_return_moves(self.container.read_containers()), self._own.run_dir)
         self.machine = self.machine.prepare_other(self.container.enter_running())
         self._wait_for_container()
 
@@ -307,7 +311,7 @@ class DeployedNode:
     def upgrade(self) -> None:
         """Replace only the daemon. If the new one does not start, the previous one runs again."""
         by_systemd = self._is_unit_active()
-        links = {path: self._call(agent.read_link, path) for path in (INSTALL_DIR / "venv", COMMAND)}
+        links = {path: self._call(agent.read_link, path) for path in (VERSION_LINK, COMMAND)}
         self._activate()
         try:
             self.restart_daemon()
@@ -332,15 +336,18 @@ class DeployedNode:
         return self.has_systemd and self.machine.host.query("systemctl", "is-active", UNIT) is not None
 
     def _activate(self) -> None:
+        self.machine.host.run("sh", "-ec", self.machine.format_activation())
+        self._install_command()
+
+    def _install_command(self) -> None:
         machine = self.machine
-        machine.host.run_setup('activate_venv "$1"', machine.homes[YRNODE])
         if machine.container:
             script = build_host_command(self.container.runtime.name, CURRENT, self._call(agent.get_python))
             self._call(agent.write, COMMAND_SCRIPT, 0o755, data=script)
             if (found := self.container.found.latest) and not found.spec.number:
                 self._call(agent.write, IMAGE_FILE, PUBLIC, data=found.spec.image.encode())
         self._call(agent.link, COMMAND, COMMAND_SCRIPT if machine.container else INSTALLED_COMMAND)
-        if self.has_systemd:
+        if self.has_systemd and not machine.container:
             self._call(
                 agent.write,
                 f"/usr/lib/systemd/system/{UNIT}",

@@ -166,6 +166,8 @@ def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
         yield f"write {', '.join(path.name for path in node.new_files)}"
     if node.needs_upgrade:
         yield f"upgrade yrnode {node.version} to {'another build' if node.version == __version__ else __version__}"
+    if node.container and node.container.lacks_unit:
+        yield "let the systemd unit yrnode manage the running container"
     if node.container and node.container.change:
         yield node.container.change
     elif not node.is_running:

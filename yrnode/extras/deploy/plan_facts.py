@@ -23,6 +23,7 @@ class ObservedContainer:
     is_outdated: bool = False
     changes_image: bool = False
     has_moves: bool = False
+    lacks_unit: bool = False
 
 
 @dataclass(frozen=True)

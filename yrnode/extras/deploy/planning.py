@@ -65,6 +65,7 @@ def _observe_container(node: DeployedNode) -> ObservedContainer:
         is_outdated=node.successor is not None,
         changes_image=container.changes_image,
         has_moves=bool(container.moves),
+        lacks_unit=node.lacks_unit,
     )
 
 

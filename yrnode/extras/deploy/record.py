@@ -12,15 +12,16 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CA, CERT, KEY
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile
-from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_RUN_DIR, INSTALL_DIR
+from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_RUN_DIR, INSTALL_DIR, VERSION_LINK
 from yrnode.extras.deploy import own_files
+from yrnode.extras.deploy.container_unit import UNIT_PATHS
 from yrnode.extras.deploy.files import SECRET, read_named_files
 from yrnode.extras.deploy.machine import StagedMachine
-from yrnode.extras.deploy.node import COMMAND, UNIT, DeployedNode
+from yrnode.extras.deploy.node import COMMAND, DeployedNode
 from yrnode.extras.deploy.on_host import agent, undo
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.runtime import RUNTIMES
-from yrnode.extras.deploy.shell import Shell
+from yrnode.extras.deploy.shell import UNIT, Shell
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
 from yrnode.model.errors import UsageError
 from yrnode.process.lock import LOCK_FILE
@@ -28,9 +29,9 @@ from yrnode.process.lock import LOCK_FILE
 RECORD_FILE = Path("/var/lib/yrnode-deploy.json")
 """It is outside the installation, because it lasts as long as the stored data."""
 PACKAGE_SETUP = INSTALL_DIR / "setup"
-VERSION_LINK = INSTALL_DIR / "venv"
 UNIT_FILE = Path("/usr/lib/systemd/system") / UNIT
 PODMAN_UNIT = "podman-restart.service"
+"""Deployments before 0.5.0 have enabled it."""
 USERS = ("yrnode-etcd", "yrnode-router")
 _USER_COMMENT = "Runs a component of yrnode"
 _UNIT_DIRECTORIES = (DEFAULT_RUN_DIR, Path("/var/lib/yrnode"), Path("/var/log/yrnode"))
@@ -70,15 +71,16 @@ def record_changes(site: Site, node: DeployedNode) -> None:
     files = [*node.new_files, COMMAND, VERSION_LINK]
     directories = list_node_directories(site.cluster, node.name)
     if node.has_systemd:
-        files.append(UNIT_FILE)
-        directories += _UNIT_DIRECTORIES
         record.units.add(UNIT)
+        if machine.container:
+            files += UNIT_PATHS
+        else:
+            files.append(UNIT_FILE)
+            directories += _UNIT_DIRECTORIES
     if machine.container:
         record.runtimes.add(machine.container.runtime.name)
     else:
         record.users.update(user for user in USERS if host.query("id", user) is None)
-    if "podman" in record.runtimes and host.query("env", "systemctl", "is-enabled", PODMAN_UNIT) is None:
-        record.units.add(PODMAN_UNIT)
     record.files |= {
         path: machine.connection.call(undo.save_file, path) for path in files if path not in record.files
     }
@@ -121,7 +123,7 @@ def _infer_record(machine: StagedMachine, file: ClusterFile) -> HostRecord:
         runtimes={runtime for runtime in RUNTIMES if runtime in script},
         users={user for user in USERS if _USER_COMMENT in (host.query("env", "getent", "passwd", user) or "")},
     )
-    if not script and host.list_existing("/run/systemd/system"):
+    if not script and host.has_systemd():
         record.files[UNIT_FILE] = None
         record.units.add(UNIT)
     return record

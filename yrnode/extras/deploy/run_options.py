@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 from yrnode.extras.deploy.container_state import ContainerSpec, list_mount_targets
 
@@ -69,6 +70,26 @@ def remove_npus(options: Iterable[str]) -> list[str]:
         elif not _DEVICE_OPTION.match(option):
             kept.append(option)
     return [*dict.fromkeys(kept), f"--env={DEVICES_VARIABLE}="]
+
+
+def list_needed_devices(options: Iterable[str]) -> list[str]:
+    """Return the devices of the host without which a container with these options cannot start."""
+    words = list(options)
+    if any(map(_PRIVILEGED.fullmatch, words)):
+        return []
+    return [found[1] for word in words if (found := re.match(r"--device=(/[^:]*)", word))]
+
+
+def list_given_devices(container: Mapping[str, Any]) -> list[str] | None:
+    """`container`: from `inspect`. None if that does not show them, or if it gets all devices at each start."""
+    settings = container.get("HostConfig") or {}
+    if settings.get("Privileged"):
+        return None
+    # Podman's own list lacks a device that the host has lost.
+    if command := container["Config"].get("CreateCommand"):
+        return list_needed_devices(command)
+    devices = settings.get("Devices")
+    return None if devices is None else [device["PathOnHost"] for device in devices]
 
 
 def list_volumes(spec: ContainerSpec) -> list[str]:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection
+import shlex
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Any
 
 from pydantic import TypeAdapter
 
 from yrnode.extras.deploy.connection import get_last_line
-from yrnode.extras.deploy.container_state import NAMES, ContainerSpec, FoundContainer, HostContainers
+from yrnode.extras.deploy.container_state import CURRENT, NAMES, ContainerSpec, FoundContainer, HostContainers
 from yrnode.extras.deploy.earlier_containers import recover_spec
-from yrnode.extras.deploy.shell import ProgramFailed, Shell
+from yrnode.extras.deploy.on_host import agent
+from yrnode.extras.deploy.run_options import DEVICES, list_given_devices
+from yrnode.extras.deploy.shell import UNIT, Shell
 from yrnode.model.errors import CommandFailed
 
 RUNTIMES = ("docker", "podman", "nerdctl")
@@ -36,13 +39,32 @@ class Runtime:
     name: str
 
     @property
+    def has_systemd(self) -> bool:
+        return self.host.has_systemd()
+
+    @property
+    def service(self) -> str:
+        """The name of its daemon. Podman has none."""
+        return {"docker": "docker", "nerdctl": "containerd"}.get(self.name, "")
+
+    @property
     def restart_policy(self) -> str:
-        """Podman has no daemon, and its unit starts only the containers with `always` after a reboot."""
+        """With systemd, the unit restarts the container. Podman's boot scripts start only those with `always`."""
+        if self.has_systemd:
+            return NO_RESTART
         return "always" if self.name == "podman" else "unless-stopped"
 
-    def change(self, *arguments: object) -> str:
-        """Run a command to its end even if the connection ends, since podman would leave half a container."""
-        return self.host.run("setsid", "-w", self.name, *arguments)
+    def get_reference(self, spec: ContainerSpec) -> str:
+        """Return the image's argument for `run`. nerdctl does not accept the ID that its own `inspect` prints."""
+        return spec.image if self.name == "nerdctl" else spec.image_id
+
+    def format(self, *arguments: str) -> str:
+        return shlex.join([self.name, *arguments])
+
+    def change(self, commands: Iterable[str]) -> None:
+        """Run shell commands to their end even if the connection ends. The first failure stops them."""
+        self.host.run_step("sh", "-ec", "\n".join(commands))
+        self.remove_unused_copies()
 
     def inspect(self, kind: str, name: str) -> dict[str, Any]:
         """Return the settings of a container or an image. They are empty if it does not exist."""
@@ -54,7 +76,11 @@ class Runtime:
 
     def read_containers(self, directories: Collection[str]) -> HostContainers:
         """`directories`: those to which the node writes."""
-        return HostContainers(*(self.read_container(name, directories) for name in NAMES))
+        current, replaced, previous = (self.read_container(name, directories) for name in NAMES)
+        if current and replaced and self.has_systemd:
+            count = self.host.query("systemctl", "show", "--property=NRestarts", "--value", UNIT)
+            current = replace(current, restarts=current.restarts + int(count or 0))
+        return HostContainers(current, replaced, previous)
 
     def read_container(self, name: str, directories: Collection[str]) -> FoundContainer | None:
         if not (found := self.inspect("container", name)):
@@ -65,17 +91,29 @@ class Runtime:
             raise CommandFailed(f"its container {name} was not created by yrnode deploy; to replace it, {removal}")
         if found["State"]["Status"] == "paused":
             raise CommandFailed(f"its container is paused; run {self.name} unpause {name} there")
+        spec = self._read_spec(name, found, directories)
+        given = list_given_devices(found)
+        needed = [*spec.files, *(given or ())]
+        existing = self.host.list_existing(*needed)
+        # A kept container may have the user's patches, so a further device does not rule it out.
+        present = self.host.connection.call(agent.find, *DEVICES) if given is not None and name == CURRENT else ()
+        return FoundContainer(
+            spec,
+            is_running=found["State"]["Status"] == "running",
+            restarts=found.get("RestartCount", 0),
+            lost_mounts=tuple(path for path in needed if path not in existing),
+            new_devices=tuple(device for device in present if device not in needed),
+        )
+
+    def _read_spec(self, name: str, found: dict[str, Any], directories: Collection[str]) -> ContainerSpec:
+        labels = found["Config"]["Labels"]
         if _SPEC_LABEL in labels:
-            spec = _SPEC.validate_json(labels[_SPEC_LABEL])
-        else:
-            image = self.inspect("image", found["Image"]) or {"Id": found["Image"]}
-            try:
-                spec = recover_spec(labels[LABEL], found, image, directories)
-            except ValueError as e:
-                raise CommandFailed(f"the options of its container {name} cannot be read: {e}") from None
-        existing = self.host.list_existing(*spec.files)
-        lost = tuple(path for path in spec.files if path not in existing)
-        return FoundContainer(spec, found["State"]["Status"] == "running", found.get("RestartCount", 0), lost)
+            return _SPEC.validate_json(labels[_SPEC_LABEL])
+        image = self.inspect("image", found["Image"]) or {"Id": found["Image"]}
+        try:
+            return recover_spec(labels[LABEL], found, image, directories)
+        except ValueError as e:
+            raise CommandFailed(f"the options of its container {name} cannot be read: {e}") from None
 
     def read_last_output(self, name: str) -> str:
         return get_last_line(
@@ -83,11 +121,12 @@ class Runtime:
         )
 
     def remove(self, name: str) -> None:
-        """Stop and remove a container, if it exists and a deployment has created it."""
-        if LABEL in (self.inspect("container", name).get("Config", {}).get("Labels") or ()):
-            self.change("stop", name)
-            self.change("rm", name)
-            self.remove_unused_copies()
+        self.change(self.format_removal(name))
+
+    def format_removal(self, name: str) -> list[str]:
+        """Return the commands that stop and remove a container, if it exists and a deployment has created it."""
+        labels = self.inspect("container", name).get("Config", {}).get("Labels") or ()
+        return [self.format("stop", name), self.format("rm", name)] if LABEL in labels else []
 
     def remove_unused_copies(self) -> None:
         """Without `--force`, podman keeps each image that a container uses."""
@@ -98,33 +137,34 @@ class Runtime:
             # That may have been the copy of a copy.
             self.remove_unused_copies()
 
-    def try_restart_policy(self, name: str, policy: str) -> bool:
-        """Change the policy of a container. Return False with podman 4, which cannot do that."""
-        try:
-            self.change("update", f"--restart={policy}", name)
-        except ProgramFailed:
-            if self.name != "podman":
-                raise
-            return False
-        return True
+    def format_policy_change(self, name: str, policy: str) -> str:
+        """Podman 4 cannot change a restart policy, and the container then keeps its own."""
+        update = self.format("update", f"--restart={policy}", name)
+        return f"{update} 2>/dev/null || :" if self.name == "podman" else update
 
-    def rename(self, old: str, new: str, policy: str, spec: ContainerSpec) -> None:
-        """Give a stopped container another name and another restart policy. It keeps its files."""
-        if self.try_restart_policy(old, policy):
-            self.change("rename", old, new)
-        else:
-            self._copy(old, new, policy, spec)
-            self.change("rm", old)
+    def format_rename(self, old: str, new: str, policy: str, directories: Collection[str]) -> list[str]:
+        """Return the commands that stop a container, and give it another name and policy. It keeps its files."""
+        found = self.inspect("container", old)
+        stop = self.format("stop", old)
+        update = self.format("update", f"--restart={policy}", old)
+        rename = self.format("rename", old, new)
+        if self.name != "podman":
+            return [stop, update, rename]
+        if (found["HostConfig"]["RestartPolicy"]["Name"] or NO_RESTART) == policy:
+            return [stop, rename]
+        copy = self._format_copy(old, new, policy, self._read_spec(old, found, directories))
+        return [stop, f"if {update} 2>/dev/null; then", rename, "else", *copy, self.format("rm", old), "fi"]
 
-    def _copy(self, old: str, new: str, policy: str, spec: ContainerSpec) -> None:
+    def _format_copy(self, old: str, new: str, policy: str, spec: ContainerSpec) -> list[str]:
         command = self.inspect("container", old)["Config"]["CreateCommand"]
         first = next(at for at, word in enumerate(command) if word.startswith("--name="))
         image_at = 1 + next(at for at, word in enumerate(command) if word.startswith("--entrypoint="))
         changed = ("--name=", "--restart=", "--label=yrnode.")
         kept = [word for word in command[first:image_at] if not word.startswith(changed) and self._has_source(word)]
         labels = format_labels(replace(spec, files=tuple(self.host.list_existing(*spec.files))))
-        image = get_last_line(self.change("commit", "--quiet", f"--change=LABEL={_COPY_LABEL}=true", old))
-        self.change("create", f"--name={new}", f"--restart={policy}", *labels, *kept, image, *command[image_at + 1 :])
+        commit = self.format("commit", "--quiet", f"--change=LABEL={_COPY_LABEL}=true", old)
+        create = self.format("create", f"--name={new}", f"--restart={policy}", *labels, *kept)
+        return [f"image=$({commit})", f'{create} "$image" {shlex.join(command[image_at + 1 :])}']
 
     def _has_source(self, option: str) -> bool:
         """Podman rejects a mount or a device that the host no longer has."""

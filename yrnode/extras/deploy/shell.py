@@ -13,6 +13,7 @@ from yrnode.model.errors import CommandFailed
 from yrnode.shipped import find_shipped
 
 TIMEOUT_S = 600.0
+UNIT = "yrnode.service"
 
 
 class ProgramFailed(CommandFailed):
@@ -49,6 +50,9 @@ class Shell:
         functions = find_shipped("packaging/scripts/common.sh").read_text()
         text = f"pythons='{' '.join(PYTHONS)}'\n{functions}\nRETRY_HINT='or name one with --python'\n{script}"
         return self.run("sh", "-c", text, "sh", *arguments)
+
+    def has_systemd(self) -> bool:
+        return bool(self.list_existing("/run/systemd/system"))
 
     def list_existing(self, *paths: object) -> list[str]:
         """On the host."""

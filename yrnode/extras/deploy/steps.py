@@ -41,6 +41,7 @@ def install_files(run: DeployRun) -> None:
         # A running node gets its file when `apply` has accepted it.
         keeps_file = node.is_running or is_replaced
         node.write_files(*(path for path in node.new_files if path != CLUSTER_FILE or not keeps_file))
+        node.add_missing_unit()
         site.report(f"{node.name}: files copied")
         return node.create_users()
 

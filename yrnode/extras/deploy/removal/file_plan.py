@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.config.layout import get_node_directories
-from yrnode.config.paths import DEFAULT_RUN_DIR, INSTALL_DIR, INSTALLED_COMMAND
+from yrnode.config.paths import DEFAULT_RUN_DIR, INSTALL_DIR, INSTALLED_COMMAND, VERSION_LINK
 from yrnode.extras.deploy import own_files
 from yrnode.extras.deploy.node import COMMAND
 from yrnode.extras.deploy.on_host import agent, undo
-from yrnode.extras.deploy.record import UNIT_FILE, VERSION_LINK, read_file
+from yrnode.extras.deploy.record import UNIT_FILE, read_file
 from yrnode.extras.deploy.removal.deployment import HostDeployment
 from yrnode.extras.deploy.site import CLUSTER_FILE
 from yrnode.process.paths import parse_mounts

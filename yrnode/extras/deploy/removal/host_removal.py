@@ -9,12 +9,12 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import INSTALLED_COMMAND
 from yrnode.extras.deploy.container_state import NAMES
 from yrnode.extras.deploy.fleet import run_on_all
-from yrnode.extras.deploy.node import UNIT
 from yrnode.extras.deploy.on_host import undo
 from yrnode.extras.deploy.record import PACKAGE_SETUP, PODMAN_UNIT, RECORD_FILE, save_record
 from yrnode.extras.deploy.removal import stopping
 from yrnode.extras.deploy.removal.deployment import HostDeployment
 from yrnode.extras.deploy.removal.file_plan import plan_files
+from yrnode.extras.deploy.shell import UNIT
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names
 from yrnode.programs.router.address_files import get_table_name

@@ -6,11 +6,12 @@ import time
 from pathlib import Path
 
 from yrnode.extras.deploy.container_state import NAMES
-from yrnode.extras.deploy.node import COMMAND, POLL_PERIOD_S, UNIT
+from yrnode.extras.deploy.node import COMMAND, POLL_PERIOD_S
 from yrnode.extras.deploy.on_host import agent, undo
 from yrnode.extras.deploy.on_host.environment import SERVICE_PATH
 from yrnode.extras.deploy.removal.deployment import HostDeployment
 from yrnode.extras.deploy.runtime import LABEL, Runtime
+from yrnode.extras.deploy.shell import UNIT
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
@@ -35,12 +36,14 @@ def list_containers(deployment: HostDeployment) -> list[tuple[Runtime, str]]:
 def stop_node(deployment: HostDeployment, timeout_s: float) -> None:
     """The daemon stops its components in order. Raises CommandFailed if one remains."""
     host = deployment.host
-    for runtime, name in list_containers(deployment):
+    containers = list_containers(deployment)
+    for runtime, name in containers:
         host.query(runtime.name, "unpause", name)
-        runtime.remove(name)
     if UNIT in deployment.record.units and host.query("env", "systemctl", "cat", UNIT):
         host.run("systemctl", "stop", UNIT, timeout_s=timeout_s)
         host.query("systemctl", "reset-failed", UNIT)
+    for runtime, name in containers:
+        runtime.remove(name)
     _stop_daemon(deployment, timeout_s)
     if _find_components(deployment) and not deployment.record.runtimes and host.list_existing(COMMAND):
         # Their daemon was killed, and only a daemon can prove which processes are its own.

@@ -1,0 +1,136 @@
+"""The unit's commands and the script of a replacement, with a recording runtime and systemctl."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from yrnode.extras.deploy import container_script
+from yrnode.extras.deploy.container_script import ContainerScript
+from yrnode.extras.deploy.container_state import ContainerSpec, Goal, Move, list_differences, list_moves
+from yrnode.extras.deploy.container_unit import is_runtime_disabled
+from yrnode.extras.deploy.runtime import Runtime, format_labels
+
+UNIT_COMMANDS = Path(container_script.__file__).with_name("on_host") / "container.sh"
+SPEC = ContainerSpec("i:1", "id1")
+RESTART_DAEMON = "docker exec yrnode sh -c kill -USR1 1"
+RESUME = "systemctl start --no-block yrnode.service"
+PROGRAM = """#!/bin/sh
+case "${0##*/} $*" in
+sleep*|"systemctl cat"*) ;;
+*list-jobs*) echo " 7 my-yrnode.service stop waiting"; [ -z "$JOB" ] || echo "12 yrnode.service  $JOB running" ;;
+*is-active*) [ -z "$DOCKER_IS_DOWN" ] ;;
+*inspect*yrnode) [ -n "$STATE" ] && echo "$STATE" ;;
+*inspect*) [ -n "$REPLACED" ] && echo "$REPLACED" ;;
+*) echo "${0##*/} $*" >>calls; [ "$1" != "$FAILING" ] ;;
+esac
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return the exit code, and the calls that change something."""
+    for name in ("docker", "systemctl", "sleep"):
+        (tmp_path / name).write_text(PROGRAM)
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "calls").touch()
+
+    def run(*arguments, **variables):
+        env = {"PATH": f"{tmp_path}:{os.defpath}", **variables}
+        code = subprocess.run(["sh", *arguments], env=env, cwd=tmp_path, check=False, timeout=30).returncode
+        return code, (tmp_path / "calls").read_text().splitlines()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("observed", "is_retried", "calls"),
+    [
+        ({"JOB": "stop", "STATE": "true 0"}, False, ["docker stop yrnode"]),
+        ({"JOB": "stop"}, False, []),
+        ({"JOB": "restart", "STATE": "true 0"}, False, [RESTART_DAEMON]),
+        pytest.param({"STATE": "false 0"}, False, [], id="docker stop"),
+        pytest.param({"STATE": "true 0"}, True, [], id="docker restart"),
+        pytest.param({"STATE": "false 137"}, True, [], id="killed"),
+        pytest.param({"STATE": "false 0", "DOCKER_IS_DOWN": "1"}, True, [], id="Docker restarts"),
+        pytest.param({}, True, [], id="no answer"),
+    ],
+)
+def test_only_a_stop_of_the_unit_stops_the_container(run, observed, is_retried, calls):
+    assert run(UNIT_COMMANDS, "docker", "finish", **observed) == (is_retried, calls)
+
+
+def test_the_unit_runs_one_container_and_reports_a_failed_start(run):
+    result = run(UNIT_COMMANDS, "docker", "start", STATE="false 0", REPLACED="true 0", FAILING="start")
+    assert result == (1, ["docker stop yrnode-replaced", "docker start yrnode"])
+
+
+STOP_OLD = ["docker stop yrnode-replaced", "docker update --restart=no yrnode-replaced"]
+CREATE = "docker create --env=A=$(false) 'b"
+START = ["docker link", "docker start yrnode"]
+
+
+@pytest.mark.parametrize(
+    ("moves", "has_systemd", "failing", "calls"),
+    [
+        (
+            "STOP_REPLACED CREATE START",
+            True,
+            "",
+            ["systemctl stop yrnode.service", *STOP_OLD, CREATE, *START, RESUME],
+        ),
+        ("STOP_REPLACED CREATE START", False, "", [*STOP_OLD, CREATE, *START]),
+        ("STOP_REPLACED START", True, "", [*STOP_OLD, *START, RESUME]),
+        ("CREATE START", True, "create", [CREATE, RESUME]),
+    ],
+)
+def test_a_replacement_suspends_the_unit(run, moves, has_systemd, failing, calls):
+    runtime = Runtime(Mock(has_systemd=lambda: has_systemd), "docker")
+    script = ContainerScript(runtime, ["state"], ["--env=A=$(false) 'b"], ["docker link"])
+    commands = script.list_commands([Move[name] for name in moves.split()])
+    assert run("-ec", "\n".join(commands), FAILING=failing) == (bool(failing), calls)
+
+
+def read_stopped_container(settings, command, devices):
+    labels = dict(label.removeprefix("--label=").split("=", 1) for label in format_labels(SPEC))
+    found = {
+        "Config": {"Labels": labels, "CreateCommand": command},
+        "State": {"Status": "exited"},
+        "HostConfig": settings,
+    }
+    host = Mock(query=lambda *argv: json.dumps([found] if argv[-1] == "yrnode" else []))
+    host.list_existing.return_value = host.connection.call.return_value = devices
+    return Runtime(host, "docker").read_containers(())
+
+
+@pytest.mark.parametrize(
+    ("settings", "command", "differences"),
+    [
+        ({"Devices": [{"PathOnHost": "/dev/davinci0"}]}, None, []),
+        ({"Devices": [{"PathOnHost": f"/dev/davinci{n}"} for n in (0, 7)]}, None, ["/dev/davinci7 is gone"]),
+        ({"Devices": []}, None, ["gets /dev/davinci0"]),
+        ({"Devices": []}, ["--device=/dev/davinci0", "--device=/dev/davinci7:/x"], ["/dev/davinci7 is gone"]),
+        ({"Devices": [{"PathOnHost": "/dev/davinci7"}], "Privileged": True}, None, []),
+        ({}, None, []),
+    ],
+)
+def test_a_stopped_container_is_recreated_with_the_present_devices(settings, command, differences):
+    found = read_stopped_container(settings, command, ["/dev/davinci0"])
+    assert list_differences(found.current, Goal(SPEC)) == differences
+    assert (Move.CREATE in list_moves(found, Goal(SPEC))) == bool(differences)
+
+
+@pytest.mark.parametrize(
+    ("states", "is_disabled"),
+    [(("disabled", ""), True), (("disabled", "enabled"), False), (("enabled", "disabled"), False), (("", ""), False)],
+)
+def test_docker_has_to_start_at_boot(states, is_disabled):
+    host = Mock(query=lambda *_: "\n\n".join(f"UnitFileState={state}" for state in states))
+    assert is_runtime_disabled(Runtime(host, "docker")) == is_disabled
+
+
+def test_nerdctl_runs_an_image_by_its_name():
+    assert [Runtime(None, name).get_reference(SPEC) for name in ("docker", "nerdctl")] == ["id1", "i:1"]
