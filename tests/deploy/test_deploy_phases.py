@@ -51,6 +51,29 @@ def test_a_refused_plan_is_a_blocker_of_the_trial(pretend_hosts, edits, version)
     assert (code, trial["host"]) == (1, call_yrnode("deploy", "cluster.yaml", "--dry-run").stderr.splitlines())
 
 
+def test_only_a_switch_accepts_busy_ports(pretend_hosts, monkeypatch):
+    def check_ports(_, options):
+        create = Finding.expected if options.is_trial else Finding.blocker
+        return [create("ports", "a: port 8000 is in use")]
+
+    pretend_hosts(observe_site(EDIT))
+    runs = []
+    monkeypatch.setattr(phases, "CHECKS", [check_ports])
+    monkeypatch.setattr(phases, "CHANGES", [phases.DeployPhase(runs.append, "")])
+    monkeypatch.setattr("yrnode.cli.deploy._describe_result", Mock())
+    refused = call_yrnode("deploy", "cluster.yaml", "--yes")
+    assert (refused.returncode, runs) == (1, [])
+    assert "add --switch" in refused.stdout
+    done = call_yrnode("deploy", "cluster.yaml", "--yes", "--switch")
+    assert (done.returncode, runs[0].is_switch, runs[0].warnings) == (0, True, [])
+
+
+def test_a_removal_is_not_a_switch():
+    done = call_yrnode("deploy", "absent.yaml", "--switch", "--remove")
+    assert done.returncode == 2
+    assert "cannot be combined" in done.stderr
+
+
 @pytest.mark.parametrize(("check_error", "state"), [(KeyboardInterrupt, "nothing was changed"), (None, "second")])
 def test_ctrl_c_reports_the_state_of_its_phase(pretend_hosts, monkeypatch, check_error, state):
     pretend_hosts(observe_site(EDIT))

@@ -26,6 +26,7 @@ from yrnode.extras.deploy.plan import Plan
 from yrnode.extras.deploy.planning import plan_deployment
 from yrnode.extras.deploy.site import Site, open_site
 from yrnode.model.errors import UsageError
+from yrnode.programs.base.preflight import ports
 from yrnode.programs.base.preflight.finding import Severity
 
 if TYPE_CHECKING:
@@ -40,6 +41,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--allow-differences", action="store_true", help="only warn if hosts differ in versions or in a model's files"
     )
+    parser.add_argument(
+        "--switch",
+        action="store_true",
+        help="check and install while the old deployment serves, and start as soon as you have stopped it",
+    )
     add_time_option(parser, "--timeout", "1h", "how long to wait until the cluster serves")
     add_host_options(parser)
     add_removal_options(parser)
@@ -48,6 +54,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @exit_on_signals()
 def run(args: argparse.Namespace) -> int:
     if args.remove or args.purge:
+        if args.switch:
+            raise UsageError("deploy: --switch cannot be combined with --remove or --purge")
         return run_removal(args)
     report = partial(print_progress, args)
     file = read_file_to_run(args.file or args.config)
@@ -61,11 +69,18 @@ def run(args: argparse.Namespace) -> int:
             warnings = _check_hosts(site, args)
             plan = plan_deployment(site, is_unattended=args.yes)
             report(*(f"warning: {line}" for line in plan.warnings), *_format_plan(site, plan))
+            if args.switch and plan.is_stopped:
+                report("  before the start, wait until you have stopped the old deployment")
             if plan.has_work and not args.dry_run:
                 require_confirmation(args, "deploy", "Deploy?")
         confirm_rollout = None if args.yes else partial(require_confirmation, args, "deploy", "Roll out?")
         deployment = DeployRun(
-            site, plan, args.timeout, confirm_rollout, [*plan.reversals, *warnings, *plan.warnings]
+            site,
+            plan,
+            args.timeout,
+            confirm_rollout,
+            [*plan.reversals, *warnings, *plan.warnings],
+            is_switch=args.switch,
         )
         for phase in () if args.dry_run else phases.CHANGES:
             with _report_interruption(phase.if_interrupted, "to finish, run the same command again"):
@@ -89,10 +104,15 @@ def _report_interruption(state: str, *advice: str) -> Iterator[None]:
 
 def _check_hosts(site: Site, args: argparse.Namespace) -> list[str]:
     """Print and return the warnings. Raises SeveralFailures with the blockers."""
-    findings = phases.run_checks(site, CheckOptions(allows_differences=args.allow_differences))
+    findings = phases.run_checks(site, CheckOptions(is_trial=args.switch, allows_differences=args.allow_differences))
+    if args.switch:
+        findings = [f for f in findings if f.severity is not Severity.EXPECTED or f.is_unchecked]
     shown = (finding.line for finding in findings if finding.severity in (Severity.WARNING, Severity.EXPECTED))
     warnings = [*site.file.warnings, *shown]
     print_progress(args, *(f"warning: {line}" for line in warnings))
+    has_port_blocker = any(f.name == ports.NAME and f.severity is Severity.BLOCKER for f in findings)
+    if has_port_blocker and not args.switch and not any(node.is_running for node in site.nodes):
+        print_progress(args, "if your old deployment serves on the ports below, leave it running and add --switch")
     reject_blockers(findings, "nothing was changed")
     return warnings
 

@@ -160,6 +160,7 @@ def test_ordinary_surroundings_need_no_note(read: Read, text: str) -> None:
         (f"declare -ix A\nread A <<<1+1\n{SERVE}", 2, "declared as an integer"),
         (f"exec -c {SERVE}", 1, "exec -c: "),
         (f"{SERVE} &\nexit 1\n{SERVE} -x", 2, "ends here"),
+        (f"{SERVE} &\n[ $# -eq 1 ] || exit 1\ndocker run -itd $1", 2, "the trial reads that with --container"),
     ],
 )
 def test_what_is_not_known_gets_a_note(read: Read, text: str, line: int, words: str) -> None:

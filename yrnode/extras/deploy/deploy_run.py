@@ -36,6 +36,8 @@ class DeployRun:
     """Those that the phases have reported, for the JSON result."""
     failures: list[str] = field(default_factory=list)
     """They stop no phase. The command prints them after its result, and exits with 1."""
+    is_switch: bool = False
+    """The old deployment serves until the files are installed."""
     status: StatusJson = field(init=False)
     """That of the serving cluster, from `wait_until_serving` on."""
     max_model_len: dict[str, int] = field(default_factory=dict)

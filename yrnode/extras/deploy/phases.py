@@ -12,6 +12,7 @@ from yrnode.extras.deploy.network_check import check_connections
 from yrnode.extras.deploy.old_ranks import check_rank_variables
 from yrnode.extras.deploy.sick_hosts import check_site
 from yrnode.extras.deploy.site import Site
+from yrnode.extras.deploy.switch import wait_for_old_deployment
 from yrnode.programs.base.preflight.finding import Finding
 
 
@@ -31,6 +32,7 @@ CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (
 )
 CHANGES = (
     DeployPhase(steps.install_files, "some files are copied; nothing was started or stopped"),
+    DeployPhase(wait_for_old_deployment, "the files are copied; nothing was started or stopped"),
     DeployPhase(steps.apply_to_stopped_cluster, "the cluster is still stopped; some nodes may have the new file"),
     DeployPhase(steps.start_members, "the nodes that have started keep running, and may wait for the others"),
     # An upgrade precedes new containers, so that a rollback needs no earlier yrnode. But it needs healthy nodes.

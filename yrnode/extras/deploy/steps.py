@@ -49,7 +49,7 @@ def install_files(run: DeployRun) -> None:
     has_new_users = run_on_all([node for node in site.nodes if plan.steps[node.name]], install)
     # New users may be unable to read a program.
     changed = [node for node in site.nodes if has_new_users.get(node.name)]
-    run_on_all(changed, partial(site.inspect_host, is_quick=True))
+    run_on_all(changed, partial(site.inspect_host, is_quick=True, is_trial=run.is_switch))
     findings = merge_findings((node.machine, node.inspection.findings) for node in changed)
     reject_blockers(findings, "nothing was started")
 

@@ -44,7 +44,7 @@ def list_next_steps(etcd: YamlTable) -> list[str]:
         "yrnode check --all --trial --config cluster.yaml --container NAME",
         "before you stop the scripts, check the hosts and the running ranks' variables: "
         "yrnode check --all --trial --config cluster.yaml",
-        "to switch, stop the scripts, and run: yrnode deploy cluster.yaml",
+        "to switch, run this, and stop the scripts only when it is ready: yrnode deploy cluster.yaml --switch",
     ]
     save = f"to switch without ssh, save the file as {CLUSTER_FILE}"
     if "tls" not in etcd:

@@ -106,7 +106,7 @@ def find_holder(host: str, port: int) -> PortHolder:
         connections = psutil.net_connections("tcp")
     except psutil.Error:
         return PortHolder()
-    sockets = [s for s in connections if s.laddr and s.laddr.port == port and _overlaps(host, s.laddr.ip)]
+    sockets = [s for s in connections if s.laddr and s.laddr.port == port and do_addresses_overlap(host, s.laddr.ip)]
     found = min(sockets, key=lambda s: (s.status != psutil.CONN_LISTEN, not s.pid), default=None)
     if found is None:
         return PortHolder()
@@ -114,7 +114,7 @@ def find_holder(host: str, port: int) -> PortHolder:
     return PortHolder(found.pid, peer, not found.pid and found.status in _CLOSED_STATES)
 
 
-def _overlaps(host: str, other: str) -> bool:
+def do_addresses_overlap(host: str, other: str) -> bool:
     # Several nodes on one host use the same ports, each on its own address.
     return host in _ALL_ADDRESSES or other.removeprefix("::ffff:") in (host, *_ALL_ADDRESSES)
 

@@ -26,7 +26,7 @@ from yrnode.extras.deploy.on_host.reversals import Reversal, find_reversal
 from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
-from yrnode.model.spec import ComponentSpec
+from yrnode.model.spec import ComponentSpec, RequiredPort
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.lock import LOCK_FILE, is_node_locked
@@ -91,6 +91,8 @@ class Inspection:
     """As the new file would start them."""
     missing_paths: dict[str, str] = field(default_factory=dict)
     """The paths that a rank names and the container lacks, each with its flag or variable."""
+    ports: list[RequiredPort] = field(default_factory=list)
+    """The ports of the node's components."""
 
 
 def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = False) -> Cluster:
@@ -154,6 +156,7 @@ def inspect_node(request: InspectionRequest) -> Inspection:
         revision=revision,
         ranks=[_describe_rank(spec) for spec in context.specs if spec.kind == "rank"],
         missing_paths=find_missing_paths(context) if request.is_in_image else {},
+        ports=[port for spec in context.specs for port in spec.required_ports],
     )
 
 

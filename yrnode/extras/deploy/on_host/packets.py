@@ -122,9 +122,21 @@ def _read_socket_table(name: str) -> list[list[str]]:
     return [line.split() for line in table.read_text().splitlines()[1:]] if table.exists() else []
 
 
+def list_listeners() -> list[tuple[str, int]]:
+    """Return the address and the port of each listening TCP socket."""
+    listeners = []
+    for table, family in (("tcp", socket.AF_INET), ("tcp6", socket.AF_INET6)):
+        for _, local, _, state, *_ in _read_socket_table(table):
+            if state == _TCP_LISTEN:
+                address, port = local.split(":")
+                # The kernel prints an address as 32-bit words in the host's byte order.
+                words = array.array("I", (word for (word,) in struct.iter_unpack("!I", bytes.fromhex(address))))
+                listeners.append((socket.inet_ntop(family, words.tobytes()), int(port, 16)))
+    return listeners
+
+
 def _list_occupied_ports() -> set[int]:
-    rows = [*_read_socket_table("tcp"), *_read_socket_table("tcp6")]
-    ports = {int(local[-4:], 16) for _, local, _, state, *_ in rows if state == _TCP_LISTEN}
+    ports = {port for _, port in list_listeners()}
     protocols = {int(local[-4:], 16) for _, local, *_ in _read_socket_table("raw")}
     return ports | {VRRP} if VRRP_PROTOCOL in protocols else ports
 

@@ -3,6 +3,7 @@
 import re
 
 from yrnode.extras.importer.model.import_notes import ScriptLine
+from yrnode.extras.importer.shell.containers import ENGINES
 from yrnode.extras.importer.shell.context import FoundProcess, RunContext, ShellJump
 from yrnode.extras.importer.shell.interpreter import follow_script
 from yrnode.extras.importer.shell.limits import StepBudget
@@ -14,6 +15,8 @@ _RESTART = "the same command again, after it has ended; yrnode restarts a compon
 _TWICE = "started several times with the same words, and read once; give each its own port"
 _IN_TURN = "without &, each run starts only after the previous one has ended; they are read as running together"
 _FAILS = "the script ends here with an error; if it needs arguments, import a script that calls it too"
+_CONTAINER_ADVICE = "if it only creates the container, leave it out, because the trial reads that with --container"
+_CONTAINER_RUN = re.compile(rf"\b({'|'.join(ENGINES)}) +(run|create)\b")
 NO_KEY = "as the script is read, vLLM gets no key and accepts every request; if it needs one, add VLLM_API_KEY to env"
 _API_KEY = re.compile(r"--api[-_]key|VLLM_API_KEY")
 
@@ -40,7 +43,9 @@ def list_unused_variables(context: RunContext) -> list[Doubt]:
 
 def _report_error(context: RunContext, end: ShellJump | None) -> None:
     if end and end.status.code and not end.status.doubts:
-        context.findings.unread.append(Doubt(end.source, f"exit {end.status.code}", _FAILS))
+        creates_container = _CONTAINER_RUN.search(context.scripts[context.state.script].code)
+        reason = f"{_FAILS}; {_CONTAINER_ADVICE}" if creates_container else _FAILS
+        context.findings.unread.append(Doubt(end.source, f"exit {end.status.code}", reason))
 
 
 def _report_missing_key(context: RunContext) -> None:
