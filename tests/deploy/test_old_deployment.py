@@ -93,6 +93,8 @@ def test_the_file_is_compared_with_the_container(written, lost):
         ({"OBS_SK": "abc", "PGPASSWORD": "1234", "OWN": "1"}, {}, ["OBS_SK=***, OWN=1, PGPASSWORD=***"]),
         ({"HF_ENDPOINT": "https://u:p@host"}, {}, ["HF_ENDPOINT='https://***@host'"]),
         ({"ASCEND_VISIBLE_DEVICES": "0-7"}, {"ASCEND_VISIBLE_DEVICES": ""}, []),
+        ({"http_proxy": "", "HTTPS_PROXY": "", "VLLM_PLUGINS": ""}, {}, ["VLLM_PLUGINS=''"]),
+        ({"https_proxy": "http://gateway"}, {}, ["https_proxy=***"]),
         ({"SSH_TTY": "x", "SHLVL": "2", "UNWANTED": "1", "PATH": "/usr/games"}, {"PATH": "/bin"}, []),
     ],
 )

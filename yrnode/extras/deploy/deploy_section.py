@@ -84,8 +84,8 @@ def _normalize(option: str) -> str:
 
 
 def _is_needed(option: str) -> bool:
-    if variable := re.match(r"--env=([^=]*)", option):
-        return is_setting(variable[1])
+    if variable := re.match(r"--env=([^=]*)=?(.*)", option):
+        return is_setting(variable[1], variable[2])
     if mount := re.match(r"--volume=(.+):\1:", option):
         return not is_below(mount[1], HOST_FILES)
     return not _NEEDLESS.fullmatch(option)

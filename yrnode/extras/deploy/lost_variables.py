@@ -55,8 +55,11 @@ def compare_variables(
     return found
 
 
-def is_setting(name: str) -> bool:
+def is_setting(name: str, value: str) -> bool:
     """Return whether the operator may have set this variable for the ranks."""
+    if name.lower().endswith("_proxy") and not value:
+        # The guide's `-e http_proxy="$http_proxy"` leaves this on a host without a proxy.
+        return False
     return not (_OF_SESSION.fullmatch(name) or _SET_BY_YRNODE.fullmatch(name))
 
 
@@ -94,7 +97,7 @@ def _find_port(rank: RankProcess) -> str | None:
 
 def _list_missing(env: Mapping[str, str], new: RankProcess) -> Iterator[str]:
     for name, value in env.items():
-        if not is_setting(name) or name in new.unset:
+        if not is_setting(name, value) or name in new.unset:
             continue
         if name not in new.env:
             yield f"{name}={_format_value(name, value)}"
@@ -109,7 +112,7 @@ def _list_changed(env: Mapping[str, str], new: RankProcess) -> Iterator[str]:
         # The checks run in a temporary container, where it is empty.
         if name == DEVICES_VARIABLE:
             continue
-        if is_setting(name) and not _is_list(name) and new.env.get(name, value) != value:
+        if is_setting(name, value) and not _is_list(name) and new.env.get(name, value) != value:
             yield f"{name}={_format_value(name, new.env[name])} instead of {_format_value(name, value)}"
 
 
