@@ -139,6 +139,7 @@ def test_bashrc_is_read_with_any_entry_point(tmp_path, entry_point, fails):
     image = {"Config": {"Entrypoint": entry_point}}
     host = SimpleNamespace(run=run)
     runtime = SimpleNamespace(name="docker", host=host, remove=lambda _: None, inspect=lambda *_: image)
+    runtime.get_reference = lambda spec: spec.image_id
     found = read_image_environment(runtime, ContainerSpec("i", "ID"))
     assert (bool(found.warning), "--env=LD_LIBRARY_PATH=/own" in found.options) == (fails, True)
     (finding,) = compare_variables([RankProcess(SERVE, {})], None, found.of_bashrc)
