@@ -63,6 +63,17 @@ groups:
             the obstacle, and what to do.
           runbook: docs/runbook.md#yrnodeactionneeded
 
+      - alert: YrnodeDeployUnfinished
+        expr: max(yrnode_problems{kind=~"wrong-image|deploy-unfinished"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: A replica stays down until its containers are replaced
+          description: >-
+            Its hosts have different images, or a deployment has left one without a running container. Run yrnode status
+            on any node to see which, and yrnode deploy with your cluster file on any machine with ssh to the hosts.
+          runbook: docs/runbook.md#yrnodedeployunfinished
+
       - alert: YrnodeWrongAnswers
         expr: max(yrnode_problems{kind="wrong-answers"}) > 0
         for: 1m

@@ -227,6 +227,18 @@ tests:
         eval_time: 23m
         exp_samples: [{labels: '{alertname="YrnodeActionNeeded", incident="serve/5"}', value: 1}]
 
+  - name: YrnodeDeployUnfinished, but not while the deployment runs
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: '1x30'}
+      - {series: 'yrnode_problems{node="a", kind="deploying"}', values: '1x10'}
+      - {series: 'yrnode_problems{node="a", kind="wrong-image"}', values: '_x10 1x20'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[2h])', eval_time: 9m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 11m
+        exp_samples: [{labels: '{alertname="YrnodeDeployUnfinished"}', value: 1}]
+
   - name: YrnodeWrongAnswers, also without an incident or a failed check
     interval: 1m
     input_series:

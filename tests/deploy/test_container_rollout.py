@@ -8,7 +8,7 @@ import pytest
 from yrnode.extras.deploy import replacement
 from yrnode.extras.deploy.replacement_plan import NO_QUORUM, NO_ROUTER, NodeChange, RoleHealth, plan_rounds
 from yrnode.extras.deploy.replacement_scope import ReplacementScope
-from yrnode.extras.deploy.replacement_status import REQUEST_MARK
+from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.errors import CommandFailed
 
 HEALTHY = RoleHealth(
@@ -32,8 +32,15 @@ class ReplacedHost:
         self.is_image_broken = False
         self._actions = actions
         self.container = Mock(keep_replaced=lambda: actions.append(f"keep {name}"))
+        self.container.spec.image_id = "new"
         self.machine = Mock()
+        self.machine.connection.renew_lease = self._renew_lease
+        self.lost_after = None
         self.status = {"node": name, "operator_requests": {}, "components": {}, "groups": {}, "cluster_groups": {}}
+
+    def _renew_lease(self):
+        if self.lost_after in self._actions:
+            raise CommandFailed("timeout; try: ssh")
 
     def read_status(self):
         return self.status
@@ -65,8 +72,8 @@ class SimulatedReplacement:
     def read_health(self, *_):
         return replace(HEALTHY, **self.lost) if len(self.actions) >= self.lost_after else HEALTHY
 
-    def run(self):
-        rounds = plan_rounds(list(map(NodeChange, self.hosts)), HEALTHY, [])
+    def run(self, joined=()):
+        rounds = plan_rounds(list(map(NodeChange, self.hosts)), HEALTHY, joined)
         scope = ReplacementScope(rounds, ignored=dict.fromkeys(self.hosts, ()))
         replacement.ContainerRollout(scope, list(self.hosts.values()), print).run(timeout_s=0.0)
 
@@ -114,3 +121,35 @@ def test_the_stop_of_an_operator_stays(rollout):
     rollout.hosts["b"].status["operator_requests"] = {"b": {"command": {"note": "repair"}}}
     rollout.run()
     assert rollout.actions == [*FIRST_ROUND, "replace b", "keep b"]
+
+
+@pytest.mark.parametrize(
+    ("lost", "after", "is_broken", "actions"),
+    [
+        ("a", "drain a", False, ["drain a"]),
+        ("a", "replace a", True, ["drain a", "replace a"]),
+        ("b", "drain a", False, FIRST_ROUND),
+    ],
+)
+def test_a_lost_lease_ends_the_run_without_a_rollback(rollout, lost, after, is_broken, actions):
+    rollout.hosts[lost].lost_after = after
+    rollout.hosts["a"].is_image_broken = is_broken
+    with pytest.raises(CommandFailed, match=rf"^{lost}: the lease is lost \(timeout\)"):
+        rollout.run()
+    assert rollout.actions == actions
+
+
+def test_an_interrupted_replica_that_serves_again_waits_for_the_other_one(rollout):
+    rollout.hosts["a"].is_interrupted = True
+    rollout.lost = {"ready_groups": frozenset(["blue"])}
+    with pytest.raises(CommandFailed, match="no replica serves in place of blue"):
+        rollout.run()
+    assert rollout.actions == []
+
+
+def test_a_total_outage_changes_and_rolls_back_all_hosts_at_once(rollout):
+    rollout.hosts["a"].is_image_broken = True
+    with pytest.raises(CommandFailed, match="a: the container has exited"):
+        rollout.run(joined=[("blue", "green")])
+    verbs = [action.rpartition(" ")[0] for action in rollout.actions]
+    assert verbs == ["drain", "drain", "replace", "replace", "roll back", "roll back", "start", "start"]

@@ -1,23 +1,28 @@
 """The lock of a host and its steps, with real agents on this machine."""
 
 import contextlib
+import json
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import repeat_for, wait_until
 from yrnode.extras.deploy.connection import AgentConnection, get_last_line
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.shell import ProgramFailed, Shell
+from yrnode.model.errors import CommandFailed
+
+LEASE_S = 2.0
 
 
 @pytest.fixture
 def shell(tmp_path):
     with contextlib.closing(AgentConnection("", "", as_root=False)) as connection:
         connection.open()
-        connection.call(agent.open_stage, tmp_path / "yrnode/stage")
+        connection.take_lease(tmp_path / "yrnode/stage", LEASE_S)
         yield Shell(connection)
 
 
@@ -41,6 +46,50 @@ def test_a_step_outlives_its_agent_and_its_children_do_not_keep_the_lock(shell, 
     (tmp_path / "go").touch()
     wait_until(lambda: not is_locked(tmp_path))
     os.kill(int((tmp_path / "child").read_text()), signal.SIGKILL)
+
+
+def assert_stays_locked(directory):
+    for _ in repeat_for(1.5 * LEASE_S):
+        assert is_locked(directory)
+        time.sleep(0.1)
+
+
+@contextlib.contextmanager
+def fall_silent(shell, *request):
+    """Send a last request, and then neither write nor read."""
+    with shell.connection._sending:
+        name, *arguments = request
+        os.write(shell.connection._process.stdin.fileno(), f"{json.dumps([name, arguments, 0])}\n".encode())
+        yield
+
+
+def test_heartbeats_keep_the_lease_at_a_prompt_and_during_a_command(shell, tmp_path):
+    assert_stays_locked(tmp_path)
+    assert shell.run("sh", "-c", f"sleep {1.5 * LEASE_S}; echo done") == "done"
+    data = b"\n" * 10**7
+    shell.connection.call(agent.write, tmp_path / "file", 0o600, data=data)
+    assert (tmp_path / "file").read_bytes() == data
+
+
+@pytest.mark.parametrize("argv", [["true"], ["sleep", "500"], ["seq", "300000"]], ids=["idle", "busy", "blocked"])
+def test_silence_ends_the_lease(shell, tmp_path, argv):
+    with fall_silent(shell, "run", argv, 500, False):
+        wait_until(lambda: not is_locked(tmp_path))
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_lease_outlasts_a_step_but_a_late_request_is_dropped(shell, tmp_path):
+    assert not is_locked(tmp_path / "yrnode")
+    shell.connection.call(agent.announce_deployment, tmp_path / "yrnode")
+    with fall_silent(shell, "run_step", ["sh", "-c", f"until [ -e {tmp_path}/go ]; do sleep 0.1; done"], 60):
+        wait_until(lambda: os.fstat(shell.connection._errors.fileno()).st_size)
+    with fall_silent(shell, "write", f"{tmp_path}/late", 0o600):
+        assert_stays_locked(tmp_path / "yrnode")
+    (tmp_path / "go").touch()
+    with pytest.raises(CommandFailed, match="the lease has expired after 2 s"):
+        shell.connection.renew_lease()
+    assert not is_locked(tmp_path)
+    assert not (tmp_path / "late").exists()
 
 
 def test_a_step_reports_like_a_command(shell):

@@ -81,5 +81,16 @@ def test_only_commands_for_the_whole_cluster_are_offered_for_a_fault_of_another_
     values = {"node": "b", "component": "worker", "target": "worker", "incident": "b/1"}
     commands = {c.format_map(values) for row in (*ADVICE.values(), *PATTERN_ADVICE.values()) for c in row.commands}
     here = place_commands(commands, "b", TwoRevisions({}, {"router.node": "b"}).create_snapshot())["a"]
-    anywhere = {"apply", "config", "fence", "incidents", "recover-etcd", "replace", "resume", "rollout", "verify"}
+    anywhere = {
+        "deploy",
+        "apply",
+        "config",
+        "fence",
+        "incidents",
+        "recover-etcd",
+        "replace",
+        "resume",
+        "rollout",
+        "verify",
+    }
     assert {command.split()[1] for command in here} <= anywhere

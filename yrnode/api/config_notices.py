@@ -51,7 +51,7 @@ NOTICES = {
     "withdrawn": ("{target} keeps revision {running}: its rollout was withdrawn", _ROLLOUT),
     "no-revision": ("this node has no revision yet, and starts nothing but etcd; wait, or apply a file", _APPLY),
     "requested": ("{target} still runs revision {running}; its rollout has begun and continues by itself",),
-    "other-image": ("the image on {nodes} is not {image}; run yrnode deploy on the machine that you deploy from",),
+    "other-image": ("the image on {nodes} is not {image}; run yrnode deploy with your cluster file",),
     "pending": (_PENDING, _ROLLOUT),
     "fenced": ("{target} keeps revision {running} while {node} is fenced",),
     "etcd-members": ("the workers of {target} have an outdated list of etcd's members until a rollout", _ROLLOUT),

@@ -84,7 +84,7 @@ def run(args: argparse.Namespace) -> int:
         )
         for phase in () if args.dry_run else phases.CHANGES:
             with _report_interruption(phase.if_interrupted, "to finish, run the same command again"):
-                phase.run(deployment)
+                phases.run_change(phase, deployment)
     print_json(args, _describe_result(deployment, is_dry_run=args.dry_run))
     for line in deployment.failures:
         print(line, file=sys.stderr)

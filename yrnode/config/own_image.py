@@ -10,6 +10,8 @@ IMAGE_VARIABLE = "YRNODE_IMAGE"
 IMAGE_ID_VARIABLE = "YRNODE_IMAGE_ID"
 IMAGE_FILE = INSTALL_DIR / "image"
 """Names the image of a container that yrnode 0.3.0 has created without the variable."""
+NEXT_IMAGE_FILE = INSTALL_DIR / "next-image"
+"""Has the ID of the image that this host should get, while the containers of its replica are replaced."""
 
 
 def read_own_image(environ: Mapping[str, str]) -> str:
@@ -18,3 +20,11 @@ def read_own_image(environ: Mapping[str, str]) -> str:
         return environ.get(IMAGE_VARIABLE) or IMAGE_FILE.read_text(errors="replace").strip()
     except OSError:
         return ""
+
+
+def awaits_image(own_id: str) -> bool:
+    """Whether `yrnode deploy` has announced another image than this one."""
+    try:
+        return NEXT_IMAGE_FILE.read_text(errors="replace") != own_id
+    except OSError:
+        return False

@@ -60,7 +60,7 @@ class Reason(OpenEnum):
     NODE_CONFLICT = "node-conflict"  # the address or the name of a node is missing or used twice
     NODES_DIFFER = "nodes-differ"  # in their protocol versions, or in the formats that they can read
     REVISION_BLOCKED = "revision-blocked"  # a start waits, because a node cannot run the revision now
-    WRONG_IMAGE = "wrong-image"  # a node has returned with another image than the current revision has
+    WRONG_IMAGE = "wrong-image"  # a node's image is not that of its replica, or of the revision at its return
     ETCD_UNAVAILABLE = "etcd-unavailable"  # this node cannot read the shared state
     ETCD_MEMBERS_LOST = "etcd-members-lost"  # the machines of so many members are silent that etcd has no quorum
     ETCD_MOVED = "etcd-moved"  # a node outside of this node's `etcd.nodes` runs a later etcd than it uses
@@ -98,6 +98,8 @@ class Reason(OpenEnum):
     NO_BREAKER = "no-breaker"  # a rank uses the external cache without the circuit breaker that it should have
     HANDOFF_FAILED = "handoff-failed"  # the relay cannot hand a prompt from prefill to decode
     RANK_UNREACHABLE = "rank-unreachable"  # a router cannot connect to a rank that is healthy on its own node
+    DEPLOYING = "deploying"  # `yrnode deploy` has stopped a node to replace its container
+    DEPLOY_UNFINISHED = "deploy-unfinished"  # that deployment has ended, and the node's container does not run
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

@@ -19,6 +19,9 @@ from yrnode.model.versions import ClusterVersion
 PROTOCOL_VERSION = 1
 """Changes when the shared keys change their meaning. Nodes write none of them while versions differ."""
 
+REQUEST_MARK = "deploy-replaces-container"
+"""The note of the requests of `yrnode deploy`. It is stored, so it stays."""
+
 
 @dataclass(frozen=True)
 class RestartRequest(Extensible):
@@ -85,6 +88,11 @@ class OperatorRequest(Extensible):
     def own_command(self) -> OperatorCommand | None:
         """A node before 0.4.0 copies the command of the previous request, as it does with any unknown field."""
         return self.command if self.command and self.command.seq == self.seq else None
+
+    @property
+    def is_deploy_stop(self) -> bool:
+        """Such a stop or drain lasts only as long as the lease of `yrnode deploy`."""
+        return self.stops_target and self.own_command is not None and self.own_command.note == REQUEST_MARK
 
 
 def is_later(seq: int, other: int) -> bool:

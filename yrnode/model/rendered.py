@@ -126,7 +126,9 @@ class RevisionView:
     own_image: str = ""
     """The image of this node's container, if `yrnode deploy` has created that."""
     own_image_id: str = ""
-    """Only shown, because hosts that have built the same image themselves differ in it."""
+    """Hosts that have built the same image themselves differ in it."""
+    awaits_image: bool = False
+    """See `RevisionReport`."""
     used_weights_changed_at: Mapping[str, float] = field(default_factory=dict)
     """See `RevisionReport`."""
     rollback_weights_changed_at: Mapping[str, float] = field(default_factory=dict)

@@ -217,6 +217,7 @@ class RevisionReport:
     `image`, `image_id`: of its container, if known. `rollback_weights_changed_at`: for the groups whose first node
     it is and whose rollback would return to other blocks, when a file of that model was last changed.
     `used_weights_changed_at`: the same for the model that a user of the cache runs, or ran before its stop.
+    `awaits_image`: `deploy` has begun to give its replica another image, and this node still has the old one.
     """
 
     current: Name = ""
@@ -229,6 +230,7 @@ class RevisionReport:
     image_id: Text = ""
     rollback_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
     used_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
+    awaits_image: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "image", "image_id")

@@ -381,6 +381,9 @@ class NodeView:
     # NodeState.accept_request
     operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)
     """The latest that this node has saved, by target."""
+    # `observe_deployment`
+    expired_stops: Mapping[str, OperatorRequest] = field(default_factory=dict)
+    """The `deploy_stops` that existed when this host was last found without the lease of a deployment."""
     # FaultInjector
     drill_request: Cause | None = None
     """Why a drill keeps etcd stopped. Not saved, since the drill starts etcd again."""
@@ -489,6 +492,11 @@ class NodeView:
     def failed_tasks(self) -> dict[str, NodeProblem]:
         """yrnode's own tasks and steps that have failed and not recovered yet."""
         return self.find_problems(Reason.INTERNAL_ERROR)
+
+    @property
+    def deploy_stops(self) -> dict[str, OperatorRequest]:
+        """By node: the stops and drains that `yrnode deploy` has requested."""
+        return {node: request for node, request in self.operator_requests.items() if request.is_deploy_stop}
 
     @property
     def shown_rejection(self) -> WriteRejection | None:

@@ -7,12 +7,13 @@ from dataclasses import replace
 
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckName, CheckStatus
+from yrnode.model.group import GroupKind
 from yrnode.model.incident import NodeHealth, NodeTime, Problem
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy.cluster import fences, operator_requests
+from yrnode.policy.cluster import images, operator_requests
 from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.components import etcd_member, services
 from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
@@ -46,6 +47,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         problem = _find_component_problem(component, snapshot) or _find_wrong_answers(component, snapshot)
         problem = problem or _find_failed_handoff(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
+    problems += _find_mixed_images(snapshot)
     problems += find_stuck_starts(snapshot).values()
     problems += _find_waiting_engines(snapshot)
     problems += _find_failed_service(snapshot)
@@ -137,7 +139,7 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
             return cause
         if state is ComponentState.STOPPING and cause.reason is Reason.LEFTOVERS:
             return cause
-    if component.spec.group and (missed_image := fences.find_missed_image(snapshot)):
+    if component.spec.group and (missed_image := images.find_missed_image(snapshot)):
         return missed_image
     is_waiting = state is ComponentState.STOPPED and snapshot.now - component.since >= REVISION_BLOCKED_AFTER_S
     blocker = find_revision_blocker(component, snapshot) if is_waiting else ""
@@ -155,6 +157,20 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
         )
         return Cause(Reason.REPEATED_FAILURES, message, last.cause.detail)
     return None
+
+
+def _find_mixed_images(snapshot: Snapshot) -> Iterator[Problem]:
+    """One problem for each held group. It is an unplanned outage from the end of this node's stop."""
+    if not snapshot.revisions.own_image or not snapshot.cluster_synced or images.find_missed_image(snapshot):
+        return
+    for name, group in snapshot.groups.items():
+        ranks = snapshot.list_members(group) if group.kind is GroupKind.SERVING and group.should_run else []
+        is_waiting = ranks and not any(rank.state in RUNNING for rank in ranks)
+        if is_waiting and not group.record.recovery.losses and (cause := images.find_mixed_images(name, snapshot)):
+            since = ranks[0].since
+            if request := snapshot.operator_requests.get(snapshot.node_name):
+                since = max(since, snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at)))
+            yield replace(create_problem(cause, ranks[0].name, since, snapshot, name), interrupts=name)
 
 
 def _find_wrong_answers(rank: ComponentView, snapshot: Snapshot) -> Problem | None:

@@ -150,7 +150,7 @@ def test_a_returning_service_follows_its_other_nodes():
 
 
 def test_only_a_returning_node_starts_no_rank_with_another_image():
-    two = set_images(TwoRevisions(NEW_IMAGE), a="serving:1", b="serving:2", c="serving:2")
+    two = set_images(TwoRevisions(NEW_IMAGE), a="serving:1", b="serving:1", c="serving:2")
     two.change(RANK, state=ComponentState.STOPPED)
     assert find_unready_dependencies(two.state.components[RANK], two.create_snapshot()) == []
     status = read_status(let_return(two))

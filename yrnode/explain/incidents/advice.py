@@ -57,6 +57,8 @@ GENERAL_SECTION = "YrnodeActionNeeded"
 _DEAD_ETCD = "The only etcd's machine is dead"
 _LOGS = "yrnode logs {component}"
 _RESTART = "yrnode restart {target}"
+_DEPLOY = "yrnode deploy cluster.yaml"
+_INTERRUPTED = "YrnodeDeployUnfinished"
 _HELD = "YrnodeComponentHeld"
 _FAILED = "YrnodeComponentFailed"
 _OFTEN = "YrnodeRestartsOften"
@@ -419,9 +421,23 @@ ADVICE = {
     ),
     Reason.WRONG_IMAGE: _act(
         "镜像不符",
-        "run yrnode deploy on the machine that you deploy from; it replaces the container of {node}",
-        "需要处理：请在执行部署的机器上运行 yrnode deploy，以替换 {node} 的容器。",
-        _HELD,
+        "run yrnode deploy with your cluster file, on any machine with ssh to the hosts; it gives them one image",
+        "需要处理：请在任意一台能通过 ssh 登录各主机的机器上，用集群文件运行 yrnode deploy，使各主机的镜像一致。",
+        _INTERRUPTED,
+        _DEPLOY,
+    ),
+    Reason.DEPLOY_UNFINISHED: _act(
+        "部署未完成",
+        "run yrnode deploy with your cluster file, on any machine with ssh to the hosts; it starts {node} again",
+        "需要处理：请在任意一台能通过 ssh 登录各主机的机器上，用集群文件运行 yrnode deploy，以重新启动 {node}。",
+        _INTERRUPTED,
+        _DEPLOY,
+    ),
+    Reason.DEPLOYING: _inform(
+        "正在部署",
+        "no action needed: the stop ends when its container is replaced, or when the deployment ends",
+        "无需处理：容器替换完成或部署结束后，将自动解除停止。",
+        _INTERRUPTED,
     ),
     Reason.DATA_CORRUPTED: _act(
         "数据损坏",

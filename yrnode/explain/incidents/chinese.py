@@ -134,7 +134,7 @@ NOTICES_ZH = {
     "flags-checking": _PENDING + "；{node} 上的 vLLM 正在校验参数。",
     "flags-accepted": _PENDING + "；参数已通过 {node} 上 vLLM 的校验。",
     "flags-not-checked": _PENDING + "；{node} 上的 vLLM 无法校验参数。",
-    "other-image": "{nodes} 上的镜像不是 {image}；请在执行部署的机器上运行 yrnode deploy。",
+    "other-image": "{nodes} 上的镜像不是 {image}；请用集群文件运行 yrnode deploy。",
     "fenced": "{node} 被隔离期间，{target} 保持修订版本 {running}。",
     "stopped": "{target} 已停止，启动时将使用修订版本 {current}。",
     "removed": "修订版本 {current} 已移除 {target}，该组将继续运行，直到手动停止。",

@@ -47,6 +47,8 @@ def evaluate_group(
         phases = {node: phases[node] for node in record.recovery.list_remaining_nodes(phases)}
     if requested := find_requested_stop(name, tuple(phases), snapshot):
         return requested
+    if any(operator_requests.is_abandoned(node, snapshot) for node in snapshot.expired_stops if node in phases):
+        return HeadlinePart(Condition.UNREACHABLE)
     is_readable = snapshot.cluster_synced or name in snapshot.groups
     if not is_readable and _is_lost_with_etcd(phases, snapshot, problems):
         return HeadlinePart(Condition.UNREACHABLE, snapshot.etcd_status_since)

@@ -48,7 +48,8 @@ class HeadlinePart:
 
 def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> HeadlinePart | None:
     requests = snapshot.operator_requests
-    for request in (requests[target] for target in (name, *nodes) if target in requests):
+    targets = (target for target in (name, *nodes) if target in requests)
+    for request in (requests[target] for target in targets if not operator_requests.is_abandoned(target, snapshot)):
         if request.stops_target:
             since = snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at))
             condition = Condition.DRAINING if request.should_run else Condition.STOPPED

@@ -16,7 +16,7 @@ from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster import protocol
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
-from yrnode.policy.cluster.operator_requests import ALL_TARGETS, get_group_record
+from yrnode.policy.cluster.operator_requests import ALL_TARGETS, get_group_record, is_abandoned
 from yrnode.policy.cluster.replacements import list_replaced_nodes
 from yrnode.policy.components.services import list_awaited_services
 
@@ -96,6 +96,9 @@ def _find_absent_nodes(snapshot: Snapshot) -> Iterator[Problem]:
             continue
         has_ranks = any(snapshot.group_layouts[name].rank_count for name in groups)
         message = message.format(parts="ranks" if has_ranks else "components")
+        if reason is Reason.DAEMON_ABSENT and is_abandoned(node, snapshot):
+            reason = Reason.DEPLOY_UNFINISHED
+            message = "yrnode deploy has ended before the new container was running"
         if fence := snapshot.cluster.fences.get(node):
             reason = Reason.NODE_LOST
             message = f"declared powered off by {fence.requested_by}"
@@ -161,7 +164,10 @@ def _find_requests(snapshot: Snapshot) -> Iterator[Problem]:
         if not request.should_run and _exists(target, snapshot) and target not in snapshot.revisions.spares.machines:
             groups = [name for name in _list_groups(target, snapshot) if snapshot.group_layouts[name].rank_count]
             cause = Cause(Reason.OPERATOR, "stopped by an operator", request.reason, target)
-            yield Problem(cause, since, (target, *groups))
+            if request.is_deploy_stop:
+                cause = Cause(Reason.DEPLOYING, "stopped by yrnode deploy", request.reason, target)
+            if not is_abandoned(target, snapshot):
+                yield Problem(cause, since, (target, *groups))
 
 
 def _exists(target: str, snapshot: Snapshot) -> bool:

@@ -25,6 +25,7 @@ _EXIT_NO_ROOT = 77
 _SSH_OPTIONS = ("-T", "-oConnectTimeout=20", "-oServerAliveInterval=15")
 _DOCKER_TRAILER = re.compile(r"\n((See|Run) '.* --help'|(Error: )?failed to \w+ container(s:| named) ).*$")
 CLOSE_TIMEOUT_S = 10.0
+HEARTBEATS_PER_LEASE = 20
 _logins = threading.Semaphore(8)
 """By default, the sshd of a jump host drops connections beyond ten that have not logged in."""
 
@@ -41,7 +42,8 @@ class AgentConnection:
         self._as_root = as_root
         self._outlasts_interrupt = outlasts_interrupt
         self._process: subprocess.Popen[bytes] | None = None
-        self._is_closed = False
+        self._closed = threading.Event()
+        self._sending = threading.Lock()
         self._modules = {agent.__name__}
         self.user = ""
         self.address = ""
@@ -74,7 +76,7 @@ class AgentConnection:
         if self._outlasts_interrupt:
             # In a session of its own, ssh could not ask for a password.
             argv = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", *argv]
-        if self._is_closed:
+        if self._closed.is_set():
             raise CommandFailed("cancelled")
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115  open as long as the process
         self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors)
@@ -95,6 +97,27 @@ class AgentConnection:
         request = json.dumps([function.__name__, arguments, len(data)], default=str)
         return self._exchange(f"{request}\n".encode(), data, on_line)
 
+    def take_lease(self, stage: Path, lease_s: float = agent.LEASE_S) -> None:
+        """Lock the host and create the stage. Both last until the connection is closed, or silent for `lease_s`."""
+        self.call(agent.open_stage, stage, lease_s)
+        threading.Thread(target=self._send_heartbeats, args=[lease_s / HEARTBEATS_PER_LEASE], daemon=True).start()
+
+    def renew_lease(self) -> None:
+        """Unlike a heartbeat, this fails if the lease has ended. ssh notices a cut later than the agent does."""
+        self.call(agent.get_python)
+
+    def _send_heartbeats(self, period_s: float) -> None:
+        # The pipe may be closed at any moment.
+        with contextlib.suppress(OSError, ValueError):
+            while not self._closed.wait(period_s):
+                self._send(agent.HEARTBEAT)
+
+    def _send(self, *parts: bytes) -> None:
+        requests = cast("IO[bytes]", cast("subprocess.Popen[bytes]", self._process).stdin)
+        with self._sending:
+            requests.writelines(parts)
+            requests.flush()
+
     def hand_over(self, script: Path) -> tuple[int, int]:
         """Let a script continue in the agent's place. Return the descriptors of its stdout and its stdin.
 
@@ -107,11 +130,12 @@ class AgentConnection:
 
     def _exchange(self, request: bytes, data: bytes = b"", on_line: Callable[[str], None] | None = None) -> Any:
         process = cast("subprocess.Popen[bytes]", self._process)
-        requests, replies = cast("tuple[IO[bytes], IO[bytes]]", (process.stdin, process.stdout))
         with contextlib.suppress(BrokenPipeError):
-            requests.writelines((request, data))
-            requests.flush()
-        for line in replies:
+            self._send(request, data)
+        for line in cast("IO[bytes]", process.stdout):
+            if not line.endswith(b"\n"):
+                # The connection has ended within a reply.
+                break
             match json.loads(line[len(agent.PREFIX) :]) if line.startswith(agent.PREFIX.encode()) else None:
                 case {"result": result}:
                     return result
@@ -139,7 +163,7 @@ class AgentConnection:
 
     def close(self) -> None:
         """Wait until the agent has removed its temporary files."""
-        self._is_closed = True
+        self._closed.set()
         if self._process is None or self._process.stdin is None:
             return
         with contextlib.suppress(OSError):

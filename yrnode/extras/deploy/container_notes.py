@@ -41,6 +41,8 @@ def format_rounds(rounds: Sequence[Round]) -> Iterator[str]:
         groups = f" ({', '.join(planned.groups)})" if planned.groups else ""
         effect = f"OUTAGE: {'; '.join(planned.outages)}" if planned.outages else "no outage"
         yield f"  {', '.join(planned.nodes)}{groups}: {effect}"
+        if planned.is_at_once and len(planned.nodes) > 1:
+            yield "  nothing serves meanwhile, so these hosts change at once"
 
 
 def list_container_warnings(containers: Mapping[str, Container], keys: Deploy) -> Iterator[tuple[str, str]]:

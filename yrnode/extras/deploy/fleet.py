@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Protocol, TypeVar
 
 from yrnode.extras.deploy.machine import StagedMachine
-from yrnode.extras.deploy.on_host import agent
 from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.grouping import group_pairs
 
@@ -87,7 +86,7 @@ def connect_all(machines: Sequence[StagedMachine], *, needs_all: bool = True) ->
                 machine.connection.open_interactively()
             except CommandFailed as e:
                 record(HostsFailed([(machine.name, str(e))]))
-        run_on_others(lambda machine: machine.connection.call(agent.open_stage, machine.stage))
+        run_on_others(lambda machine: machine.connection.take_lease(machine.stage))
         yield failures
     finally:
         run_on_all(machines, lambda machine: machine.connection.close())

@@ -8,6 +8,8 @@ from typing import NamedTuple
 from yrnode.extras.deploy import steps
 from yrnode.extras.deploy.deploy_run import CheckOptions, DeployRun
 from yrnode.extras.deploy.endpoint_check import request_endpoints
+from yrnode.extras.deploy.fleet import HostsFailed
+from yrnode.extras.deploy.lease import require_leases
 from yrnode.extras.deploy.network_check import check_connections
 from yrnode.extras.deploy.old_ranks import check_rank_variables
 from yrnode.extras.deploy.sick_hosts import check_site
@@ -23,7 +25,10 @@ class DeployPhase(NamedTuple):
     if_interrupted: str
 
 
-_REPLACING = "a replica may stay stopped, with old and new containers; do not start it with yrnode start"
+_REPLACING = (
+    "each host completes its running step; "
+    "a drained replica then starts again if its hosts have one image, and otherwise stays down"
+)
 
 CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (
     check_site,
@@ -31,6 +36,7 @@ CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (
     check_rank_variables,
 )
 CHANGES = (
+    DeployPhase(steps.announce_deployment, "nothing was changed"),
     DeployPhase(steps.install_files, "some files are copied; nothing was started or stopped"),
     DeployPhase(wait_for_old_deployment, "the files are copied; nothing was started or stopped"),
     DeployPhase(steps.apply_to_stopped_cluster, "the cluster is still stopped; some nodes may have the new file"),
@@ -53,3 +59,13 @@ CHANGES = (
 def run_checks(site: Site, options: CheckOptions) -> list[Finding]:
     """Run all checks, also after a blocker. They leave the hosts unchanged. Raises HostsFailed."""
     return [finding for check in CHECKS for finding in check(site, options)]
+
+
+def run_change(phase: DeployPhase, run: DeployRun) -> None:
+    """Run the phase only with the lease on all hosts."""
+    require_leases(run.site.nodes)
+    try:
+        phase.run(run)
+    except HostsFailed as e:
+        require_leases(run.site.select(dict(e.problems)))
+        raise

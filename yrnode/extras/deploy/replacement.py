@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from yrnode.extras.deploy import lease
 from yrnode.extras.deploy import replacement_status as statuses
 from yrnode.extras.deploy.container_state import PREVIOUS
 from yrnode.extras.deploy.fleet import run_on_all
@@ -22,6 +23,7 @@ from yrnode.extras.deploy.replacement_plan import (
 )
 from yrnode.extras.deploy.replacement_scope import ReplacementScope
 from yrnode.extras.deploy.shell import ProgramFailed
+from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.units import format_time_span
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 
 MAX_BACKOFF_S = 10.0
 _SHARED_ROLES = {ETCD_COMPONENT, *statuses.ROUTER_PARTS}
-_REQUEST = ("--yes", f"--reason={statuses.REQUEST_MARK}")
+_REQUEST = ("--yes", f"--reason={REQUEST_MARK}")
 
 
 class UnplannedOutage(CommandFailed):
@@ -56,16 +58,31 @@ class ContainerRollout:
         for planned in self._scope.rounds:
             names = ", ".join(planned.nodes)
             nodes = self._select(planned.nodes)
+            lease.require_leases(self._select(self._members))
             try:
-                if all(node.is_running and not node.is_interrupted for node in nodes):
+                if self._may_serve(planned):
                     self._avoid_outage(planned, planned.batches, is_drained=False)
                 self._replace(planned, timeout_s)
             except UnplannedOutage as e:
                 raise CommandFailed(f"{names}: {e}; see yrnode status, and deploy again") from None
             except CommandFailed as e:
+                # A lost host may have either image, so a rollback of the others could be what mixes them.
+                lease.require_leases(nodes)
                 self._report(f"{names}: failed, returning to the old container")
                 raise SeveralFailures(*_list_lines(e), *self._return_to_old(planned, timeout_s)) from None
             run_on_all(nodes, self._finish)
+        self._withdraw_images(self._members)
+
+    def _may_serve(self, planned: Round) -> bool:
+        """The replica of an interrupted run may have started again."""
+        if all(node.is_running and not node.is_interrupted for node in self._select(planned.nodes)):
+            return True
+        return not self._read_health().ready_groups.isdisjoint(planned.groups)
+
+    def _withdraw_images(self, names: Iterable[str]) -> None:
+        # The loss of another host must not leave a replica half replaced.
+        with contextlib.suppress(CommandFailed):
+            run_on_all(self._select(names), lease.withdraw_image)
 
     def _select(self, names: Iterable[str]) -> list[DeployedNode]:
         return [self._members[name] for name in names]
@@ -75,6 +92,10 @@ class ContainerRollout:
         # Two routers that are drained at the same moment would each leave their requests to the other.
         for batch in planned.batches:
             run_on_all(self._select(batch), self._drain)
+        changing = [node.name for node in self._select(moving) if node.container.changes_image]
+        run_on_all(self._select(changing), lease.announce_image)
+        # An interrupted run may have announced another image.
+        self._withdraw_images(name for name in self._members if name not in changing)
         # A node that an earlier run has replaced may have the only other router.
         run_on_all(self._select(name for name in planned.nodes if name not in moving), self._end_drain)
         for position, batch in enumerate(planned.batches):
@@ -87,6 +108,7 @@ class ContainerRollout:
                     if broken := self._list_broken([name for name in planned.nodes if name not in waiting]):
                         raise CommandFailed(f"{broken[0]}: etcd or the router does not become ready") from None
                     raise
+            lease.require_leases(self._select(planned.nodes))
             run_on_all(nodes, self._exchange)
             # Its router can then take the address from the next node. The groups wait for their last node.
             run_on_all(nodes, self._end_drain)
@@ -99,18 +121,20 @@ class ContainerRollout:
         try:
             begun = [node for node in nodes if node.container.can_return()]
             changes = [NodeChange(node.name, is_running=bool(node.read_status())) for node in begun]
-            batches = divide_into_batches(changes, self._read_health())
+            batches = divide_into_batches(changes, self._read_health(), is_at_once=planned.is_at_once)
             for batch in batches:
                 # A broken container may be unable to drain.
                 with contextlib.suppress(CommandFailed):
                     run_on_all(self._select(batch), self._drain)
             run_on_all([node for node in nodes if node not in begun], self._end_drain)
             for position, batch in enumerate(batches):
-                if not self._list_broken(batch):
+                if not planned.is_at_once and not self._list_broken(batch):
                     self._avoid_outage(planned, batches[position:], is_drained=True)
+                lease.require_leases(nodes)
                 self._report(f"{', '.join(batch)}: starting the old container")
                 run_on_all(self._select(batch), DeployedNode.return_to_old_container)
                 run_on_all(self._select(batch), self._end_drain)
+            self._withdraw_images(planned.nodes)
             self._wait_until_serving(planned, timeout_s)
         except CommandFailed as e:
             yield from _list_lines(e)
@@ -171,6 +195,7 @@ class ContainerRollout:
         """Wait until other replicas, members of etcd and routers work as the plan has assumed."""
 
         def list_outages() -> list[str]:
+            lease.require_leases(self._select(planned.nodes))
             return list_unplanned_outages(planned, batches, self._read_health(), is_drained=is_drained)
 
         if outage := _wait(list_outages, DAEMON_TIMEOUT_S):

@@ -36,6 +36,11 @@ class RoleHealth:
         """Return the groups of these nodes that have to serve after a replacement."""
         return [name for name in self.list_affected_groups(nodes) if name not in self.idle_groups]
 
+    def is_total_outage(self, nodes: Collection[str]) -> bool:
+        """Whether no group serves or starts while these nodes are drained."""
+        affected = set(self.list_affected_groups(nodes))
+        return bool(affected) and affected >= self.ready_groups | (self.groups.keys() - self.idle_groups)
+
     def after_replacing(self, nodes: Collection[str]) -> RoleHealth:
         return replace(
             self,
@@ -55,6 +60,8 @@ class Round:
     batches: tuple[Batch, ...]
     groups: tuple[str, ...]
     outages: tuple[str, ...]
+    is_at_once: bool = False
+    """Nothing serves anyway, so members of etcd and routers do not wait for each other."""
 
 
 @dataclass(frozen=True)
@@ -79,13 +86,17 @@ def plan_rounds(changes: Sequence[NodeChange], health: RoleHealth, joined: Itera
         groups = health.list_groups(nodes)
         return unfinished.isdisjoint(nodes), not groups, health.ready_groups.issuperset(groups)
 
+    names = [change.name for change in changes]
+    moving = {change.name: change for change in changes if change.has_moves}
+    parts = sorted(_join_nodes(names, links), key=get_priority)
+    is_at_once = any(health.is_total_outage(moving.keys() & nodes) for nodes in parts)
     rounds = []
-    for nodes in sorted(_join_nodes([change.name for change in changes], links), key=get_priority):
-        batches = divide_into_batches(
-            [change for change in changes if change.name in nodes and change.has_moves], health
-        )
+    # A later round for a node without ranks could be a second outage.
+    for nodes in [names] if is_at_once else parts:
+        own = [moving[name] for name in nodes if name in moving]
+        batches = divide_into_batches(own, health, is_at_once=is_at_once)
         outages = list_outages(batches, health)
-        rounds.append(Round(tuple(nodes), batches, tuple(health.list_groups(nodes)), tuple(outages)))
+        rounds.append(Round(tuple(nodes), batches, tuple(health.list_groups(nodes)), tuple(outages), is_at_once))
         health = health.after_replacing(nodes)
     return rounds
 
@@ -99,9 +110,11 @@ def _join_nodes(nodes: Sequence[str], links: Iterable[set[str]]) -> list[list[st
     return [[node for node in nodes if node in part] for part in dict.fromkeys(parts.values())]
 
 
-def divide_into_batches(changes: Sequence[NodeChange], health: RoleHealth) -> tuple[Batch, ...]:
+def divide_into_batches(
+    changes: Sequence[NodeChange], health: RoleHealth, *, is_at_once: bool = False
+) -> tuple[Batch, ...]:
     """Running members of etcd and routers change one at a time, after the other nodes. Broken ones are first."""
-    with_role = health.members | health.routers
+    with_role = frozenset() if is_at_once else health.members | health.routers
     broken = (health.members - health.ready_members) | (health.routers - health.ready_routers)
     singles = [change.name for change in changes if change.is_running and change.name in with_role]
     others = tuple(change.name for change in changes if change.name not in singles)

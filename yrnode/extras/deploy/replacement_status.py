@@ -10,6 +10,7 @@ from yrnode.compat.deprecated.messages import read_command
 from yrnode.extras.deploy.health import list_fenced_nodes
 from yrnode.extras.deploy.replacement_plan import RoleHealth
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
+from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ETCD_COMPONENT, KEEPALIVED, RELAY, ROUTER
 from yrnode.policy.ranks.wrong_answers import ANSWERS_CHECK
@@ -18,8 +19,6 @@ from yrnode.policy.revisions.trial import MAX_FAILURES
 if TYPE_CHECKING:
     from yrnode.interface.status import CheckJson, StatusJson
 
-REQUEST_MARK = "deploy-replaces-container"
-"""The note of its requests, by which a later run finds the nodes to start again. It is stored, so it stays."""
 BLOCKED_AFTER_S = 300.0
 ROUTER_PARTS = (ROUTER, RELAY, KEEPALIVED)
 _COUNTED = {reason.value for reason in COUNTED_REASONS}

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from yrnode.compat.deprecated.messages import read_rejecting_nodes
+from yrnode.extras.deploy import lease
 from yrnode.extras.deploy.deploy_run import DeployRun
 from yrnode.extras.deploy.findings import merge_findings, reject_blockers
 from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
@@ -26,6 +27,11 @@ if TYPE_CHECKING:
 
 HEALTH_TIMEOUT_S = 60.0
 """A new daemon needs some seconds for its first checks, and the others for its first report."""
+
+
+def announce_deployment(run: DeployRun) -> None:
+    """From now on, the daemons keep the stops of `deploy`. Checks and dry runs do not prolong them."""
+    run_on_all(run.site.nodes, lease.announce_deployment)
 
 
 def install_files(run: DeployRun) -> None:

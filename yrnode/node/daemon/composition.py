@@ -24,7 +24,7 @@ from yrnode.config.programs import name_etcdctl
 from yrnode.model import feature
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
-from yrnode.node import background, detectors, traffic_watch
+from yrnode.node import background, deploy_watch, detectors, traffic_watch
 from yrnode.node.availability.recorder import SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
@@ -447,6 +447,9 @@ def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: Nod
         )
     )
     revisions = node.state.revisions
+    if revisions.own_image:
+        observe = partial(deploy_watch.observe_deployment, node.state)
+        node.add_tasks(background.start_periodic_task("deployment", observe, deploy_watch.PERIOD_S))
     if revisions.check.revision and (context := validator.create_context(revisions.current)):
         _publish_facts(registrar, context)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import WITH_PROCESS
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
@@ -23,15 +22,3 @@ def is_returning(snapshot: Snapshot) -> bool:
     if snapshot.node_name not in snapshot.cluster.fences:
         return False
     return not any(view.spec.group and view.state in WITH_PROCESS for view in snapshot.components.values())
-
-
-def find_missed_image(snapshot: Snapshot) -> Cause | None:
-    """Return a cause if this node returns with another image than the cluster has by now.
-
-    Any other node heals its ranks with the image that it has, as it must while a new one is rolled out.
-    """
-    revisions = snapshot.revisions
-    problem = revisions.describe_wrong_image(revisions.own_image)
-    if not problem or not is_returning(snapshot):
-        return None
-    return Cause(Reason.WRONG_IMAGE, f"does not start: its node {problem}")

@@ -7,6 +7,7 @@ prevent a stop. If etcd loses the request, the node writes it back.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from yrnode.model.action import AcceptRequest, Action
 from yrnode.model.cause import Cause, Reason
@@ -32,7 +33,7 @@ def decide_request_actions(snapshot: Snapshot) -> list[Action]:
         for target, request in stored.items()
         if target not in saved or (request != saved[target] and not is_later(saved[target].seq, request.seq))
     ]
-    accept = accept or list(filter(None, [_stop_after_fence(snapshot)]))
+    accept = accept or list(filter(None, [_stop_after_fence(snapshot) or _end_expired_stop(snapshot)]))
     if accept or not snapshot.cluster_synced or protocol.describe_mismatch(snapshot):
         return accept
     actions: list[Action] = [
@@ -60,6 +61,33 @@ def _stop_after_fence(snapshot: Snapshot) -> AcceptRequest | None:
         (previous.seq + 1) % END, False, requested_by=node, reason=fence.reason, requested_at=fence.requested_at
     )
     return AcceptRequest(node, _create_cause(request), request)
+
+
+def _end_expired_stop(snapshot: Snapshot) -> AcceptRequest | None:
+    node = snapshot.node_name
+    if not _has_expired_stop(node, snapshot):
+        return None
+    stop = snapshot.operator_requests[node]
+    request = replace(
+        stop,
+        seq=(stop.seq + 1) % END,
+        should_run=True,
+        drain_s=0.0,
+        requested_by=node,
+        reason="started again, because the lease of yrnode deploy has ended",
+        requested_at=snapshot.to_node_time(snapshot.now).wall,
+        command=None,
+    )
+    return AcceptRequest(node, _create_cause(request), request)
+
+
+def _has_expired_stop(node: str, snapshot: Snapshot) -> bool:
+    return node in snapshot.expired_stops and snapshot.expired_stops[node] == snapshot.operator_requests.get(node)
+
+
+def is_abandoned(node: str, snapshot: Snapshot) -> bool:
+    """Whether a deployment has ended and left the node stopped, without a daemon that could end the stop."""
+    return node in snapshot.absent_nodes and _has_expired_stop(node, snapshot)
 
 
 def find_unpublished(snapshot: Snapshot) -> list[str]:

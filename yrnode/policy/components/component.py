@@ -13,7 +13,7 @@ from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy.cluster import fences, operator_requests, replacements
+from yrnode.policy.cluster import fences, images, operator_requests, replacements
 from yrnode.policy.components import (
     cache,
     etcd_member,
@@ -146,8 +146,10 @@ def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> l
         unready.append("etcd (rejects writes)")
     elif needs_etcd and not snapshot.holds_name:
         unready.append("the registration of this node's name")
+    elif component.spec.group and images.holds_start(component.spec.group, snapshot):
+        unready.append("another image")
     elif component.spec.group and fences.is_returning(snapshot):
-        unready.append("another image" if fences.find_missed_image(snapshot) else "the end of this node's fence")
+        unready.append("the end of this node's fence")
     elif blocker := find_revision_blocker(component, snapshot):
         unready.append(blocker)
     return unready + [str(outage) for outage in mounts.list_outages(component, snapshot)]

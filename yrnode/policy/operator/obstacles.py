@@ -1,4 +1,4 @@
-"""Find what keeps an operator's request from having its full effect: earlier requests, and lost ranks.
+"""Find what keeps an operator's request from having its full effect: earlier requests, images and lost ranks.
 
 Example: after `yrnode stop b`, `yrnode start serve` on node a is accepted, but the group waits for b.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.images import find_mixed_images
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS
 from yrnode.policy.components.services import list_dependent_groups
 from yrnode.policy.operator.verbs import (
@@ -38,7 +39,9 @@ def list_obstacles(request: ResolvedRequest) -> list[str]:
     lost = {
         name: ", ".join(get_recovery(name, snapshot).lost_ranks) for name in request.groups if request.verb is START
     }
+    mixed = [name for name in request.groups if request.verb.starts and find_mixed_images(name, snapshot)]
     return [
+        *(f"{name} does not start on mixed images; run: yrnode deploy cluster.yaml" for name in mixed),
         *(f"{name} stays paused; run: yrnode resume {name}" for name in paused),
         *(f"{name} stays stopped; run: yrnode start {name}" for name in stopped),
         *(f"{name} continues without {ranks}; run: yrnode restart {name}" for name, ranks in lost.items() if ranks),

@@ -53,6 +53,7 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
         revisions.own_image_id,
         revisions.rollback_weights_changed_at,
         revisions.used_weights_changed_at,
+        revisions.awaits_image,
     )
 
 

@@ -17,7 +17,7 @@ from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.cluster import fences
+from yrnode.policy.cluster import fences, images
 from yrnode.policy.revisions import rollout_plan
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.group_revision import get_last_attempt
@@ -30,7 +30,7 @@ def postpone_fence_removal(action: Action, snapshot: Snapshot) -> Action | None:
     """Return what to do in place of the action: a missed rollout, nothing for now, or the action itself."""
     if not isinstance(action, RemoveFence) or not fences.is_returning(snapshot):
         return action
-    if fences.find_missed_image(snapshot) or not _has_checked_revision(snapshot):
+    if images.find_missed_image(snapshot) or not _has_checked_revision(snapshot):
         return None
     statuses = list_target_statuses(snapshot)
     for status in order_pending_targets(statuses, snapshot.router_layout.replicas).left_out:

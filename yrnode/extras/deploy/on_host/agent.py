@@ -19,6 +19,7 @@ import stat
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import zipfile
 from collections.abc import Callable
@@ -27,7 +28,11 @@ from typing import Any
 
 PREFIX = "yrnode-agent "
 """Distinguishes the replies from what a login script prints."""
+HEARTBEAT = b"\n"
+LEASE_S = 40.0
+"""An agent that has locked its host ends when it has received nothing for this long."""
 LOCK_TIMEOUT_S = 15.0
+CHUNK_BYTES = 65536
 EXIT_TIMEOUT_S = 60.0
 PERIOD_S = 1.0
 _STEP_RUNNER = """
@@ -45,17 +50,62 @@ except subprocess.TimeoutExpired:
 """Holds the locks during a step. The command does not get them, because a container's monitor would keep them."""
 _at_exit = contextlib.ExitStack()
 _locks: list[int] = []
+_lease_ended = threading.Event()
 
 
-def open_stage(path: str) -> None:
-    """Create a directory that lasts as long as this connection. Its parent is kept if it then has other content."""
+def open_stage(path: str, lease_s: float) -> None:
+    """Lock the host, and create a directory that lasts as long as the lease. A parent with other content is kept."""
     stage = Path(path)
-    lock = os.open(stage.parents[1], os.O_RDONLY)
-    _wait(lambda: _try_lock(lock), LOCK_TIMEOUT_S, "another yrnode init, deploy or check --all is using this host")
-    _locks.append(lock)
+    end = f"if that has lost its connection, its lease ends within {lease_s:.0f} s, or after its running step"
+    _lock(str(stage.parents[1]), f"another yrnode init, deploy or check --all is using this host; {end}")
     shutil.rmtree(stage, ignore_errors=True)
     _at_exit.callback(_remove_stage, stage)
     stage.mkdir(parents=True)
+    _start_lease(lease_s)
+
+
+def announce_deployment(installation: str) -> None:
+    """Extend the lease to a directory that the daemon sees. The stops of `deploy` last while that is locked."""
+    _lock(installation, f"another process has locked {installation}")
+
+
+def _lock(directory: str, problem: str) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    _wait(lambda: _try_lock(descriptor), LOCK_TIMEOUT_S, problem)
+    _locks.append(descriptor)
+
+
+def _start_lease(lease_s: float) -> None:
+    """Put a thread between the connection and stdin, so that silence is also noticed during a request."""
+    connection = os.dup(0)
+    reader, writer = os.pipe()
+    os.dup2(reader, 0)
+    os.close(reader)
+    signal.signal(signal.SIGUSR1, lambda *_: None)
+    arguments = (connection, writer, lease_s, threading.get_ident())
+    threading.Thread(target=_pass_requests, args=arguments, daemon=True).start()
+
+
+def _pass_requests(connection: int, writer: int, lease_s: float, main_thread: int) -> None:
+    with open(writer, "wb") as requests:
+        with contextlib.suppress(OSError):
+            while select.select([connection], [], [], lease_s)[0]:
+                chunk = os.read(connection, CHUNK_BYTES)
+                if not chunk:
+                    break
+                requests.write(chunk)
+                requests.flush()
+            else:
+                os.write(2, f"the lease has expired after {lease_s:.0f} s without a heartbeat\n".encode())
+        _lease_ended.set()
+        # A reply may be blocked on the cut connection. After the signal, its rest is discarded.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        signal.pthread_kill(main_thread, signal.SIGUSR1)
+
+
+def _is_disconnected() -> bool:
+    """Without a lease there are no heartbeats, so during a request stdin is readable only at its end."""
+    return _lease_ended.is_set() if _locks else bool(select.select([0], [], [], 0)[0])
 
 
 def _remove_stage(stage: Path) -> None:
@@ -132,12 +182,12 @@ def link(path: str, target: str) -> None:
 def _prepare_new(path: str) -> str:
     os.makedirs(os.path.dirname(path), exist_ok=True)
     new = f"{path}.yrnode-new"
-    _remove_file(new)
-    _at_exit.callback(_remove_file, new)
+    remove_file(new)
+    _at_exit.callback(remove_file, new)
     return new
 
 
-def _remove_file(path: str) -> None:
+def remove_file(path: str) -> None:
     with contextlib.suppress(OSError):
         os.unlink(path)
 
@@ -157,8 +207,7 @@ def run(argv: list[str], timeout_s: float, is_followed: bool) -> tuple[int, str,
     process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, start_new_session=True)
     deadline = time.monotonic() + timeout_s
     reported = 0
-    # stdin is readable only if the connection has ended.
-    while time.monotonic() < deadline and not select.select([0], [], [], 0)[0]:
+    while time.monotonic() < deadline and not _is_disconnected():
         try:
             out, err = process.communicate(timeout=PERIOD_S)
         except subprocess.TimeoutExpired as e:
@@ -255,6 +304,10 @@ def main() -> None:
     with _at_exit:
         _reply(result=sys.argv[1:])
         for line in sys.stdin.buffer:
+            if _lease_ended.is_set():
+                return
+            if line == HEARTBEAT:
+                continue
             name, arguments, size = json.loads(line)
             data = sys.stdin.buffer.read(size)
             if len(data) < size:

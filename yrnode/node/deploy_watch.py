@@ -1,0 +1,38 @@
+"""Observe whether `yrnode deploy` holds its lease on this host, and whether it has left an image to replace."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+from dataclasses import replace
+
+from yrnode.config.own_image import awaits_image
+from yrnode.config.paths import INSTALL_DIR
+from yrnode.node.state import NodeState
+
+PERIOD_S = 2.0
+
+
+async def observe_deployment(state: NodeState) -> None:
+    # A stop that arrives after the probe may belong to a new lease.
+    stops = state.deploy_stops
+    is_expired = bool(stops) and not await asyncio.to_thread(_is_lease_held)
+    is_awaiting = await asyncio.to_thread(awaits_image, state.revisions.own_image_id)
+    expired = stops if is_expired else {}
+    if (expired, is_awaiting) != (state.expired_stops, state.revisions.awaits_image):
+        state.expired_stops = expired
+        state.revisions = replace(state.revisions, awaits_image=is_awaiting)
+        state.wake.set()
+
+
+def _is_lease_held() -> bool:
+    """The agent of `deploy` locks the installation, which the container shares with its host."""
+    descriptor = os.open(INSTALL_DIR, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False

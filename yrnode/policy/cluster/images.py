@@ -1,0 +1,66 @@
+"""Hold the start of ranks whose node has the wrong image. Running ranks are never stopped for that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.rendered import RevisionView
+from yrnode.model.revision import RevisionReport
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster import fences
+
+
+def find_missed_image(snapshot: Snapshot) -> Cause | None:
+    """Return a cause if this node returns with another image than the cluster has by now.
+
+    Any other node may differ from the revision, as it must while a new image is rolled out.
+    """
+    revisions = snapshot.revisions
+    problem = revisions.describe_wrong_image(revisions.own_image)
+    if not problem or not fences.is_returning(snapshot):
+        return None
+    return Cause(Reason.WRONG_IMAGE, f"does not start: its node {problem}")
+
+
+def holds_start(group: str, snapshot: Snapshot) -> bool:
+    return bool(find_missed_image(snapshot)) or any(_list_differing_nodes(group, snapshot))
+
+
+def find_mixed_images(group: str, snapshot: Snapshot) -> Cause | None:
+    """Return a cause if the group would start on mixed images, and no deployment is about to end that."""
+    differing = (node for node in _list_differing_nodes(group, snapshot) if node not in snapshot.deploy_stops)
+    if (node := next(differing, None)) is None:
+        return None
+    own = snapshot.revisions
+    other = snapshot.cluster.nodes[node].health.revisions
+    here, there = (own.own_image_id, other.image_id) if own.own_image == other.image else (own.own_image, other.image)
+    return Cause(Reason.WRONG_IMAGE, f"does not start on mixed images: its node has {here}, and {node} has {there}")
+
+
+def _list_differing_nodes(group: str, snapshot: Snapshot) -> Iterator[str]:
+    """Prefill and decode count together, because two versions of vLLM may be unable to exchange blocks."""
+    layouts = snapshot.group_layouts
+    if not snapshot.revisions.own_image or group not in layouts:
+        return
+    peers = (name for name in layouts[group].peers if name in layouts and _may_run(name, snapshot))
+    for node in (node for name in (group, *peers) for node in layouts[name].nodes):
+        other = snapshot.cluster.nodes.get(node)
+        is_compared = node != snapshot.node_name and node not in snapshot.cluster.fences
+        if other and is_compared and _are_mixed(snapshot.revisions, other.health.revisions):
+            yield node
+
+
+def _may_run(group: str, snapshot: Snapshot) -> bool:
+    requests = map(snapshot.operator_requests.get, (group, *snapshot.group_layouts[group].nodes))
+    is_stopped = any(request and not request.should_run and not request.is_deploy_stop for request in requests)
+    return not is_stopped and not fences.list_fenced_members(group, snapshot)
+
+
+def _are_mixed(own: RevisionView, other: RevisionReport) -> bool:
+    if not other.image or (other.image_id and other.image_id == own.own_image_id):
+        return False
+    if own.awaits_image != other.awaits_image:
+        return True
+    # Each host may have its own build under one name. If the file names no image, each may also have its own name.
+    return bool(own.current_image) and own.own_image != other.image
