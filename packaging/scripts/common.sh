@@ -17,6 +17,8 @@ new=
 log() { echo "yrnode: $*" >&2; }
 die() { log "$*"; exit 1; }
 has_systemd() { [ -d /run/systemd/system ]; }
+# The unit and the environments then belong to a container of `yrnode deploy`.
+has_container() { grep -qs /usr/libexec/yrnode-container "/etc/systemd/system/$unit"; }
 # Appended to error messages. Running the setup again is safe with either package manager.
 RETRY_HINT="then run $root/setup"
 
@@ -118,6 +120,11 @@ prune() {
 }
 
 set_up() {
+    if has_container; then
+        ln -sfn "$root/in-container" /usr/bin/yrnode
+        log "yrnode runs in a container on this host, and keeps its version; upgrade it with yrnode deploy"
+        return
+    fi
     old=$(readlink "$root/venv") || old=
     python=$(find_python)
     mkdir -p "$root/venvs"
@@ -152,15 +159,15 @@ set_up() {
         for pid in $(daemons); do log "the previous version still runs as pid $pid: kill -USR1 $pid, then yrnode run"; done
     fi
     prune
-    if [ -f "/etc/systemd/system/$unit" ] && [ ! -f "$root/in-container" ]; then
-        log "/etc/systemd/system/$unit overrides the package's unit: remove it, then systemctl daemon-reload"
-    fi
+    [ ! -f "/etc/systemd/system/$unit" ] || log "/etc/systemd/system/$unit overrides the package's unit: remove it," \
+        "then systemctl daemon-reload"
     [ -n "$old" ] || log "put a cluster file into /etc/yrnode/cluster.yaml (examples: /usr/share/yrnode/config), then" \
         "yrnode check && systemctl enable --now yrnode"
 }
 
 # Stop the service before the package is removed. If that fails, the removal is aborted.
 stop() {
+    ! has_container || die "a container uses $root, so the package is not removed: run yrnode deploy --remove first"
     if has_systemd; then
         ! systemctl --quiet is-active "$unit" || log "stopping all components of this node in order; this can take minutes"
         systemctl stop "$unit" || die "the service did not stop (journalctl -u yrnode), so the package is not removed"

@@ -16,6 +16,7 @@ from yrnode.extras.deploy.runtime import Runtime, format_labels
 
 UNIT_COMMANDS = Path(container_script.__file__).with_name("on_host") / "container.sh"
 SPEC = ContainerSpec("i:1", "id1")
+LABELS = dict(label.removeprefix("--label=").split("=", 1) for label in format_labels(SPEC))
 RESTART_DAEMON = "docker exec yrnode sh -c kill -USR1 1"
 RESUME = "systemctl start --no-block yrnode.service"
 PROGRAM = """#!/bin/sh
@@ -33,7 +34,7 @@ esac
 @pytest.fixture
 def run(tmp_path):
     """Return the exit code, and the calls that change something."""
-    for name in ("docker", "systemctl", "sleep"):
+    for name in ("docker", "systemctl", "sleep", "flock"):
         (tmp_path / name).write_text(PROGRAM)
         (tmp_path / name).chmod(0o755)
     (tmp_path / "calls").touch()
@@ -68,6 +69,11 @@ def test_the_unit_runs_one_container_and_reports_a_failed_start(run):
     assert result == (1, ["docker stop yrnode-replaced", "docker start yrnode"])
 
 
+def test_the_unit_starts_the_old_container_after_a_failed_replacement(run):
+    rename = "flock --nonblock /usr/lib docker rename yrnode-replaced yrnode"
+    assert run(UNIT_COMMANDS, "docker", "start", REPLACED="false 0") == (0, [rename, "docker start yrnode"])
+
+
 STOP_OLD = ["docker stop yrnode-replaced", "docker update --restart=no yrnode-replaced"]
 CREATE = "docker create --env=A=$(false) 'b"
 START = ["docker link", "docker start yrnode"]
@@ -94,10 +100,19 @@ def test_a_replacement_suspends_the_unit(run, moves, has_systemd, failing, calls
     assert run("-ec", "\n".join(commands), FAILING=failing) == (bool(failing), calls)
 
 
+@pytest.mark.parametrize(("age", "restarts", "is_usable"), [("3", "0", True), ("3", "2", False), ("600", "2", True)])
+def test_only_recent_restarts_make_a_new_container_unusable(age, restarts, is_usable):
+    def query(program, *arguments):
+        state = {"Status": "running" if arguments[-1] == "yrnode" else "exited"}
+        container = json.dumps([{"Config": {"Labels": LABELS}, "State": state}])
+        return {"sh": age, "env": restarts, "docker": container}[program]
+
+    assert bool(Runtime(Mock(query=query), "docker").read_containers(()).active) == is_usable
+
+
 def read_stopped_container(settings, command, devices):
-    labels = dict(label.removeprefix("--label=").split("=", 1) for label in format_labels(SPEC))
     found = {
-        "Config": {"Labels": labels, "CreateCommand": command},
+        "Config": {"Labels": LABELS, "CreateCommand": command},
         "State": {"Status": "exited"},
         "HostConfig": settings,
     }

@@ -74,6 +74,8 @@ def _warn_of_new_container(container: Container) -> Iterator[str]:
     old = container.found.latest
     if Move.CREATE in moves and container.environment.warning:
         yield container.environment.warning
+    if old and Move.DISCARD in moves:
+        yield f"the container of the unfinished replacement ({old.spec.image}) is removed, with all changes inside it"
     if old is None or {Move.CREATE, Move.USE_PREVIOUS}.isdisjoint(moves):
         return
     yield f"changes inside the old container, such as patches, are not carried over; it is kept as {PREVIOUS}"

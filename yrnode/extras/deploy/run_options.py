@@ -8,8 +8,9 @@ from typing import Any
 
 from yrnode.extras.deploy.container_state import ContainerSpec, list_mount_targets
 
+NPU_DEVICES = "/dev/davinci[0-9]*"
 DEVICES = (
-    "/dev/davinci[0-9]*",
+    NPU_DEVICES,
     "/dev/davinci_manager",
     "/dev/devmm_svm",
     "/dev/hisi_hdc",

@@ -15,7 +15,7 @@ from yrnode.extras.deploy.connection import get_last_line
 from yrnode.extras.deploy.container_state import CURRENT, NAMES, ContainerSpec, FoundContainer, HostContainers
 from yrnode.extras.deploy.earlier_containers import recover_spec
 from yrnode.extras.deploy.on_host import agent
-from yrnode.extras.deploy.run_options import DEVICES, list_given_devices
+from yrnode.extras.deploy.run_options import NPU_DEVICES, list_given_devices
 from yrnode.extras.deploy.shell import UNIT, Shell
 from yrnode.model.errors import CommandFailed
 
@@ -26,6 +26,8 @@ NO_RESTART = "no"
 _SPEC_LABEL = "yrnode.spec"
 _COPY_LABEL = "yrnode.copy"
 """Marks an image that holds only the changed files of a copied container."""
+_STABLE_AFTER_S = 60
+_PRINT_AGE = 'echo $(($(date +%s) - $(date --date="$1" +%s)))'
 _SPEC = TypeAdapter(ContainerSpec)
 
 
@@ -77,10 +79,18 @@ class Runtime:
     def read_containers(self, directories: Collection[str]) -> HostContainers:
         """`directories`: those to which the node writes."""
         current, replaced, previous = (self.read_container(name, directories) for name in NAMES)
-        if current and replaced and self.has_systemd:
-            count = self.host.query("systemctl", "show", "--property=NRestarts", "--value", UNIT)
-            current = replace(current, restarts=current.restarts + int(count or 0))
+        if current and current.is_running and replaced:
+            current = replace(current, restarts=self._count_recent_restarts())
         return HostContainers(current, replaced, previous)
+
+    def _count_recent_restarts(self) -> int:
+        """Return those by the runtime and by the unit, or 0 if the current container has run for a while since."""
+        found = self.inspect("container", CURRENT)
+        age = self.host.query("sh", "-c", _PRINT_AGE, "sh", found["State"].get("StartedAt", "now"))
+        if int(age or 0) > _STABLE_AFTER_S:
+            return 0
+        by_unit = self.host.query("env", "systemctl", "show", "--property=NRestarts", "--value", UNIT)
+        return int(found.get("RestartCount", 0)) + int(by_unit or 0)
 
     def read_container(self, name: str, directories: Collection[str]) -> FoundContainer | None:
         if not (found := self.inspect("container", name)):
@@ -96,7 +106,7 @@ class Runtime:
         needed = [*spec.files, *(given or ())]
         existing = self.host.list_existing(*needed)
         # A kept container may have the user's patches, so a further device does not rule it out.
-        present = self.host.connection.call(agent.find, *DEVICES) if given is not None and name == CURRENT else ()
+        present = self.host.connection.call(agent.find, NPU_DEVICES) if given is not None and name == CURRENT else ()
         return FoundContainer(
             spec,
             is_running=found["State"]["Status"] == "running",

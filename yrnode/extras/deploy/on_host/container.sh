@@ -12,9 +12,12 @@ stop_container() {
 }
 
 start() {
-    # Podman 4 cannot remove the restart policy of a container whose replacement was interrupted.
     if read_state yrnode >/dev/null; then
+        # Podman 4 cannot remove the restart policy of a container whose replacement was interrupted.
         stop_container yrnode-replaced
+    elif read_state yrnode-replaced >/dev/null; then
+        # A replacement has failed before it had a new container. A deployment that still runs holds this lock.
+        flock --nonblock /usr/lib "$runtime" rename yrnode-replaced yrnode
     fi
     "$runtime" start yrnode >/dev/null
     echo "the container runs; for its log, run: ${runtime##*/} logs yrnode"
