@@ -33,6 +33,8 @@ SIGNALS = {
 VARIABLES = {
     "YRNODE_CONFIG": "the cluster file, if --config is not given",
     "YRNODE_NODE": "the node of the cluster file that this host is, if --node is not given",
+    "YRNODE_START_COMMAND": "for yrnode run: the command that other nodes advise while this one is down "
+    "(default: detected)",
 }
 PATHS = {
     DEFAULT_FILE: "the cluster file, for the first start and for yrnode apply",

@@ -12,6 +12,8 @@ IMAGE_FILE = INSTALL_DIR / "image"
 """Names the image of a container that yrnode 0.3.0 has created without the variable."""
 NEXT_IMAGE_FILE = INSTALL_DIR / "next-image"
 """Has the ID of the image that this host should get, while the containers of its replica are replaced."""
+START_COMMAND_FILE = INSTALL_DIR / "start-command"
+"""Has the command that starts the container on its host."""
 
 
 def read_own_image(environ: Mapping[str, str]) -> str:

@@ -129,8 +129,12 @@ class NodeRegistration:
     secret: Name = field(default="", repr=False)
     """With this credential the daemon administers the routers of other nodes."""
     downtimes: tuple[Downtime, ...] = ()
+    start_command: Text | None = None
+    """What starts this daemon on its host. Empty if it cannot find that out, and None before 0.5.0."""
 
     def __post_init__(self) -> None:
+        if self.start_command:
+            truncate_fields(self, "start_command")
         facts = {truncate_text(name): truncate_text(value) for name, value in self.facts.items()}
         object.__setattr__(self, "facts", facts)
 

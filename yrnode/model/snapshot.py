@@ -357,6 +357,8 @@ class NodeView:
     cluster: ClusterState = field(default_factory=ClusterState)
     last_ready_at: Mapping[str, float] = field(default_factory=dict)
     """By group: when one of its nodes last reported that it has become ready."""
+    start_commands: Mapping[str, str] = field(default_factory=dict)
+    """By node: that of its last registration, which expires when the command is needed. Only shown."""
     cluster_synced: bool = False
     """The cluster state is complete and up to date, and this node's lease is valid."""
     synced_at: float = 0.0

@@ -222,6 +222,9 @@ class NodeState(NodeView):
         """Set the cluster state that was read from etcd."""
         previous = self.cluster
         self.cluster = cluster
+        if cluster.nodes is not previous.nodes:
+            published = {name: n.start_command for name, n in cluster.nodes.items() if n.start_command is not None}
+            self.start_commands = {**self.start_commands, **published}
         if names := list(phase.list_groups_with_new_ready_node(previous, cluster)):
             self.last_ready_at = {**self.last_ready_at, **dict.fromkeys(names, now)}
         for group in self.groups.values():

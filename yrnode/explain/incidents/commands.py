@@ -36,6 +36,10 @@ def _place_command(command: str, node: str, snapshot: Snapshot) -> tuple[str, st
     match command.split():
         case ["yrnode", "logs"] | ["yrnode", _, "COMPONENT"]:
             return None
+        case ["systemctl", "start", "yrnode"]:
+            # A node that has published none is most likely started like this one.
+            start = snapshot.start_commands.get(node, snapshot.start_commands.get(here, command))
+            return (node, start) if start else None
         case ["yrnode", "logs", name]:
             return _place_logs(name, _choose_node(component_nodes.get(name, ()), node), snapshot)
         case ["yrnode", "start" | "restart", name] if name in component_nodes and not is_group_member(name):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
-from yrnode.config.own_image import IMAGE_FILE
+from yrnode.config.own_image import IMAGE_FILE, START_COMMAND_FILE
 from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALLED_COMMAND, VERSION_LINK
 from yrnode.extras.deploy.bundles import YRNODE
 from yrnode.extras.deploy.container import Container
@@ -344,6 +344,8 @@ class DeployedNode:
         if machine.container:
             script = build_host_command(self.container.runtime.name, CURRENT, self._call(agent.get_python))
             self._call(agent.write, COMMAND_SCRIPT, 0o755, data=script)
+            manager = "systemctl" if self.has_systemd else self.container.runtime.name
+            self._call(agent.write, START_COMMAND_FILE, PUBLIC, data=f"{manager} start {CURRENT}".encode())
             if (found := self.container.found.latest) and not found.spec.number:
                 self._call(agent.write, IMAGE_FILE, PUBLIC, data=found.spec.image.encode())
         self._call(agent.link, COMMAND, COMMAND_SCRIPT if machine.container else INSTALLED_COMMAND)

@@ -45,7 +45,7 @@ PROGRAM_LINKS = OwnEntries(PROGRAMS_DIR, "|".join(PROGRAMS), is_own_directory=Tr
 INSTALLATION = (
     PROGRAM_LINKS,
     OwnEntries(PROGRAMS_DIR.parent, f"({'|'.join(PROGRAMS)})-{_DIGEST}|replaced", is_own_directory=True),
-    OwnEntries(INSTALL_DIR, r"in-container|image|next-image|\.venv\.new", is_own_directory=True),
+    OwnEntries(INSTALL_DIR, r"in-container|image|next-image|start-command|\.venv\.new", is_own_directory=True),
     VERSIONS,
 )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import time
 import uuid
@@ -43,6 +44,7 @@ from yrnode.node.coordination.prefill_servers import (
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
+from yrnode.node.daemon.start_command import find_start_command
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.incidents import host_watch
 from yrnode.node.incidents.feature_watch import FeatureWatch
@@ -280,7 +282,13 @@ def _create_registration(node: _Node, version: str) -> NodeRegistration:
     daemon_id = uuid.uuid4().hex[:12]
     owner_id = compute_owner_id(node.directories.state_dir)
     return NodeRegistration(
-        daemon_id, owner_id, version, api_address=api_address, hostname=socket.gethostname(), secret=token_hex(16)
+        daemon_id,
+        owner_id,
+        version,
+        api_address=api_address,
+        hostname=socket.gethostname(),
+        secret=token_hex(16),
+        start_command=find_start_command(os.environ, node.library.renderer.file),
     )
 
 
