@@ -19,14 +19,13 @@ from yrnode.extras.deploy.container_state import (
     HostContainers,
     fits,
 )
+from yrnode.extras.deploy.forwarding.into_container import _warn_of_stale_mounts
 from yrnode.extras.deploy.mounts import HostPath, MountChoice, NodePaths
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.on_host.host_facts import describe_paths
 from yrnode.extras.deploy.on_host.rank_paths import find_mentioned_paths
-from yrnode.extras.deploy.on_host.stale_mounts import describe_stale_mounts
 from yrnode.extras.deploy.run_options import remove_npus
 from yrnode.extras.deploy.runtime import Runtime
-from yrnode.programs.base.preflight.mounted_scripts import check_mounted_scripts
 from yrnode.programs.vllm.preflight import npus
 
 KEY = "/srv/tls/key"
@@ -111,26 +110,17 @@ def test_the_directories_that_can_replace_a_file(tmp_path, name, parents):
         ("missing", "a", False),
     ],
 )
-def test_a_stale_mount(tmp_path, on_host, inside, is_stale):
+def test_a_stale_mount(tmp_path, capsys, on_host, inside, is_stale):
     for directory in ("a", "b", "empty"):
         (tmp_path / directory).mkdir()
     for file in (tmp_path / "a/old", tmp_path / "a/new", tmp_path / "b/old"):
         file.write_text(file.name)
     mount = {"Type": "bind", "Source": str(tmp_path / on_host), "Destination": str(tmp_path / inside)}
     script = f"""[ $1 = exec ] || exec echo '{json.dumps([{"Mounts": [mount]}])}'; shift 2; exec "$@" """
-    script = f"""[ "$4" != -Im ] || exec echo '["{tmp_path}/a/old"]'; {script}"""
-    problem, is_used = describe_stale_mounts(write_program(tmp_path / "runtime", script), "yrnode", sys.executable)
-    assert (mount["Source"] in problem) == is_stale
-    assert is_used == (is_stale and inside != "missing")
-
-
-@pytest.mark.parametrize(("image", "mark", "count"), [("a:1", "//deleted", 1), ("a:1", "", 0), ("", "//deleted", 0)])
-def test_a_node_notices_its_replaced_script(monkeypatch, image, mark, count):
-    monkeypatch.setenv("YRNODE_IMAGE", image)
-    mounts = f"9 1 8:1 /key.sh{mark} /opt/key.sh ro - ext4 /dev/a rw\n9 1 8:1 /b//deleted /b ro - ext4 /dev/a rw"
-    host = SimpleNamespace(cluster=SimpleNamespace(env_from=["/opt/key.sh"]))
-    found = check_mounted_scripts(SimpleNamespace(host=host, read_host_file=lambda _: mounts))
-    assert [finding.severity for finding in found] == ["warning"] * count
+    script = f"""[ "$4" != -Im ] || exec echo '["npu7", ["{tmp_path}/a/old"]]'; {script}"""
+    failure = _warn_of_stale_mounts(write_program(tmp_path / "runtime", script), "yrnode", sys.executable)
+    assert (f"npu7: the container still has the old {mount['Source']}," in capsys.readouterr().err) == is_stale
+    assert ("take effect on npu7 only after" in failure) == (is_stale and inside != "missing")
 
 
 def plan_container(found, options=()):

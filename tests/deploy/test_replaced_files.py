@@ -65,7 +65,9 @@ def test_a_replaced_file_reaches_the_container_or_is_reported(site):
     assert stale in site.operate("apply", "--yes", code=1).stderr
     assert stale in site.operate("rollout", "--yes", code=1).stderr
     assert stale in site.deploy(code=1).splitlines()[-1]
-    assert "still has the old /opt/key.sh" in host.run("yrnode", "check", "--quick", check=False)
+    # The daemon reports this part, so that other nodes show it too.
+    for command in ("apply", "rollout"):
+        assert "the container on npu1 still has the old /opt/key.sh" in site.operate(command, "--dry-run").stdout
 
     host.run("podman", "restart", "yrnode", timeout=120)
     wait_until(lambda: ask_with_both_keys(site, second) == (401, 200), 120)

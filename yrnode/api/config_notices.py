@@ -18,6 +18,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import ProxyHazards
 from yrnode.model.units import format_time_span
+from yrnode.policy.revisions.report import REPLACED_MOUNTS
 from yrnode.policy.spares.automatic import STOPPED_SPARE
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ NOTICES = {
         "a preemption on {groups} can give a wrong response with status 200, because the ranks lack the relay's "
         "present middleware; roll out each group, or restart it if no rollout is pending",
     ),
+    "replaced-mounts": (REPLACED_MOUNTS,),
     "old-key": ("the previous API key still works until the rollout of {groups}",),
     "no-key": ("requests without an API key still pass until the rollout of {groups}",),
     "only-exits": ("restarts.only_exits is on: only an exit or a lost machine causes a restart",),
@@ -143,6 +145,10 @@ def describe_proxy_hazards(hazards: ProxyHazards, unprotected_groups: Sequence[s
 def describe_outdated_keys(keys_by_group: Mapping[str, Sequence[str]]) -> list[NoticeJson]:
     by_kind = group_pairs(("old-key" if keys else "no-key", name) for name, keys in keys_by_group.items())
     return [_create_notice(kind, {"groups": _name_nodes(groups)}, []) for kind, groups in by_kind.items()]
+
+
+def describe_replaced_mounts(nodes_by_paths: Mapping[str, Sequence[str]]) -> list[NoticeJson]:
+    return [_create_notice("replaced-mounts", {"paths": paths}, [], nodes) for paths, nodes in nodes_by_paths.items()]
 
 
 def describe_only_exits() -> NoticeJson:

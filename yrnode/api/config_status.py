@@ -12,6 +12,7 @@ from yrnode.api.config_notices import (
     describe_open_etcd,
     describe_outdated_keys,
     describe_proxy_hazards,
+    describe_replaced_mounts,
     list_config_notices,
 )
 from yrnode.config.diff import format_config_change
@@ -24,7 +25,12 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components.start_blockers import describe_first_revision
 from yrnode.policy.revisions.current import choose_current, find_change_blocker
-from yrnode.policy.revisions.report import collect_revision_reports, list_target_statuses
+from yrnode.policy.revisions.report import (
+    collect_revision_reports,
+    find_replaced_mounts,
+    list_mount_warnings,
+    list_target_statuses,
+)
 from yrnode.policy.revisions.rollout_order import find_failed_twin
 from yrnode.policy.revisions.rollout_plan import (
     RolloutPlan,
@@ -66,7 +72,7 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         "images": {node: report.image for node, report in sorted(reports.items()) if report.image},
         "replicas": list(next(iter(snapshot.router_layout.replica_sets), ())),
         "replica_sets": [list(names) for names in snapshot.router_layout.replica_sets],
-        "notes": list_unapplied_notes(snapshot),
+        "notes": list_unapplied_notes(snapshot) + list_mount_warnings(snapshot),
         "targets": [_build_target(status, statuses, flags.get(status.name), snapshot) for status in statuses],
         "spares": _build_spares_status(snapshot),
         "notices": [],
@@ -79,6 +85,7 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
     if revisions.of_router:
         hazards = revisions.of_router.proxy_hazards
         config["notices"] += describe_proxy_hazards(hazards, list_unprotected_groups(snapshot))
+    config["notices"] += describe_replaced_mounts(find_replaced_mounts(snapshot))
     config["notices"] += describe_outdated_keys(find_outdated_keys(snapshot))
     if snapshot.settings.only_exits:
         config["notices"].append(describe_only_exits())

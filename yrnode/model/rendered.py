@@ -129,6 +129,8 @@ class RevisionView:
     """Hosts that have built the same image themselves differ in it."""
     awaits_image: bool = False
     """See `RevisionReport`."""
+    replaced_mounts: str = ""
+    """See `RevisionReport`."""
     used_weights_changed_at: Mapping[str, float] = field(default_factory=dict)
     """See `RevisionReport`."""
     rollback_weights_changed_at: Mapping[str, float] = field(default_factory=dict)

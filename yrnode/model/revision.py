@@ -231,6 +231,8 @@ class RevisionReport:
     rollback_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
     used_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
     awaits_image: bool = False
+    replaced_mounts: Text = ""
+    """The paths at which its container still has files that the host has replaced."""
 
     def __post_init__(self) -> None:
-        truncate_fields(self, "image", "image_id")
+        truncate_fields(self, "image", "image_id", "replaced_mounts")

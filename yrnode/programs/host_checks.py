@@ -11,7 +11,6 @@ from yrnode.programs.base.preflight import (
     clock_sync,
     directories,
     file_systems,
-    mounted_scripts,
     network,
     oom_killer,
     peer_api,
@@ -55,9 +54,7 @@ GENERAL_CHECKS: dict[Stage, Checks] = {
     Stage.WATCH: {
         programs.NAME: _check_programs,
         "clock": clock_sync.check_clock_sync,
-        mounted_scripts.NAME: mounted_scripts.check_mounted_scripts,
     },
-    Stage.FULL: {mounted_scripts.NAME: mounted_scripts.check_mounted_scripts},
     Stage.QUICK: {
         "OOM killer": oom_killer.check_group_kill,
         ports.RANGE: ports.check_port_range,

@@ -154,6 +154,7 @@ NOTICES_ZH = {
         "{groups} 的 rank 尚未加载中继的最新中间件，发生抢占时可能以状态码 200 返回错误内容；"
         "请逐组上线，没有待上线的变更时请重启。"
     ),
+    "replaced-mounts": "主机已替换 {paths}，{nodes} 上的容器仍使用旧文件；若内容不同，请重启容器（rank 随之重启）。",
     "old-key": "在 {groups} 上线之前，旧的 API 密钥仍然有效。",
     "no-key": "在 {groups} 上线之前，不带 API 密钥的请求仍可通过。",
     "only-exits": "已开启 restarts.only_exits：仅在进程退出或机器失联后自动重启，其他故障只报告。",

@@ -183,7 +183,8 @@ class DeployedNode:
 
     def describe_stale_mounts(self, *, must_be_used: bool = False) -> str:
         """Empty if the container has the host's present files. `must_be_used`: by the current revision."""
-        stale, is_used = self._call(describe_stale_mounts, self.container.runtime.name, CURRENT, self.machine.python)
+        runtime = self.container.runtime.name
+        stale, is_used, _ = self._call(describe_stale_mounts, runtime, CURRENT, self.machine.python)
         return stale if is_used or not must_be_used else ""
 
     def _check_stored_revision(self, successor: StagedMachine, request: InspectionRequest) -> list[Finding]:

@@ -1,4 +1,4 @@
-"""`python -m yrnode.extras.deploy.used_paths`: print the paths that this node's current revision names, as JSON.
+"""`python -m yrnode.extras.deploy.used_paths`: print this node's name and the paths of its revision, as JSON.
 
 The Python of a container's host cannot parse a cluster file.
 """
@@ -13,4 +13,5 @@ from yrnode.node.revisions.startup import find_local_config
 if __name__ == "__main__":
     local = find_local_config(DEFAULT_FILE, None)
     paths = list_node_paths(parse_for_host(local.current.text, is_stored=True), local.renderer.node)
-    print(json.dumps([DEFAULT_FILE, *paths.needed, *paths.optional, *paths.mentioned]))
+    used = [DEFAULT_FILE, *paths.needed, *paths.optional, *paths.mentioned]
+    print(json.dumps([local.renderer.node, used]))

@@ -20,7 +20,7 @@ from yrnode.node.node_checks import record_node_check
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.components.restart import HOST_CHECK
-from yrnode.programs.base.preflight import clock_sync, mounted_scripts
+from yrnode.programs.base.preflight import clock_sync
 from yrnode.programs.base.preflight.finding import (
     Finding,
     HostCheck,
@@ -153,7 +153,7 @@ class HostWatch:
 
 
 def _is_serious(finding: Finding) -> bool:
-    is_adrift = finding.name in (clock_sync.NAME, mounted_scripts.NAME) and finding.severity is Severity.WARNING
+    is_adrift = finding.name == clock_sync.NAME and finding.severity is Severity.WARNING
     is_broken = finding.severity is Severity.BLOCKER or finding.may_fail_start or bool(finding.devices)
     return is_broken or is_adrift or finding.is_unchecked
 

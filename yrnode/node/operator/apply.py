@@ -41,6 +41,7 @@ from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.components.etcd_nodes import STOP_ADVICE
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
+from yrnode.policy.revisions.report import list_mount_warnings
 from yrnode.policy.revisions.warnings import list_all_weights_warnings, list_pending_warnings
 from yrnode.programs.health_checks import list_check_versions
 from yrnode.programs.known_secrets import find_secret_comment, omit_file_names
@@ -114,6 +115,7 @@ async def apply_revision(
         doubts = (await asyncio.to_thread(renderer.parse_file, revision, request.file)).warnings
         await reject_unsafe_members(current.cluster, new.cluster, request.file, snapshot)
         warnings += await list_version_warnings(current.cluster, new.cluster)
+        warnings += list_mount_warnings(snapshot)
         answer: ComparisonJson = {
             "file": request.file,
             "changed": is_changed,

@@ -27,6 +27,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
+from yrnode.node.revisions.replaced_mounts import list_replaced_mounts
 from yrnode.policy.components.cached_blocks import list_block_rollbacks
 from yrnode.policy.revisions.changed_weights import list_examined_groups
 from yrnode.policy.revisions.current import choose_current
@@ -39,6 +40,8 @@ from yrnode.threads import Lane
 from yrnode.timing import run_with_timeout
 
 FILE_PERIOD_S = 5.0
+MOUNTS_PERIOD_S = 0.5
+"""Short, because a script may run `apply` right after it has replaced a file."""
 RETRY_DELAY_S = 5.0
 FILE_TIMEOUT_S = 1.0
 
@@ -76,6 +79,9 @@ class RevisionValidator:
         self._tasks = {"file": background.start_periodic_task("cluster file", self.compare_own_file, FILE_PERIOD_S)}
         self._tasks["weights"] = background.start_periodic_task("weights", self._read_weights_times, FILE_PERIOD_S)
         self._tasks["used"] = background.start_periodic_task("used weights", self._read_used_times, FILE_PERIOD_S)
+        # Kubernetes replaces all files of a ConfigMap at each change, so only containers of `yrnode deploy` count.
+        if self._state.revisions.own_image:
+            self._tasks["mounts"] = background.start_periodic_task("mounts", self._read_mounts, MOUNTS_PERIOD_S)
 
     def follow_cluster(self, snapshot: Snapshot) -> None:
         """Begin to check a new revision, and end the checks of the previous one."""
@@ -186,6 +192,12 @@ class RevisionValidator:
         view = self._state.revisions
         if (used, rollback) != (view.used_weights_changed_at, view.rollback_weights_changed_at):
             self._state.revisions = replace(view, used_weights_changed_at=used, rollback_weights_changed_at=rollback)
+            self._state.wake.set()
+
+    async def _read_mounts(self) -> None:
+        paths = ", ".join(list_replaced_mounts(self._library.current.cluster))
+        if paths != self._state.revisions.replaced_mounts:
+            self._state.revisions = replace(self._state.revisions, replaced_mounts=paths)
             self._state.wake.set()
 
     def _record_check(self, check: RevisionCheck) -> None:

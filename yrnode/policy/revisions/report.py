@@ -7,12 +7,14 @@ from dataclasses import replace
 
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.group import GroupRecord, GroupState
+from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
 from yrnode.model.rollout_target import RolloutProgress, RolloutTarget, StatePlace, TargetStatus
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
@@ -21,6 +23,11 @@ from yrnode.policy.components.services import find_broken_service, list_dependen
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.withdrawal import is_serving
 from yrnode.policy.routing import route
+
+REPLACED_MOUNTS = (
+    "the container on {nodes} still has the old {paths}, which the host has replaced; "
+    "if the content differs, restart the container, which also restarts its ranks"
+)
 
 
 def build_revision_report(snapshot: Snapshot) -> RevisionReport:
@@ -54,6 +61,7 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
         revisions.rollback_weights_changed_at,
         revisions.used_weights_changed_at,
         revisions.awaits_image,
+        revisions.replaced_mounts,
     )
 
 
@@ -62,6 +70,17 @@ def collect_revision_reports(snapshot: Snapshot) -> dict[str, RevisionReport]:
     nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
     reports = {name: node.health.revisions for name, node in nodes.items()}
     return reports | {snapshot.node_name: build_revision_report(snapshot)}
+
+
+def find_replaced_mounts(snapshot: Snapshot) -> dict[str, list[str]]:
+    """Return the nodes whose containers have old files, by the paths of these."""
+    reports = sorted(collect_revision_reports(snapshot).items())
+    return group_pairs((report.replaced_mounts, node) for node, report in reports if report.replaced_mounts)
+
+
+def list_mount_warnings(snapshot: Snapshot) -> list[str]:
+    found = find_replaced_mounts(snapshot).items()
+    return [WARNING_MARK + REPLACED_MOUNTS.format(nodes=shorten_names(nodes), paths=paths) for paths, nodes in found]
 
 
 def list_target_statuses(snapshot: Snapshot) -> list[TargetStatus]:

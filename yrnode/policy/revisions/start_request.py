@@ -20,7 +20,7 @@ from yrnode.policy.revisions.joined_groups import (
     list_active_groups,
     list_block_changes,
 )
-from yrnode.policy.revisions.report import collect_revision_reports, list_target_statuses
+from yrnode.policy.revisions.report import collect_revision_reports, list_mount_warnings, list_target_statuses
 
 
 def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None:
@@ -75,7 +75,7 @@ def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot)
             notes.append(f"{name} cannot start yet: it will wait for {unready}")
         revision = snapshot.revisions.current if takes_current else get_group_rollout(name, snapshot).revision
         notes += list_weights_warnings(name, revision, snapshot)
-    return notes + list_unapplied_notes(snapshot)
+    return notes + list_unapplied_notes(snapshot) + list_mount_warnings(snapshot)
 
 
 def list_unapplied_notes(snapshot: Snapshot) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -47,14 +46,22 @@ def _run_in_container(runtime: str, container: str, program: str, argv: Sequence
             return process.wait() or 1
         node = os.environ.get("YRNODE_NODE")
         prefix = ["env", f"YRNODE_NODE={node}"] if node else []
-        stale, is_used = describe_stale_mounts(runtime, container, python) if _delivers_changes(argv) else ("", False)
-        if stale:
-            print(f"warning: {socket.gethostname()}: {stale}", file=sys.stderr, flush=True)
+        failure = _warn_of_stale_mounts(runtime, container, python) if _delivers_changes(argv) else ""
         code = ForwardedCommand(pipes, files, f"the container {container}").run(*prefix, program)
     # The command still runs, because it may be the repair of something else.
-    if is_used and not code and "--dry-run" not in argv:
-        return _report_error(f"{argv[0]}: it has run without the host's replaced files; see the warning above", 1, ())
+    if failure and not code and "--dry-run" not in argv:
+        return _report_error(f"{argv[0]}: {failure}", 1, ())
     return code
+
+
+def _warn_of_stale_mounts(runtime: str, container: str, python: str) -> str:
+    """Return the command's error if the cluster file names such a path."""
+    stale, is_used, node = describe_stale_mounts(runtime, container, python)
+    if stale:
+        print(f"warning: {node}: {stale}", file=sys.stderr, flush=True)
+    if not is_used:
+        return ""
+    return f"finished, but the replaced files take effect on {node} only after: {runtime} restart {container}"
 
 
 def _delivers_changes(argv: Sequence[str]) -> bool:

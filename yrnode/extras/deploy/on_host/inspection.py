@@ -30,7 +30,7 @@ from yrnode.model.spec import ComponentSpec, RequiredPort
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.lock import LOCK_FILE, is_node_locked
-from yrnode.programs.base.preflight import mounted_scripts, ports
+from yrnode.programs.base.preflight import ports
 from yrnode.programs.base.preflight.finding import DriverReadings, Finding, Severity, apply_warn_only
 from yrnode.programs.base.preflight.programs import check_programs
 from yrnode.programs.host_checks import list_executables
@@ -137,8 +137,6 @@ def inspect_node(request: InspectionRequest) -> Inspection:
     # A daemon's host is not checked for a start, but the file may name other programs and weights than it runs.
     findings += [*check_programs(list_executables(context.host)), *model_files.check_model_access(context)]
     findings += unused_copies
-    # The deployment compares all mounts with the host, which is more exact.
-    findings = [finding for finding in findings if finding.name != mounted_scripts.NAME]
     if request.is_beside_daemon and not request.is_trial:
         # The node's own ranks use the NPUs.
         findings = [f for f in findings if (f.name, f.severity) != (npus.NAME, Severity.EXPECTED)]

@@ -12,6 +12,7 @@ import sys
 from typing import Any
 
 _COMPARISON_TIMEOUT_S = 20.0
+_USED_PATHS_MODULE = "yrnode.extras.deploy.used_paths"
 _IDENTIFY_PATHS = """
 import hashlib, json, os, sys
 
@@ -35,22 +36,23 @@ _NOT_COMPARED = ("/etc/localtime", "/dev/", "/proc/", "/sys/")
 """Updates of the system replace the first, and the kernel's files change by themselves."""
 
 
-def describe_stale_mounts(runtime: str, container: str, python: str) -> tuple[str, bool]:
-    """Return the problem with its fix, and whether the cluster file names such a path.
+def describe_stale_mounts(runtime: str, container: str, python: str) -> tuple[str, bool, str]:
+    """Return the problem with its fix, whether the cluster file names such a path, and the node's name.
 
     The text is empty if no problem was observed. `python`: that of yrnode in the container.
     """
     stale: dict[str, str] = {}
+    node = "this node"
     used = []
     with contextlib.suppress(OSError, ValueError, LookupError, subprocess.SubprocessError):
         stale = _find_stale_mounts(runtime, container, python)
         if stale:
-            used = _read_json_output(runtime, "exec", container, python, "-Im", "yrnode.extras.deploy.used_paths")
+            node, used = _read_json_output(runtime, "exec", container, python, "-Im", _USED_PATHS_MODULE)
     if not stale:
-        return "", False
+        return "", False, node
     is_used = any(f"{path}/".startswith(f"{target}/") for path in used for target in stale)
     problem = f"the container still has the old {', '.join(sorted(stale.values()))}, which the host has replaced"
-    return f"{problem}; run {runtime} restart {container} there, which also restarts its ranks", is_used
+    return f"{problem}; run {runtime} restart {container} there, which also restarts its ranks", is_used, node
 
 
 def _find_stale_mounts(runtime: str, container: str, python: str) -> dict[str, str]:
