@@ -99,7 +99,7 @@ class Reason(OpenEnum):
     HANDOFF_FAILED = "handoff-failed"  # the relay cannot hand a prompt from prefill to decode
     RANK_UNREACHABLE = "rank-unreachable"  # a router cannot connect to a rank that is healthy on its own node
     DEPLOYING = "deploying"  # `yrnode deploy` has stopped a node to replace its container
-    DEPLOY_UNFINISHED = "deploy-unfinished"  # that deployment has ended, and the node's container does not run
+    DEPLOY_UNFINISHED = "deploy-unfinished"  # that deployment has ended, and the node has not started again
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

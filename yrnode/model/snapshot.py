@@ -223,6 +223,14 @@ class Connection(str, Enum):
 
 
 @dataclass(frozen=True)
+class ExpiredStop:
+    """A stop by `yrnode deploy` that has outlasted the lease on this host. `since`: monotonic seconds."""
+
+    request: OperatorRequest
+    since: float
+
+
+@dataclass(frozen=True)
 class NodeAbsence:
     """A node whose registration has expired, and what probes of its ports show. Times are monotonic seconds."""
 
@@ -384,7 +392,7 @@ class NodeView:
     operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)
     """The latest that this node has saved, by target."""
     # `observe_deployment`
-    expired_stops: Mapping[str, OperatorRequest] = field(default_factory=dict)
+    expired_stops: Mapping[str, ExpiredStop] = field(default_factory=dict)
     """The `deploy_stops` that existed when this host was last found without the lease of a deployment."""
     # FaultInjector
     drill_request: Cause | None = None

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import time
 from dataclasses import replace
 
 from yrnode.config.own_image import awaits_image
 from yrnode.config.paths import INSTALL_DIR
+from yrnode.model.snapshot import ExpiredStop
 from yrnode.node.state import NodeState
 
 PERIOD_S = 2.0
@@ -19,7 +21,9 @@ async def observe_deployment(state: NodeState) -> None:
     stops = state.deploy_stops
     is_expired = bool(stops) and not await asyncio.to_thread(_is_lease_held)
     is_awaiting = await asyncio.to_thread(awaits_image, state.revisions.own_image_id)
-    expired = stops if is_expired else {}
+    now = time.monotonic()
+    since = {node: stop.since for node, stop in state.expired_stops.items()}
+    expired = {node: ExpiredStop(stop, since.get(node, now)) for node, stop in stops.items()} if is_expired else {}
     if (expired, is_awaiting) != (state.expired_stops, state.revisions.awaits_image):
         state.expired_stops = expired
         state.revisions = replace(state.revisions, awaits_image=is_awaiting)

@@ -17,7 +17,14 @@ from tests.policy.snapshots import DEATH, record, view
 from tests.support.waiting import until
 from yrnode.config.layout import list_group_backends
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, OperatorCommand, RestartRequest
+from yrnode.model.cluster import (
+    PROTOCOL_VERSION,
+    REQUEST_MARK,
+    ClusterState,
+    NodeRegistration,
+    OperatorCommand,
+    RestartRequest,
+)
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
@@ -222,6 +229,18 @@ async def test_the_groups_of_one_command_drain_together(tmp_path, monkeypatch, t
         apply_request(lab.node_state, "stop", target, Cause(Reason.OPERATOR, "stop requested"), 5.0, command)
     groups = {drain.target: set(drain.groups) for drain in lab.draining._list_drains()}
     assert groups == {name: {"serve", "other"} if waits else {name} for name in ("serve", "other")}
+
+
+@pytest.mark.parametrize(("target", "stopped"), [("n0", "n0"), ("local", "n0"), ("serve", "serve"), ("", "n0")])
+async def test_a_stop_or_drain_outlasts_the_stop_of_deploy(lab: RequestedNode, target: str, stopped: str) -> None:
+    await lab.node.request_control("stop", "n0", ROOT, REQUEST_MARK, False)
+    assert list(lab.node_state.deploy_stops) == ["n0"]
+    answer = await (lab.request("stop", target) if target else lab.drain())
+    # Without components the command sends no request, and without the event a drain never returns.
+    assert "rank/serve/0" in answer["components"]
+    assert target or lab.list_events()[-1] == "drained"
+    request = lab.node_state.operator_requests[stopped]
+    assert (request.should_run, request.is_deploy_stop) == (False, False)
 
 
 async def test_the_stop_after_a_drain_keeps_its_reason(lab: RequestedNode, monkeypatch: pytest.MonkeyPatch) -> None:

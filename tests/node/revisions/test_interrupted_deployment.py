@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import time
 from dataclasses import replace
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from tests.node.revisions.test_fenced_nodes import NEW_IMAGE, RANK
 from tests.node.revisions.test_revision_status import read_status
 from tests.node.revisions.two_revisions import TwoRevisions
+from yrnode import __version__
 from yrnode.cli.status import format_text
 from yrnode.config import own_image
 from yrnode.explain.availability.observation import observe_serving
@@ -18,7 +20,7 @@ from yrnode.model.action import AcceptRequest
 from yrnode.model.cluster import REQUEST_MARK, Fence, OperatorCommand, OperatorRequest
 from yrnode.model.layout import RouterLayout
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Connection, NodeAbsence
+from yrnode.model.snapshot import Connection, ExpiredStop, NodeAbsence
 from yrnode.node import deploy_watch
 from yrnode.policy.components.component import decide_action, find_unready_dependencies
 from yrnode.policy.plan import decide_actions
@@ -104,9 +106,9 @@ def test_a_running_rank_is_not_affected():
 def abandon_node():
     two = give_images(a="x@1")
     two.state.accept_request("b", DEPLOY_STOP)
-    two.state.expired_stops = two.state.deploy_stops
+    two.state.expired_stops = {"b": ExpiredStop(DEPLOY_STOP, -60.0)}
     two.remove_node("b")
-    two.state.absent_nodes = {"b": NodeAbsence(0.5, frozenset(["blue"]), Connection.REFUSED)}
+    two.state.absent_nodes = {"b": NodeAbsence(-60.0, frozenset(["blue"]), Connection.REFUSED)}
     return two
 
 
@@ -186,3 +188,47 @@ async def test_the_announced_image_is_read(installation, announced, expected):
     own_image.NEXT_IMAGE_FILE.unlink()
     await deploy_watch.observe_deployment(two.state)
     assert not is_held(two)
+
+
+@pytest.mark.parametrize(
+    ("of_b", "after_s", "is_outage"),
+    [
+        ("absent", 0, False),
+        ("absent", 35, True),
+        ("just gone", 300, False),
+        ("no etcd", 0, False),
+        ("no etcd", 35, True),
+        ("0.4.0", 35, True),
+        (__version__, 300, False),
+    ],
+)
+async def test_when_the_stop_of_another_node_is_an_outage(installation, of_b, after_s, is_outage):
+    two = give_images(a="x@1")
+    state = two.state
+    state.router_layout = RouterLayout()
+    state.accept_request("b", DEPLOY_STOP)
+    await deploy_watch.observe_deployment(state)
+    now = time.monotonic() + after_s
+    node = replace(state.cluster.nodes["b"], version=of_b if of_b == "0.4.0" else __version__)
+    state.cluster = replace(state.cluster, nodes={**state.cluster.nodes, "b": node})
+    state.etcd_available = state.cluster_synced = of_b != "no etcd"
+    if absent_s := {"absent": 100, "just gone": 5}.get(of_b):
+        two.remove_node("b")
+        state.absent_nodes = {"b": NodeAbsence(now - absent_s, frozenset(["blue"]), Connection.REFUSED)}
+    overview = build_overview(two.create_snapshot(now))
+    kinds = [problem.cause.reason.value for problem in overview.problems]
+    assert [kind for kind in kinds if "deploy" in kind] == ["deploy-unfinished" if is_outage else "deploying"]
+    assert (overview.headline.state == "not-serving") is is_outage
+
+
+async def test_the_grace_period_runs_from_the_first_probe_until_a_new_lease(installation):
+    state = give_images(a="x@1").state
+    state.accept_request("b", DEPLOY_STOP)
+    await deploy_watch.observe_deployment(state)
+    first = state.expired_stops["b"]
+    state.accept_request("c", DEPLOY_STOP)
+    await deploy_watch.observe_deployment(state)
+    assert state.expired_stops["b"] == first
+    fcntl.flock(installation, fcntl.LOCK_EX)
+    await deploy_watch.observe_deployment(state)
+    assert state.expired_stops == {}

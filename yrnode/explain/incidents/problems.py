@@ -161,13 +161,17 @@ def _find_requests(snapshot: Snapshot) -> Iterator[Problem]:
         if request.paused:
             cause = Cause(Reason.PAUSED, "healing paused", request.reason, target)
             yield Problem(cause, since, _list_paused(target, snapshot))
-        if not request.should_run and _exists(target, snapshot) and target not in snapshot.revisions.spares.machines:
+        is_stopped = not request.should_run or is_abandoned(target, snapshot)
+        if is_stopped and _exists(target, snapshot) and target not in snapshot.revisions.spares.machines:
             groups = [name for name in _list_groups(target, snapshot) if snapshot.group_layouts[name].rank_count]
             cause = Cause(Reason.OPERATOR, "stopped by an operator", request.reason, target)
             if request.is_deploy_stop:
                 cause = Cause(Reason.DEPLOYING, "stopped by yrnode deploy", request.reason, target)
             if not is_abandoned(target, snapshot):
                 yield Problem(cause, since, (target, *groups))
+            elif target not in snapshot.absent_nodes:
+                message = "yrnode deploy has ended, and the node has not reported a start since"
+                yield Problem(Cause(Reason.DEPLOY_UNFINISHED, message, node=target), since, tuple(groups))
 
 
 def _exists(target: str, snapshot: Snapshot) -> bool:

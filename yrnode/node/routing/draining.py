@@ -36,6 +36,7 @@ from yrnode.policy.cluster.operator_requests import (
     find_draining_groups,
     find_draining_targets,
     get_group_record,
+    is_stopped,
 )
 from yrnode.policy.components.routers import list_parts
 from yrnode.policy.operator.impact import validate_request
@@ -119,8 +120,12 @@ class Draining:
         if not dry_run and has_effect:
             cause, origin = operator_requests.create_causes(self._node_state, "drain", requester, reason)
             command = OperatorCommand("drain", state.redact(reason))
-            operator_requests.record_request(self._node_state, target, cause, drain_s=timeout_s, command=command)
+            was_stopped = is_stopped(target, request.snapshot)
+            drain_s = 0.0 if was_stopped else timeout_s
+            operator_requests.record_request(self._node_state, target, cause, drain_s=drain_s, command=command)
             self._events.emit(target, EventType.OPERATOR_DRAIN, origin)
+            if was_stopped and not is_remote:
+                self._events.emit(target, EventType.DRAINED, Cause(Reason.OPERATOR, "it was already stopped"))
             answer["save_error"] = await self._groups.confirm_requests_saved()
         return answer
 

@@ -17,9 +17,12 @@ from yrnode.model.lifecycle import WITH_PROCESS
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.versions import FIFTH_VERSION, is_before
 from yrnode.policy.cluster import protocol, writes
 
 ALL_TARGETS = "all"
+ABANDONED_AFTER_S = 30.0
+"""Time for a host's running step. With the lease and the alert's delay, it has to stay below two minutes."""
 ACCEPT_TIMEOUT_S = 10.0
 """How long a pause waits until all running nodes have accepted it."""
 
@@ -82,12 +85,22 @@ def _end_expired_stop(snapshot: Snapshot) -> AcceptRequest | None:
 
 
 def _has_expired_stop(node: str, snapshot: Snapshot) -> bool:
-    return node in snapshot.expired_stops and snapshot.expired_stops[node] == snapshot.operator_requests.get(node)
+    expired = snapshot.expired_stops.get(node)
+    return expired is not None and expired.request == snapshot.operator_requests.get(node)
 
 
 def is_abandoned(node: str, snapshot: Snapshot) -> bool:
     """Whether a deployment has ended and left the node stopped, without a daemon that could end the stop."""
-    return node in snapshot.absent_nodes and _has_expired_stop(node, snapshot)
+    if node == snapshot.node_name or not _has_expired_stop(node, snapshot):
+        return False
+    daemon = snapshot.cluster.nodes.get(node) if snapshot.etcd_available and snapshot.cluster_synced else None
+    if daemon and not is_before(daemon.version, FIFTH_VERSION):
+        # It would have ended the stop, so its host still has the lease.
+        return False
+    since = snapshot.expired_stops[node].since
+    if absence := snapshot.absent_nodes.get(node):
+        since = max(since, absence.since)
+    return snapshot.now - since >= ABANDONED_AFTER_S
 
 
 def find_unpublished(snapshot: Snapshot) -> list[str]:

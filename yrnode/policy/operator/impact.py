@@ -95,7 +95,8 @@ def _list_affected_components(request: ResolvedRequest) -> list[ComponentView]:
         lost = {rank for name in request.groups for rank in lost_ranks.get_recovery(name, snapshot).lost_ranks}
         down = (c for c in own if not should_run(c, snapshot) or c.state is ComponentState.FAILED)
         return [c for c in down if c.name not in lost]
-    if request.verb is STOP:
+    # The stop of a deployment expires, so what it has stopped would start again.
+    if request.verb is STOP and snapshot.node_name not in snapshot.deploy_stops:
         return [
             c for c in own if c.state in WITH_PROCESS or should_run(c, snapshot) or is_stopped_by_drill(c, snapshot)
         ]
