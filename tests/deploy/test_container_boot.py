@@ -11,8 +11,9 @@ import pytest
 from yrnode.extras.deploy import container_script
 from yrnode.extras.deploy.container_script import ContainerScript
 from yrnode.extras.deploy.container_state import ContainerSpec, Goal, Move, list_differences, list_moves
-from yrnode.extras.deploy.container_unit import is_runtime_disabled
+from yrnode.extras.deploy.container_unit import install_unit, is_runtime_disabled
 from yrnode.extras.deploy.runtime import Runtime, format_labels
+from yrnode.shipped import find_shipped
 
 UNIT_COMMANDS = Path(container_script.__file__).with_name("on_host") / "container.sh"
 SPEC = ContainerSpec("i:1", "id1")
@@ -34,7 +35,7 @@ esac
 @pytest.fixture
 def run(tmp_path):
     """Return the exit code, and the calls that change something."""
-    for name in ("docker", "systemctl", "sleep", "flock"):
+    for name in ("docker", "systemctl", "sleep", "flock", "ln"):
         (tmp_path / name).write_text(PROGRAM)
         (tmp_path / name).chmod(0o755)
     (tmp_path / "calls").touch()
@@ -72,6 +73,17 @@ def test_the_unit_runs_one_container_and_reports_a_failed_start(run):
 def test_the_unit_starts_the_old_container_after_a_failed_replacement(run):
     rename = "flock --nonblock /usr/lib docker rename yrnode-replaced yrnode"
     assert run(UNIT_COMMANDS, "docker", "start", REPLACED="false 0") == (0, [rename, "docker start yrnode"])
+
+
+@pytest.mark.parametrize(
+    ("function", "result"), [("set_up", (0, ["ln -sfn ./in-container /usr/bin/yrnode"])), ("stop", (1, []))]
+)
+def test_the_scripts_of_a_package_leave_the_container_alone(run, tmp_path, function, result):
+    host = Mock()
+    install_unit(Runtime(host, "docker"))
+    (tmp_path / "yrnode.service").write_bytes(host.connection.call.call_args.kwargs["data"])
+    functions = find_shipped("packaging/scripts/common.sh").read_text().replace("/etc/systemd/system", ".")
+    assert run("-c", f"own=$PATH\n{functions}\nPATH=$own; root=.; {function}") == result
 
 
 STOP_OLD = ["docker stop yrnode-replaced", "docker update --restart=no yrnode-replaced"]
