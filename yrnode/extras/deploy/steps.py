@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 HEALTH_TIMEOUT_S = 60.0
 """A new daemon needs some seconds for its first checks, and the others for its first report."""
+SERVING_POLL_PERIOD_S = 3.0
+"""Each poll starts processes on all hosts, which compete with the starting ranks."""
 
 
 def announce_deployment(run: DeployRun) -> None:
@@ -276,7 +278,7 @@ def wait_until_serving(run: DeployRun) -> None:
             raise HostsFailed(
                 (name, f"after {format_time_span(timeout_s)}: {text}") for name, text in troubles.items()
             )
-        time.sleep(POLL_PERIOD_S)
+        time.sleep(SERVING_POLL_PERIOD_S)
 
 
 def compare_mounts(run: DeployRun) -> None:
