@@ -33,6 +33,7 @@ class ReplacedHost:
         self._actions = actions
         self.container = Mock(keep_replaced=lambda: actions.append(f"keep {name}"))
         self.container.spec.image_id = "new"
+        self.container.found.replaced.spec.image_id = "old"
         self.machine = Mock()
         self.machine.connection.renew_lease = self._renew_lease
         self.lost_after = None

@@ -164,3 +164,20 @@ def test_the_startup_settings_cover_each_key_that_needs_a_restart():
     keys = [key for key in walk_keys(load(1).cluster) if key.declared.effect is Effect.DAEMON_RESTART]
     assert keys
     assert [key.path for key in keys if "api" not in key.path] == []
+
+
+@pytest.mark.parametrize("observed", [{}, STOPPED])
+@pytest.mark.parametrize(("changed", "has_begun"), [("a", True), ("ab", True), ("a", False)])
+def test_a_half_replaced_replica_needs_an_image(observed, changed, has_begun):
+    old = ObservedContainer("i:1", image_id="1", keeps_image=True)
+    new = replace(old, image="i:2", image_id="2", changes_image=has_begun)
+    site = observe_site({}, container=old, **observed)
+    nodes = [replace(n, container=new, is_interrupted=has_begun) if n.name in changed else n for n in site.nodes]
+    site = replace(site, nodes=nodes)
+    if changed == "a" and has_begun:
+        with pytest.raises(
+            CommandFailed, match=r"blue would run on mixed images: i:2 \(2\) on a, and i:1 \(1\) on b"
+        ):
+            build_plan(site, is_unattended=True)
+    else:
+        assert build_plan(site, is_unattended=True).members == ["a", "b", "c"]

@@ -1,16 +1,21 @@
 """The lock of a host and its steps, with real agents on this machine."""
 
 import contextlib
+import fcntl
 import json
 import os
+import select
 import signal
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
 from tests.support.waiting import repeat_for, wait_until
 from yrnode.extras.deploy.connection import AgentConnection, get_last_line
+from yrnode.extras.deploy.node import DeployedNode
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.shell import ProgramFailed, Shell
 from yrnode.model.errors import CommandFailed
@@ -90,6 +95,40 @@ def test_the_lease_outlasts_a_step_but_a_late_request_is_dropped(shell, tmp_path
         shell.connection.renew_lease()
     assert not is_locked(tmp_path)
     assert not (tmp_path / "late").exists()
+
+
+def run_yrnode(shell, *arguments):
+    """As with `docker exec`, a signal to the client does not reach the command."""
+    detached = Shell(shell.connection, ("setsid", "--fork", "--wait", *shell.prefix))
+    machine = SimpleNamespace(python=sys.executable, shell=detached, connection=shell.connection, stage="stage")
+    return DeployedNode.run_yrnode(SimpleNamespace(name="a", machine=machine), *arguments)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_command_in_a_container_ends_with_the_lease(shell, tmp_path, is_killed):
+    assert run_yrnode(shell, "version").startswith("yrnode ")
+    pid = int(shell.run("sh", "-c", "echo $PPID"))
+    os.mkfifo(file := tmp_path / "output")
+    redirected = Shell(shell.connection, ("sh", "-c", 'exec "$@" 2>"$0"', str(file)))
+    with ThreadPoolExecutor() as pool, open(os.open(file, os.O_RDONLY | os.O_NONBLOCK)) as pipe:
+        # The command blocks, because its error message does not fit into the pipe.
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 4096)
+        pool.submit(run_yrnode, redirected, "x" * 100_000)
+        wait_until(lambda: select.select([pipe], [], [], 0)[0])
+        ended = select.poll()
+        ended.register(pipe, select.POLLHUP)
+        assert not ended.poll(500)
+        if is_killed:
+            os.kill(pid, signal.SIGKILL)
+        else:
+            shell.connection.close()
+        wait_until(lambda: ended.poll(0), 10)
+
+
+def test_a_command_that_starts_after_its_lease_does_nothing(shell):
+    os.rmdir(shell.connection.lease_path)
+    with pytest.raises(ProgramFailed, match="the lease of yrnode deploy has ended"):
+        run_yrnode(shell, "version")
 
 
 def test_a_step_reports_like_a_command(shell):

@@ -10,13 +10,13 @@ import pytest
 
 from tests.node.revisions.two_revisions import Edits, TwoRevisions
 from yrnode.api.config_status import build_config_status
-from yrnode.model.cluster import OperatorRequest
+from yrnode.model.cluster import REQUEST_MARK, OperatorCommand, OperatorRequest
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.errors import RequestRejected
 from yrnode.model.incident import NodeTime
 from yrnode.model.replacement import Machine, Replacement, Replacements, Shutdown
 from yrnode.model.revision import RevisionCheck
-from yrnode.model.snapshot import Connection, NodeAbsence
+from yrnode.model.snapshot import Connection, ExpiredStop, NodeAbsence
 from yrnode.node.operator.replace import ReplaceRequest, plan_replacement
 from yrnode.policy.cluster import replacements
 from yrnode.policy.components.etcd_nodes import has_current_nodes
@@ -120,6 +120,31 @@ def test_settings_of_the_file(edits: Edits, node: str, expected: int | str) -> N
     c.lose(node)
     lost = c.get_status()["spares"]["lost"][node]
     assert (lost["obstacle"] or lost["due_in_s"]) == expected
+
+
+@pytest.mark.parametrize("shutdowns", [{}, {"b": Shutdown()}])
+def test_a_node_that_dies_during_a_deployment_is_replaced_after_the_lease(shutdowns: dict[str, Shutdown]) -> None:
+    c = Spares()
+    c.lose("b")
+    c.store(shutdowns=shutdowns)
+    c.request("b", should_run=False, command=OperatorCommand("drain", REQUEST_MARK, 1))
+    during = c.get_status()["spares"]["lost"]["b"]["obstacle"]
+    c.state.expired_stops = {"b": ExpiredStop(c.state.deploy_stops["b"], NOW - 60)}
+    assert not c.get_status()["spares"]["lost"]["b"]["obstacle"]
+    assert during == "yrnode deploy is replacing its container"
+
+
+def test_no_spare_is_chosen_for_a_replica_with_another_image() -> None:
+    c = Spares({"deploy.image": "old"})
+    for node, image in {"a": "new", "b": "new", "c": "old", "d": "old"}.items():
+        c.report(node, image=image)
+    c.lose("b")
+    assert c.get_status()["spares"]["lost"]["b"]["obstacle"] == "d has another image than a; run yrnode deploy"
+    with pytest.raises(RequestRejected, match="d has another image than a"):
+        plan_replacement(ReplaceRequest("b"), c.create_snapshot(NOW))
+    assert plan_replacement(ReplaceRequest("b", "d"), c.create_snapshot(NOW))["new"] == "d"
+    c.lose("c")
+    assert {plan.old: plan.new for plan in automatic.plan_replacements(c.create_snapshot(NOW))} == {"b": "", "c": "d"}
 
 
 def test_only_the_spare_writes_the_replacement_and_only_with_a_quorum() -> None:

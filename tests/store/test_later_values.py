@@ -21,7 +21,7 @@ from yrnode.model.formats import FORMAT, OpenEnum
 from yrnode.model.group import GroupRecord, Phase, PhaseReport
 from yrnode.model.incident import Affected, IncidentSummary
 from yrnode.model.remedy import Remedy
-from yrnode.model.revision import CurrentRevision, RolloutRequest
+from yrnode.model.revision import CurrentRevision, ImageStage, RolloutRequest
 from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.model.versions import ClusterVersion
 from yrnode.node.decisions import decide_actions
@@ -161,7 +161,7 @@ def test_every_name_that_the_first_version_lacks_has_a_substitute():
     import yrnode.model.snapshot  # noqa: F401  imports all stored enums
 
     # These are only in fields that the first version drops, or in keys that it does not read.
-    unread = (Remedy, ServingLevel)
+    unread = (ImageStage, Remedy, ServingLevel)
     kinds = [*(kind for kind in OpenEnum.__subclasses__() if kind not in unread), type(RECORD.state)]
     imports = "".join(f"from {kind.__module__} import {kind.__name__}\n" for kind in kinds)
     listing = ", ".join(f"list({kind.__name__})" for kind in kinds)

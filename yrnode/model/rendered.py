@@ -10,7 +10,7 @@ from yrnode.model.group import GroupRecord
 from yrnode.model.layout import RELAY, ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.replacement import Replacement, Replacements, SpareSettings
-from yrnode.model.revision import ConfigChange, RevisionCheck, RolloutState, name_revision
+from yrnode.model.revision import ConfigChange, ImageStage, RevisionCheck, RolloutState, name_revision
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.model.spec import CheckLimits, ComponentSpec
 
@@ -127,8 +127,7 @@ class RevisionView:
     """The image of this node's container, if `yrnode deploy` has created that."""
     own_image_id: str = ""
     """Hosts that have built the same image themselves differ in it."""
-    awaits_image: bool = False
-    """See `RevisionReport`."""
+    image_stage: ImageStage = ImageStage.FINAL
     replaced_mounts: str = ""
     """See `RevisionReport`."""
     used_weights_changed_at: Mapping[str, float] = field(default_factory=dict)

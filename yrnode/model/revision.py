@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Any
 
 from yrnode.model.flag_check import FlagCheck
-from yrnode.model.formats import Extensible
+from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
 from yrnode.model.versions import FIRST_VERSION, READINGS, SECOND_VERSION
@@ -208,6 +208,14 @@ class ComponentRollout:
     has_earlier_command: bool = False
 
 
+class ImageStage(OpenEnum):
+    """Which image a node has while `yrnode deploy` gives its replica another one."""
+
+    FINAL = "final"  # the announced one, or none is announced
+    OLD = "old"  # the one from before the change
+    INTERIM = "interim"  # that of an earlier, interrupted run
+
+
 @dataclass(frozen=True)
 class RevisionReport:
     """What a node publishes about revisions.
@@ -217,7 +225,6 @@ class RevisionReport:
     `image`, `image_id`: of its container, if known. `rollback_weights_changed_at`: for the groups whose first node
     it is and whose rollback would return to other blocks, when a file of that model was last changed.
     `used_weights_changed_at`: the same for the model that a user of the cache runs, or ran before its stop.
-    `awaits_image`: `deploy` has begun to give its replica another image, and this node still has the old one.
     """
 
     current: Name = ""
@@ -230,7 +237,7 @@ class RevisionReport:
     image_id: Text = ""
     rollback_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
     used_weights_changed_at: Mapping[Name, WallTime] = field(default_factory=dict)
-    awaits_image: bool = False
+    image_stage: ImageStage = ImageStage.FINAL
     replaced_mounts: Text = ""
     """The paths at which its container still has files that the host has replaced."""
 

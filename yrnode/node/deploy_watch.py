@@ -8,7 +8,7 @@ import os
 import time
 from dataclasses import replace
 
-from yrnode.config.own_image import awaits_image
+from yrnode.config.own_image import read_image_stage
 from yrnode.config.paths import INSTALL_DIR
 from yrnode.model.snapshot import ExpiredStop
 from yrnode.node.state import NodeState
@@ -20,13 +20,13 @@ async def observe_deployment(state: NodeState) -> None:
     # A stop that arrives after the probe may belong to a new lease.
     stops = state.deploy_stops
     is_expired = bool(stops) and not await asyncio.to_thread(_is_lease_held)
-    is_awaiting = await asyncio.to_thread(awaits_image, state.revisions.own_image_id)
+    stage = await asyncio.to_thread(read_image_stage, state.revisions.own_image_id)
     now = time.monotonic()
     since = {node: stop.since for node, stop in state.expired_stops.items()}
     expired = {node: ExpiredStop(stop, since.get(node, now)) for node, stop in stops.items()} if is_expired else {}
-    if (expired, is_awaiting) != (state.expired_stops, state.revisions.awaits_image):
+    if (expired, stage) != (state.expired_stops, state.revisions.image_stage):
         state.expired_stops = expired
-        state.revisions = replace(state.revisions, awaits_image=is_awaiting)
+        state.revisions = replace(state.revisions, image_stage=stage)
         state.wake.set()
 
 

@@ -243,6 +243,14 @@ async def test_a_stop_or_drain_outlasts_the_stop_of_deploy(lab: RequestedNode, t
     assert (request.should_run, request.is_deploy_stop) == (False, False)
 
 
+async def test_deploy_does_not_take_over_the_drain_of_an_operator(lab: RequestedNode) -> None:
+    await lab.node.request_drain("n0", ROOT, "new fans", 5.0, False)
+    await lab.node.request_drain("n0", ROOT, REQUEST_MARK, 5.0, False)
+    await lab.node.request_control("stop", "n0", ROOT, REQUEST_MARK, False)
+    assert lab.node_state.deploy_stops == {}
+    assert "new fans" in lab.node_state.operator_requests["n0"].reason
+
+
 async def test_the_stop_after_a_drain_keeps_its_reason(lab: RequestedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     async def count_requests(*_: object) -> int:
         return 0

@@ -4,6 +4,7 @@ import fcntl
 import os
 import time
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,10 +17,13 @@ from yrnode.config import own_image
 from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.situation import read_situation
+from yrnode.extras.deploy import lease
+from yrnode.extras.deploy.container_state import ContainerSpec, FoundContainer, HostContainers
 from yrnode.model.action import AcceptRequest
 from yrnode.model.cluster import REQUEST_MARK, Fence, OperatorCommand, OperatorRequest
 from yrnode.model.layout import RouterLayout
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.revision import ImageStage
 from yrnode.model.snapshot import Connection, ExpiredStop, NodeAbsence
 from yrnode.node import deploy_watch
 from yrnode.policy.components.component import decide_action, find_unready_dependencies
@@ -38,12 +42,13 @@ def give_images(edits=NEW_IMAGE, state=ComponentState.STOPPED, **images):
     for node, text in images.items():
         name, _, image_id = text.rstrip("*").partition("@")
         health = nodes[node].health
-        report = replace(health.revisions, image=name, image_id=image_id, awaits_image="*" in text)
+        stage = ImageStage.OLD if "*" in text else ImageStage.FINAL
+        report = replace(health.revisions, image=name, image_id=image_id, image_stage=stage)
         nodes[node] = replace(nodes[node], health=replace(health, revisions=report))
     two.state.cluster = replace(two.state.cluster, nodes=nodes)
     own = nodes["a"].health.revisions
     two.state.revisions = replace(
-        two.state.revisions, own_image=own.image, own_image_id=own.image_id, awaits_image=own.awaits_image
+        two.state.revisions, own_image=own.image, own_image_id=own.image_id, image_stage=own.image_stage
     )
     return two
 
@@ -179,15 +184,33 @@ async def test_a_stop_after_the_probe_stays(installation):
     assert list_started_nodes(two) == []
 
 
-@pytest.mark.parametrize(("announced", "expected"), [("1", True), ("2", False)])
-async def test_the_announced_image_is_read(installation, announced, expected):
-    two = give_images(a="x@2", b="x@1")
-    own_image.NEXT_IMAGE_FILE.write_text(announced)
+@pytest.mark.parametrize(
+    ("replaced", "goal", "b", "expected"),
+    [
+        ("", "1", "x@1", True),
+        ("1", "2", "x@4", False),
+        ("1", "2", "x@1*", True),
+        ("", "3", "x@1*", False),
+        ("1", "3", "x@1*", True),
+        ("1", "3", "x@3", True),
+        ("1", "3", "x@2*", False),
+        ("1", "1", "x@1", True),
+    ],
+)
+async def test_the_announced_image_is_read(installation, replaced, goal, b, expected):
+    two = give_images(a="x@2", b=b)
+    node = Mock()
+    node.container.spec.image_id = goal
+    node.container.found = HostContainers(
+        *(FoundContainer(ContainerSpec("x", each)) for each in ("2", replaced) if each)
+    )
+    lease.announce_image(node)
+    own_image.NEXT_IMAGE_FILE.write_bytes(node.machine.connection.call.call_args.kwargs["data"])
     await deploy_watch.observe_deployment(two.state)
     assert is_held(two) is expected
     own_image.NEXT_IMAGE_FILE.unlink()
     await deploy_watch.observe_deployment(two.state)
-    assert not is_held(two)
+    assert is_held(two) is (b == "x@1*")
 
 
 @pytest.mark.parametrize(

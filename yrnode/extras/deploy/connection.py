@@ -45,6 +45,7 @@ class AgentConnection:
         self._closed = threading.Event()
         self._sending = threading.Lock()
         self._modules = {agent.__name__}
+        self.lease_path = ""
         self.user = ""
         self.address = ""
         """The host's end of the connection."""
@@ -99,7 +100,7 @@ class AgentConnection:
 
     def take_lease(self, stage: Path, lease_s: float = agent.LEASE_S) -> None:
         """Lock the host and create the stage. Both last until the connection is closed, or silent for `lease_s`."""
-        self.call(agent.open_stage, stage, lease_s)
+        self.lease_path = self.call(agent.open_stage, stage, lease_s)
         threading.Thread(target=self._send_heartbeats, args=[lease_s / HEARTBEATS_PER_LEASE], daemon=True).start()
 
     def renew_lease(self) -> None:

@@ -42,6 +42,8 @@ class Container:
     runtime: Runtime
     found: HostContainers
     goal: Goal
+    keeps_image: bool = False
+    """No image is requested, or the host lacks its tag, so the goal has that of the present container."""
     _environment: ImageEnvironment | None = None
 
     @property
@@ -165,13 +167,13 @@ def find_container(host: Shell, request: ContainerRequest, paths: NodePaths) -> 
     candidates = [(runtime, runtime.read_containers(paths.directories)) for runtime in runtimes]
     candidates = [(runtime, found) for runtime, found in candidates if found.latest] or candidates
     for runtime, found in candidates:
-        if request.image and (image_id := runtime.find_image_id(request.image)):
+        if image_id := request.image and runtime.find_image_id(request.image):
             image = ContainerSpec(request.image, image_id)
         elif found.latest and request.image in ("", found.latest.spec.image):
             image = ContainerSpec(found.latest.spec.image, found.latest.spec.image_id)
         else:
             continue
-        return Container(runtime, found, _build_goal(runtime, image, request, paths, found))
+        return Container(runtime, found, _build_goal(runtime, image, request, paths, found), keeps_image=not image_id)
     # A runtime that does not answer seems to have no container and no image.
     answering = [runtime.name for runtime, _ in candidates if host.query(runtime.name, "ps", "-q") is not None]
     if candidates and not answering:

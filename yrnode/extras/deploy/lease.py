@@ -32,8 +32,10 @@ def announce_deployment(node: DeployedNode) -> None:
 
 def announce_image(node: DeployedNode) -> None:
     """With it, the daemons recognize a half replaced replica even if both images have the same name."""
-    image_id = shorten_id(node.container.spec.image_id)
-    node.machine.connection.call(agent.write, NEXT_IMAGE_FILE, PUBLIC, data=image_id.encode())
+    container = node.container
+    old = container.found.replaced or container.found.current or container
+    image_ids = f"{shorten_id(container.spec.image_id)} {shorten_id(old.spec.image_id)}"
+    node.machine.connection.call(agent.write, NEXT_IMAGE_FILE, PUBLIC, data=image_ids.encode())
 
 
 def withdraw_image(node: DeployedNode) -> None:

@@ -237,8 +237,9 @@ class DeployedNode:
         return self.wait_for_status(bool, DAEMON_TIMEOUT_S, self._describe_silence)
 
     def run_yrnode(self, *arguments: object, on_line: Callable[[str], None] | None = None) -> str:
-        """The commands have their own time limits."""
-        argv = (self.machine.python, "-I", "-m", YRNODE, *arguments, "--node", self.name)
+        """The commands have their own time limits, and end with the lease."""
+        command = ("yrnode.cli.leased_command", self.machine.connection.lease_path)
+        argv = (self.machine.python, "-I", "-m", *command, *arguments, "--node", self.name)
         try:
             return self.machine.shell.run(*argv, timeout_s=float("inf"), on_line=on_line)
         except CommandFailed as e:

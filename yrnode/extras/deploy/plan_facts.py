@@ -24,6 +24,9 @@ class ObservedContainer:
     changes_image: bool = False
     has_moves: bool = False
     lacks_unit: bool = False
+    image_id: str = ""
+    keeps_image: bool = False
+    """See `Container`."""
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from yrnode.config.deploy import DSCLI
 from yrnode.extras.deploy.container_notes import describe_container_change, list_container_warnings
+from yrnode.extras.deploy.container_state import shorten_id
 from yrnode.extras.deploy.fleet import format_by_node, run_on_all
 from yrnode.extras.deploy.node import DeployedNode
 from yrnode.extras.deploy.plan import Plan, build_plan
@@ -66,6 +67,8 @@ def _observe_container(node: DeployedNode) -> ObservedContainer:
         changes_image=container.changes_image,
         has_moves=bool(container.moves),
         lacks_unit=node.lacks_unit,
+        image_id=shorten_id(container.spec.image_id),
+        keeps_image=container.keeps_image,
     )
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import permutations
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.layout import list_node_groups
 from yrnode.config.peers import list_peers
 from yrnode.extras.deploy.plan_facts import ObservedNode, ObservedSite
 from yrnode.extras.deploy.replacement_plan import NodeChange, Round, plan_rounds
@@ -34,6 +36,7 @@ def plan_replacement(site: ObservedSite, running: Cluster, *, has_other_changes:
     `has_other_changes`: a rollout follows, which may repair the groups that do not serve now.
     """
     members = [node for node in site.nodes if node.name in running.nodes]
+    _reject_mixed_images(members, running)
     changing = [n for n in members if n.is_interrupted or (n.has_outdated_container and (n.is_running or n.revision))]
     if site.is_stopped or not changing:
         return ReplacementScope()
@@ -54,6 +57,21 @@ def plan_replacement(site: ObservedSite, running: Cluster, *, has_other_changes:
     ]
     ignored = {node.name: _list_ignored(node, running) for node in changing}
     return ReplacementScope(plan_rounds(changes, health, joined), bool(begun), health.idle_groups, ignored)
+
+
+def _reject_mixed_images(members: Sequence[ObservedNode], running: Cluster) -> None:
+    """A host must not keep its image by default while another host of its replica changes to a different one."""
+    containers = {node.name: node.container for node in members if node.container}
+    for (one, changed), (other, kept) in permutations(containers.items(), 2):
+        if not (changed.changes_image and kept.keeps_image) or changed.image_id == kept.image_id:
+            continue
+        for group in list_node_groups(running, one):
+            if {group, *list_peers(running, group)}.intersection(list_node_groups(running, other)):
+                images = (
+                    f"{changed.image} ({changed.image_id}) on {one}, and {kept.image} ({kept.image_id}) on {other}"
+                )
+                advice = "choose one that all hosts have, with deploy.image or --image"
+                raise CommandFailed(f"{group} would run on mixed images: {images}; {advice}")
 
 
 def _list_ignored(node: ObservedNode, running: Cluster) -> list[str]:

@@ -225,6 +225,10 @@ def record_request(
         command=replace(command, seq=seq) if command else None,
         unknown_fields=previous.unknown_fields,
     )
+    if request.is_deploy_stop and previous.stops_target and not previous.is_deploy_stop:
+        # It remains the operator's stop, which never expires.
+        command = replace(previous.own_command, seq=seq) if previous.own_command else None
+        request = replace(request, reason=previous.reason, command=command)
     node_state.accept_request(target, request)
 
 

@@ -85,10 +85,13 @@ def _validate_names(request: ReplaceRequest, snapshot: Snapshot) -> None:
 
 
 def _choose_spare(request: ReplaceRequest, snapshot: Snapshot) -> str:
-    """A stopped spare is used only if it is named."""
+    """A spare that is stopped, or has another image than the replica, is used only if it is named."""
     find_obstacle = conditions.find_spare_obstacle if request.new else automatic.find_unavailability
     names = [request.new] if request.new else snapshot.revisions.spares.machines
     obstacles = {name: find_obstacle(name, snapshot, ignores_check=request.force) for name in names}
+    if not request.new:
+        for name in names:
+            obstacles[name] = obstacles[name] or automatic.find_image_conflict(name, request.old, snapshot)
     if usable := [name for name, obstacle in obstacles.items() if not obstacle]:
         return usable[0]
     reasons = "; ".join(f"{name} cannot be used: {obstacle}" for name, obstacle in obstacles.items())

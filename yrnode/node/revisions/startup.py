@@ -20,7 +20,7 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, parse_cluster_file, read_cluster_file, read_text
 from yrnode.config.local_node import identify_node
-from yrnode.config.own_image import IMAGE_ID_VARIABLE, awaits_image, read_own_image
+from yrnode.config.own_image import IMAGE_ID_VARIABLE, read_image_stage, read_own_image
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RevisionView
@@ -182,7 +182,7 @@ def create_library(
         replacements=saved.replacements,
         own_image=read_own_image(local.renderer.caller_env),
         own_image_id=image_id,
-        awaits_image=awaits_image(image_id),
+        image_stage=read_image_stage(image_id),
     )
     install_saved_revisions(state, saved.installed, now)
     return library

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import RevisionReport
+from yrnode.model.revision import ImageStage, RevisionReport
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import fences
 
@@ -39,15 +38,25 @@ def find_mixed_images(group: str, snapshot: Snapshot) -> Cause | None:
 
 
 def _list_differing_nodes(group: str, snapshot: Snapshot) -> Iterator[str]:
-    """Prefill and decode count together, because two versions of vLLM may be unable to exchange blocks."""
+    own = snapshot.revisions
+    if own.own_image:
+        report = RevisionReport(image=own.own_image, image_id=own.own_image_id, image_stage=own.image_stage)
+        yield from list_conflicts(report, snapshot.node_name, group, snapshot)
+
+
+def list_conflicts(report: RevisionReport, in_place_of: str, group: str, snapshot: Snapshot) -> Iterator[str]:
+    """Yield the nodes with which the report's image would be mixed, if one node of the group had it.
+
+    Prefill and decode count together, because two versions of vLLM may be unable to exchange blocks.
+    """
     layouts = snapshot.group_layouts
-    if not snapshot.revisions.own_image or group not in layouts:
+    if not report.image or group not in layouts:
         return
     peers = (name for name in layouts[group].peers if name in layouts and _may_run(name, snapshot))
     for node in (node for name in (group, *peers) for node in layouts[name].nodes):
         other = snapshot.cluster.nodes.get(node)
-        is_compared = node != snapshot.node_name and node not in snapshot.cluster.fences
-        if other and is_compared and _are_mixed(snapshot.revisions, other.health.revisions):
+        is_compared = node != in_place_of and node not in snapshot.cluster.fences
+        if other and is_compared and _are_mixed(report, other.health.revisions, snapshot):
             yield node
 
 
@@ -57,10 +66,10 @@ def _may_run(group: str, snapshot: Snapshot) -> bool:
     return not is_stopped and not fences.list_fenced_members(group, snapshot)
 
 
-def _are_mixed(own: RevisionView, other: RevisionReport) -> bool:
-    if not other.image or (other.image_id and other.image_id == own.own_image_id):
+def _are_mixed(one: RevisionReport, other: RevisionReport, snapshot: Snapshot) -> bool:
+    if not other.image or (other.image_id and other.image_id == one.image_id):
         return False
-    if own.awaits_image != other.awaits_image:
+    if one.image_stage != other.image_stage or one.image_stage is ImageStage.INTERIM:
         return True
     # Each host may have its own build under one name. If the file names no image, each may also have its own name.
-    return bool(own.current_image) and own.own_image != other.image
+    return bool(snapshot.revisions.current_image) and one.image != other.image

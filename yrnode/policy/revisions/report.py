@@ -60,7 +60,7 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
         revisions.own_image_id,
         revisions.rollback_weights_changed_at,
         revisions.used_weights_changed_at,
-        revisions.awaits_image,
+        revisions.image_stage,
         revisions.replaced_mounts,
     )
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from yrnode.model.action import WriteReplacements
 from yrnode.model.replacement import REPLACEMENTS
 from yrnode.model.snapshot import Connection, NodeAbsence, Snapshot
-from yrnode.policy.cluster import operator_requests, protocol, writes
+from yrnode.policy.cluster import images, operator_requests, protocol, writes
 from yrnode.policy.components.routers import find_node_stop
 from yrnode.policy.spares import conditions
 
@@ -54,12 +54,14 @@ def plan_replacements(snapshot: Snapshot) -> list[PlannedReplacement]:
     absent = [node for node in list_active_nodes(snapshot) if node in snapshot.absent_nodes]
     if not spares.machines or not absent:
         return []
-    new = next((spare for spare in spares.machines if not find_unavailability(spare, snapshot)), "")
-    general = _find_general_obstacle(absent, new, snapshot)
-    plans = (
-        PlannedReplacement(old, new, _get_due_time(old, snapshot), _find_own_obstacle(old, snapshot) or general)
-        for old in absent
-    )
+    available = [spare for spare in spares.machines if not find_unavailability(spare, snapshot)]
+    general = _find_general_obstacle(absent, available, snapshot)
+    plans = []
+    for old in absent:
+        new = next((spare for spare in available if not find_image_conflict(spare, old, snapshot)), "")
+        conflict = find_image_conflict(available[0], old, snapshot) if available and not new else ""
+        obstacle = _find_own_obstacle(old, snapshot) or general or conflict
+        plans.append(PlannedReplacement(old, new, _get_due_time(old, snapshot), obstacle))
     return sorted(plans, key=lambda plan: plan.due_at)
 
 
@@ -82,20 +84,33 @@ def find_unavailability(spare: str, snapshot: Snapshot, *, ignores_check: bool =
     return obstacle or (STOPPED_SPARE if find_node_stop(spare, snapshot) else "")
 
 
-def _find_general_obstacle(absent: list[str], new: str, snapshot: Snapshot) -> str:
+def find_image_conflict(spare: str, old: str, snapshot: Snapshot) -> str:
+    """Return why the groups of `old` would not start with this available spare, or an empty string."""
+    report = snapshot.cluster.nodes[spare].health.revisions
+    for group in conditions.list_groups(old, snapshot):
+        if node := next(images.list_conflicts(report, old, group, snapshot), ""):
+            return f"{spare} has another image than {node}; run yrnode deploy"
+    return ""
+
+
+def _find_general_obstacle(absent: list[str], available: list[str], snapshot: Snapshot) -> str:
     lost = [node for node in absent if not _find_planned_work(node, snapshot)]
     if not snapshot.revisions.spares.is_automatic:
         return "spares.automatic is false"
     if len(lost) > max(1, MAX_LOST_SHARE * len(list_active_nodes(snapshot))):
         return f"{len(lost)} nodes are lost at the same time"
-    return conditions.find_cluster_obstacle(snapshot) or ("" if new else "no spare is available")
+    return conditions.find_cluster_obstacle(snapshot) or ("" if available else "no spare is available")
 
 
 def _find_planned_work(node: str, snapshot: Snapshot) -> str:
     groups = conditions.list_groups(node, snapshot)
-    if find_node_stop(node, snapshot):
+    if node in snapshot.deploy_stops:
+        # The deployment has also caused the shutdown of its old container.
+        if not operator_requests.is_abandoned(node, snapshot):
+            return "yrnode deploy is replacing its container"
+    elif find_node_stop(node, snapshot):
         return "it was drained or stopped by an operator"
-    if node in snapshot.cluster.shutdowns:
+    elif node in snapshot.cluster.shutdowns:
         return "it was shut down in order"
     if groups and all(operator_requests.is_stopped(name, snapshot) for name in groups):
         return f"{groups[0]} is stopped"

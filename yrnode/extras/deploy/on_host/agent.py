@@ -53,15 +53,22 @@ _locks: list[int] = []
 _lease_ended = threading.Event()
 
 
-def open_stage(path: str, lease_s: float) -> None:
-    """Lock the host, and create a directory that lasts as long as the lease. A parent with other content is kept."""
+def open_stage(path: str, lease_s: float) -> str:
+    """Lock the host, and create a directory that lasts as long as the lease. A parent with other content is kept.
+
+    Return a path there that is locked during this lease, and never during another one.
+    """
     stage = Path(path)
     end = f"if that has lost its connection, its lease ends within {lease_s:.0f} s, or after its running step"
     _lock(str(stage.parents[1]), f"another yrnode init, deploy or check --all is using this host; {end}")
     shutil.rmtree(stage, ignore_errors=True)
     _at_exit.callback(_remove_stage, stage)
     stage.mkdir(parents=True)
+    lease = stage / f"lease-{os.urandom(8).hex()}"
+    lease.mkdir()
+    _lock(str(lease), f"another process has locked {lease}")
     _start_lease(lease_s)
+    return str(lease)
 
 
 def announce_deployment(installation: str) -> None:
