@@ -75,7 +75,7 @@ class LostOperator:
         else:
             pytest.fail(f"deploy has ended before: {text}")
         for host in gated:
-            host.sh("until [ -e /run/arrived ]; do sleep 0.2; done")
+            self.wait(partial(host.run, "ls", "/run/arrived", check=False))
         yield process
         for host in gated:
             host.sh("rm /run/gate")

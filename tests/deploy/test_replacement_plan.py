@@ -13,6 +13,7 @@ from yrnode.extras.deploy.replacement_plan import (
     NodeChange,
     RoleHealth,
     list_unplanned_outages,
+    order_drains,
     plan_rounds,
 )
 from yrnode.extras.deploy.replacement_status import list_awaited, list_failures
@@ -65,6 +66,14 @@ def test_rounds(nodes, cluster, joined, rounds):
     """The container of a capital letter does not run."""
     changes = [NodeChange(node.lower(), is_running=node.islower()) for node in nodes]
     assert ", ".join(map(summarize, plan_rounds(changes, create_health(**cluster), joined.split()))) == rounds
+
+
+@pytest.mark.parametrize(
+    ("batches", "cluster", "drains"),
+    [("abcd", {}, "bcd a"), ("abcd", {"down": "a"}, "acd b"), ("abcd", {"routers": "a"}, "abcd"), ("a b", {}, "a b")],
+)
+def test_one_router_is_drained_last(batches, cluster, drains):
+    assert list(map("".join, order_drains(batches.split(), create_health(**cluster)))) == drains.split()
 
 
 def test_a_serving_group_that_cannot_start_again_counts_as_an_outage():

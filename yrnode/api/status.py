@@ -238,7 +238,7 @@ def _build_progress(progress: operation_progress.OperationProgress | None) -> Pr
 def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) -> list[str]:
     """What the group needs until it is ready, or until it can start."""
     if not group.should_run:
-        return ["an operator"]
+        return ["yrnode deploy" if snapshot.node_name in snapshot.deploy_stops else "an operator"]
     if group.record.state is GroupState.FAILED:
         return [f"an operator: yrnode restart {group.name}"]
     recovery = group.record.recovery

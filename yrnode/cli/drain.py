@@ -14,7 +14,7 @@ from yrnode.cli.table import print_result
 from yrnode.compat.deprecated.messages import read_command
 from yrnode.model.errors import CommandFailed
 from yrnode.model.event import EventType
-from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.layout import CACHE_GROUP, RELAY, ROUTER
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 
@@ -98,13 +98,19 @@ def _wait_until_stopped(
         if drain and (progress := _format_progress(drain)) != last_progress:
             print_progress(args, progress)
             last_progress = progress
-        states = [components[name]["state"] for name in names if name in components]
+        # The router runs again if the other routers' nodes are drained too.
+        stopping = (name for name in names if name in components and not _is_needed_router(name, status))
+        states = [components[name]["state"] for name in stopping]
         if event is not None and all(state in ("stopped", "failed") for state in states):
             return event
         if event is None and not drain and last_progress:
             raise CommandFailed(_CANCELLED)
         time.sleep(_POLL_PERIOD_S)
     raise CommandFailed(_NOT_STOPPED)
+
+
+def _is_needed_router(name: str, status: StatusJson) -> bool:
+    return name in (ROUTER, RELAY) and status["components"][name]["should_run"]
 
 
 def _wait_for_other_node(client: DaemonClient, args: argparse.Namespace) -> tuple[bool, str]:

@@ -137,7 +137,7 @@ def test_a_running_deployment_needs_no_command(node):
     two = give_images(a="x@1", b="y@2")
     two.state.accept_request(node, DEPLOY_STOP)
     assert list_advice(two) == [("deploying", [])]
-    assert "by an operator" not in "\n".join(format_text(read_status(two)))
+    assert "an operator" not in "\n".join(format_text(read_status(two)))
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from yrnode.extras.deploy.replacement_plan import (
     Round,
     divide_into_batches,
     list_unplanned_outages,
+    order_drains,
 )
 from yrnode.extras.deploy.replacement_scope import ReplacementScope
 from yrnode.extras.deploy.shell import ProgramFailed
@@ -89,8 +90,7 @@ class ContainerRollout:
 
     def _replace(self, planned: Round, timeout_s: float) -> None:
         moving = [name for batch in planned.batches for name in batch]
-        # Two routers that are drained at the same moment would each leave their requests to the other.
-        for batch in planned.batches:
+        for batch in order_drains(planned.batches, self._read_health()):
             run_on_all(self._select(batch), self._drain)
         changing = [node.name for node in self._select(moving) if node.container.changes_image]
         run_on_all(self._select(changing), lease.announce_image)
@@ -121,8 +121,9 @@ class ContainerRollout:
         try:
             begun = [node for node in nodes if node.container.can_return()]
             changes = [NodeChange(node.name, is_running=bool(node.read_status())) for node in begun]
-            batches = divide_into_batches(changes, self._read_health(), is_at_once=planned.is_at_once)
-            for batch in batches:
+            health = self._read_health()
+            batches = divide_into_batches(changes, health, is_at_once=planned.is_at_once)
+            for batch in order_drains(batches, health):
                 # A broken container may be unable to drain.
                 with contextlib.suppress(CommandFailed):
                     run_on_all(self._select(batch), self._drain)

@@ -122,6 +122,18 @@ def divide_into_batches(
     return tuple(filter(None, [others, *((node,) for node in singles)]))
 
 
+def order_drains(batches: Sequence[Batch], health: RoleHealth) -> list[Batch]:
+    """One router of a batch is drained last. Otherwise each would stop and leave its requests to the others."""
+    drains: list[Batch] = []
+    for batch in batches:
+        routers = [node for node in batch if node in health.ready_routers]
+        if len(routers) > 1:
+            drains += [tuple(node for node in batch if node != routers[0]), (routers[0],)]
+        else:
+            drains.append(batch)
+    return drains
+
+
 def list_outages(batches: Sequence[Batch], health: RoleHealth) -> list[str]:
     """Return what fails if the groups of all these nodes stop, and the batches are then replaced in order."""
     groups = health.list_affected_groups([node for batch in batches for node in batch])
