@@ -48,7 +48,7 @@ define install
 endef
 
 .PHONY: demo lint docs manual surface examples packages lock clean
-.PHONY: etcd parts systemd-python chromium podman qemu
+.PHONY: etcd parts systemd-python chromium podman docker qemu
 .PHONY: test unit test-effects test-acceptance test-all test-foreign
 .PHONY: test-long test-browser first-day test-slow test-seeds test-vllm test-ascend test-versions test-arm
 .PHONY: bench outages week soak growth
@@ -78,6 +78,10 @@ chromium:
 podman:
 	-@{ command -v podman && command -v runc; } >/dev/null || \
 		{ apt-get -qq update && apt-get -qq -y --no-install-recommends install podman runc; } >/dev/null
+
+# It is only unpacked, and runs inside test hosts.
+docker:
+	@tests/tools/debian_docker.sh $(VENV)/docker
 
 qemu:
 	@{ command -v qemu-system-aarch64 && command -v cpio && command -v debugfs; } >/dev/null || \
@@ -142,7 +146,7 @@ test-acceptance: $(FOR_SLOW) $(FOR_LABS) chromium podman $(NEWEST_LAB)
 	@$(WITH_ROUTER) $(SUITE) acceptance --no-skips $(ARGS)
 
 # Continues after an interruption or a failure. Remove .test-all.jsonl to begin again.
-test-all: lint $(FOR_SLOW) $(FOR_LABS) $(FOR_VERSIONS) chromium podman $(VLLM)/env.sh $(LABS)
+test-all: lint $(FOR_SLOW) $(FOR_LABS) $(FOR_VERSIONS) chromium podman docker $(VLLM)/env.sh $(LABS)
 	@$(WITH_ROUTER) $(WITH_VLLM) $(SUITE) all --results=.test-all.jsonl $(ARGS)
 
 # How pinned foreign programs behave, and repetitions on older releases of vllm-ascend. It continues like test-all.
@@ -171,7 +175,7 @@ $(ROUTER)/bin/vllm-router:
 	$(USABLE_PYTHON) -m venv $(ROUTER)
 	$(ROUTER)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: $(ROUTER_RELEASE)
 
-test-slow: $(FOR_SLOW)
+test-slow: $(FOR_SLOW) docker
 	@$(WITH_ROUTER) $(SUITE) slow $(ARGS)
 
 # A real vLLM on CPU: 3.5 GB, one minute to install, several minutes to run.

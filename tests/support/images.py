@@ -1,4 +1,4 @@
-"""Debian's podman on a test host, and images that have Python and the fake vLLM, but no yrnode."""
+"""Debian's podman or Docker on a test host, and images that have Python and the fake vLLM, but no yrnode."""
 
 import fcntl
 import hashlib
@@ -16,6 +16,8 @@ from tests.support.ssh_site import PARTS, VENV
 needs_podman = pytest.mark.skipif(
     not (shutil.which("podman") and shutil.which("runc")), reason="needs podman and runc"
 )
+_DOCKER = VENV / "docker"
+needs_docker = pytest.mark.skipif(not (_DOCKER / "usr/sbin/dockerd").exists(), reason="needs `make docker`")
 IMAGE = "serving:1"
 NEW_IMAGE = "serving:2"
 BROKEN_IMAGE = "serving:broken"
@@ -41,7 +43,6 @@ runroot = "/run/containers/storage"
 additionalimagestores = [{shared}]
 """
 _SETUP = f"""
-mkdir -p /var/lib/containers; mount -t tmpfs tmpfs /var/lib/containers
 rm /usr/local/bin/keepalived /usr/local/bin/nft
 cp -ans {PARTS}/lib/*-linux-gnu /usr/lib
 ln -s {PARTS}/sbin/keepalived {PARTS}/sbin/nft {ETCD} /usr/local/bin
@@ -72,6 +73,21 @@ for image in {IMAGE} {NEW_IMAGE} {BROKEN_IMAGE}; do
 done
 cd /; rm -rf /tmp/image /tmp/context /run/containers /run/libpod /dev/shm/libpod_lock
 """
+_INSTALL_DOCKER = f"""
+rm -rf /usr/local/bin/docker /etc/docker /root/.docker /etc/systemd/system/docker.* /var/lib/containerd
+cp -asf {_DOCKER}/usr/bin {_DOCKER}/usr/sbin /usr; cp {_DOCKER}/lib/systemd/system/* /lib/systemd/system
+groupadd -f --system docker
+mkdir -p /etc/docker /etc/containerd /etc/systemd/system/docker.service.d
+echo '{{"bridge": "none", "iptables": false, "ip-forward": false}}' >/etc/docker/daemon.json
+echo 'disabled_plugins = ["cri"]' >/etc/containerd/config.toml
+# systemd does this only on a real machine.
+printf '[Service]\\nExecStartPre=mount --make-rshared /\\n' >/etc/systemd/system/docker.service.d/mounts.conf
+systemctl enable --now containerd docker || {{ journalctl -u containerd -u docker >&2; false; }}
+images="{IMAGE} {NEW_IMAGE} {BROKEN_IMAGE}"
+podman save --multi-image-archive $images | docker load
+for image in $images; do docker tag localhost/$image $image; docker rmi localhost/$image; done
+rm "$(command -v podman)"
+"""
 
 
 def add_podman(host):
@@ -82,6 +98,12 @@ def add_podman(host):
     host.write(
         "/etc/containers/storage.conf", _STORAGE.format(own="/var/lib/containers/storage", shared=f'"{shared}"')
     )
+    return host
+
+
+def add_docker(host):
+    """Like `add_podman`, for a host with systemd. Docker has Debian's units, and gets its images from podman."""
+    add_podman(host).sh(_INSTALL_DOCKER)
     return host
 
 

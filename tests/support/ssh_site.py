@@ -28,7 +28,7 @@ PROGRAMS = (WITH_ETCD, ROUTER)
 FAKE_VLLM = f"#!{sys.executable}\nimport runpy\nrunpy.run_module('yrnode.fake_vllm', run_name='__main__')\n"
 _SETUP = f"""
 chmod 711 /root
-mkdir -p /run/sshd /etc/ssh {MODEL}
+mkdir -p /etc/ssh {MODEL}
 id sshd || useradd --system sshd
 useradd -m -p '*' admin; useradd -m -p '*' guest; usermod -p '*' root
 : >/root/.bashrc; : >/root/.profile; rm -f /etc/profile.d/* /root/.bash_profile
@@ -40,6 +40,9 @@ ln -sf {VENV}/bin/dscli {PARTS}/bin/keepalived {PARTS}/bin/nft /usr/local/bin
 chmod +x /usr/local/bin/vllm /usr/local/bin/python3; chmod 600 /etc/ssh/key
 echo '{{"model_type": "llama"}}' >{MODEL}/config.json; echo '{{}}' >{MODEL}/tokenizer.json
 truncate -s 1M {MODEL}/model.safetensors
+"""
+_START_SSHD = f"""
+mkdir -p /run/sshd
 LD_LIBRARY_PATH=$(echo {PARTS}/lib/*-linux-gnu) {PARTS}/sbin/sshd -f /dev/null -h /etc/ssh/key \
     -o AuthorizedKeysFile=/etc/ssh/allowed -o StrictModes=no
 """
@@ -111,10 +114,26 @@ class SshSite(contextlib.ExitStack):
         host.write("/etc/ssh/key", (self.dir / "host").read_text())
         host.write("/etc/ssh/allowed", (self.dir / "user.pub").read_text())
         host.write("/usr/local/bin/vllm", FAKE_VLLM)
-        host.sh(_SETUP)
+        host.sh(_SETUP + _START_SSHD)
         with self.ssh_config.open("a") as config:
             config.write(f"Host {name} {address}\nHostName {address}\nUserKnownHostsFile {self.dir}/known\n")
         return host
+
+    def power_off(self, name, *, orderly=True):
+        """Shut a host down, or cut its power. Then no peer sees its connections close."""
+        if not orderly:
+            self.switch.cut(name)
+        self.hosts[name].power_off(orderly=orderly)
+        self.switch.cut(name)
+
+    def boot(self, name):
+        network = self.switch.reset_host(name, netns.address(list(self.hosts).index(name)))
+        self.hosts[name].boot(network.pid)
+        self.hosts[name].sh(_START_SSHD)
+
+    def reboot(self, name, *, orderly=True):
+        self.power_off(name, orderly=orderly)
+        self.boot(name)
 
     def start(self, command, *words, program=None):
         print(f"\n$ yrnode {shlex.join((command, *words))}", flush=True)

@@ -38,18 +38,35 @@ class SystemdHost:
     def __init__(self, *bind: Path, init: str = "systemd") -> None:
         self.dir = Path(tempfile.mkdtemp(prefix="yrbox-", dir="/tmp"))
         paths = dict.fromkeys(str(p) for p in (ROOT, Path(sys.base_prefix), *bind))
-        env = {**os.environ, "YRNODE_BOX_BIND": " ".join(paths), "YRNODE_BOX_INIT": init}
-        started = subprocess.run(
-            [SCRIPT, "start", self.dir], env=env, capture_output=True, text=True, timeout=scale(60), check=False
-        )
+        self._env = {**os.environ, "YRNODE_BOX_BIND": " ".join(paths), "YRNODE_BOX_INIT": init}
+        started = self._call_script("start")
         if started.returncode:
             self.close()
             if started.returncode == _UNSUPPORTED:
                 pytest.skip(started.stderr.strip())
             raise AssertionError(started.stderr)
+        self._attach()
+
+    def _call_script(self, verb: str, *words: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
+        argv = [SCRIPT, verb, self.dir, *words]
+        return subprocess.run(argv, env=self._env, capture_output=True, text=True, timeout=scale(timeout), check=False)
+
+    def _attach(self) -> None:
         unshare = (self.dir / "pid").read_text().strip()
         self.init = Path(f"/proc/{unshare}/task/{unshare}/children").read_text().split()[0]
         self._net = ThreadPoolExecutor(1, initializer=self.enter_net)
+
+    def power_off(self, *, orderly: bool) -> None:
+        """Its disk and its devices stay."""
+        self._net.shutdown()
+        done = self._call_script("shutdown" if orderly else "cut-power", timeout=450)
+        assert done.returncode == 0, done.stderr
+
+    def boot(self, network_pid: int) -> None:
+        """Boot again in the network of that process, without waiting for the enabled units."""
+        done = self._call_script("boot", str(network_pid))
+        assert done.returncode == 0, done.stderr
+        self._attach()
 
     def enter_net(self) -> None:
         """Move only the calling thread into the network of the temporary host."""
@@ -97,7 +114,7 @@ class SystemdHost:
     def close(self) -> None:
         if hasattr(self, "_net"):
             self._net.shutdown()
-        subprocess.run([SCRIPT, "stop", self.dir], capture_output=True, timeout=scale(60), check=False)
+        self._call_script("stop")
         with contextlib.suppress(FileNotFoundError):
             self.dir.rmdir()
 
