@@ -5,22 +5,22 @@ import pytest
 from bench.week.client import Client
 from bench.week.record import Outcome
 from tests.support.cluster_file import REMOVED
-from tests.support.images import BROKEN_IMAGE, IMAGE, LIMITS, NEW_IMAGE, add_podman, build_image, needs_podman
+from tests.support.images import (
+    BROKEN_IMAGE,
+    IMAGE,
+    LIMITS,
+    NEW_IMAGE,
+    add_podman,
+    build_image,
+    list_containers,
+    needs_podman,
+)
 from tests.support.releases import VERSION_0_3_0, build_release
 from tests.support.ssh_site import ADDRESS, MODEL
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_podman]
 ENTRY_POINT = r'ENTRYPOINT ["sh", "-c", "export OF_ENTRY=$RELEASE; exec \"$@\"", "--"]'
 NO_WORK = "the hosts have this file and this yrnode"
-
-
-def list_containers(host):
-    """By name: the image, whether it runs, and the restart policy."""
-    template = (
-        '{{.Name}} {{index .Config.Labels "yrnode.image"}} {{.State.Running}} {{.HostConfig.RestartPolicy.Name}}'
-    )
-    lines = host.sh(f"podman inspect --format '{template}' $(podman ps -aq)").splitlines()
-    return dict(line.split(maxsplit=1) for line in lines)
 
 
 def read_rank_variables(host):

@@ -107,6 +107,15 @@ def add_docker(host):
     return host
 
 
+def list_containers(host, runtime="podman"):
+    """By name: the image, whether it runs, and the restart policy."""
+    template = (
+        '{{.Name}} {{index .Config.Labels "yrnode.image"}} {{.State.Running}} {{.HostConfig.RestartPolicy.Name}}'
+    )
+    lines = host.sh(f"{runtime} ps -aq | xargs -r {runtime} inspect --format '{template}'").splitlines()
+    return dict(line.removeprefix("/").split(maxsplit=1) for line in lines)
+
+
 def format_npu_table(count):
     """Return the output of `npu-smi info` for idle NPUs."""
     rule = "+===+===+===+"

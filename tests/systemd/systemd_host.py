@@ -49,7 +49,9 @@ class SystemdHost:
 
     def _call_script(self, verb: str, *words: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
         argv = [SCRIPT, verb, self.dir, *words]
-        return subprocess.run(argv, env=self._env, capture_output=True, text=True, timeout=scale(timeout), check=False)
+        return subprocess.run(
+            argv, env=self._env, capture_output=True, text=True, timeout=scale(timeout), check=False
+        )
 
     def _attach(self) -> None:
         unshare = (self.dir / "pid").read_text().strip()
