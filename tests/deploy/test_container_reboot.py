@@ -102,6 +102,18 @@ class TestLifeOfAContainer:
         node.wait(lambda: node.host.show("NRestarts") != "0")
         node.wait_until_serving()
 
+    def test_the_unit_does_not_undo_a_stop(self, node):
+        node.host.run(node.runtime, "stop", "yrnode")
+        node.wait(lambda: node.host.show("ActiveState") == "inactive")
+        node.host.systemctl("start", "yrnode")
+        node.wait_until_serving()
+        if node.runtime == "docker":
+            node.host.systemctl("stop", "docker")
+            node.wait(lambda: int(node.host.show("NRestarts")) >= 2)
+            assert node.host.systemctl("is-active", "docker", check=False) == "inactive"
+            node.host.systemctl("start", "docker")
+            node.wait_until_serving()
+
     def test_a_new_image(self, node):
         # test_image.py has the rollback with podman.
         if node.runtime == "docker":
@@ -116,6 +128,9 @@ class TestLifeOfAContainer:
         containers = node.list_containers()
         orderly_stops = node.count_events("etcd", "stopped")
         node.host.run("rm", SPARE_NPU)
+        if node.runtime == "docker":
+            # Some distributions enable only the socket.
+            node.host.sh("systemctl disable docker.service; systemctl enable docker.socket")
         node.site.reboot("npu1")
         # Podman has stored the device's numbers, and starts without its file.
         node.wait(lambda: SPARE_NPU in node.read_journal() or node.host.show("ActiveState") == "active")

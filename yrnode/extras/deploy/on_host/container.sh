@@ -11,7 +11,19 @@ stop_container() {
     case $(read_state "$1") in true*) "$runtime" stop "$1" >/dev/null ;; esac
 }
 
+# False if Docker has not run since the boot, because some hosts enable only its socket.
+was_docker_stopped() {
+    [ "${runtime##*/}" = docker ] || return 1
+    systemctl is-active docker.service | grep -qx -e inactive -e deactivating &&
+        systemctl show --property=ActiveExitTimestampMonotonic docker.service | grep -q '=[1-9]'
+}
+
 start() {
+    # Any docker command would start it again through docker.socket.
+    if was_docker_stopped; then
+        echo "Docker was stopped; the container starts after: systemctl start docker" >&2
+        return 1
+    fi
     if read_state yrnode >/dev/null; then
         # Podman 4 cannot remove the restart policy of a container whose replacement was interrupted.
         stop_container yrnode-replaced
