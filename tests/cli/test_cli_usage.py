@@ -39,7 +39,7 @@ ONE_NODE = GOOD.replace(", n1: {address: 192.0.2.1}", "")
         (("drill", "kill", "etcd", "--timeout", "0s"), "more than 0s"),
         (("run", "--watchdog", "10s"), "--watchdog requires --init"),
         (("run", "--init", "--watchdog", "1s"), "1s is too short; use 5s or more"),
-        (("run", "--init", "--watchdog", "30"), "30 has no unit; write 30s"),
+        (("run", "--init", "--watchdog", "30"), "30 has no unit; use 30s"),
         (("status", "--config", "/nowhere.yaml"), "/nowhere.yaml: No such file or directory"),
         (("status", "--config", "/"), "Is a directory"),
     ],

@@ -75,10 +75,10 @@ WRONG_VALUES = {
     "is no endpoint; write one such as http://10.0.0.9:2379",
     FILE + "etcd:\n  auth: {user: root, password: x}\n": "5: etcd.auth.password: this key is unknown; "
     "did you mean password_file?",
-    FILE + "datasystem: {node_timeout: 30}\n": "4: datasystem.node_timeout: 30 has no unit; write 30s for seconds, "
-    "or use ms, m or h",
+    FILE + "datasystem: {node_timeout: 30}\n": "4: datasystem.node_timeout: 30 has no unit; use 30s for seconds, "
+    "or the unit ms, m or h",
     FILE + "datasystem: {shared_memory: 512000}\n": "4: datasystem.shared_memory: 512000 has no unit; "
-    "write 512000MB, or use KB, GB or TB",
+    "use 512000MB, or the unit KB, GB or TB",
     FILE + "datasystem:\n\n  huge_pages: ja\n": '6: datasystem.huge_pages: "ja" is text; write true or false',
     FILE + "datasystem: {numa: {interleave: a}}\n": '4: datasystem.numa.interleave: "a" does not fit; '
     "write numbers such as 0-7 or 0,2",

@@ -46,16 +46,16 @@ def test_a_size_becomes_bytes(text: str, size: int) -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (30, "30 has no unit; write 30s for seconds, or use ms, m or h"),
-        ("30", "30 has no unit; write 30s for seconds, or use ms, m or h"),
-        ("30 parsecs", '"30 parsecs" is not a duration; write a number with its unit, such as 30s'),
-        ("-1s", '"-1s" is not a duration; write a number with its unit, such as 30s'),
-        ("٣s", '"٣s" is not a duration; write a number with its unit, such as 30s'),
-        ("", '"" is not a duration; write a number with its unit, such as 30s'),
-        ("9000h", "9000h is longer than a year; write a shorter duration"),
-        (True, "true is not text with a unit; write it like 30s"),
-        (None, "nothing is not text with a unit; write it like 30s"),
-        (["1s"], "a list is not text with a unit; write it like 30s"),
+        (30, "30 has no unit; use 30s for seconds, or the unit ms, m or h"),
+        ("30", "30 has no unit; use 30s for seconds, or the unit ms, m or h"),
+        ("30 parsecs", '"30 parsecs" is not a duration; use a number with its unit, such as 30s'),
+        ("-1s", '"-1s" is not a duration; use a number with its unit, such as 30s'),
+        ("٣s", '"٣s" is not a duration; use a number with its unit, such as 30s'),
+        ("", '"" is not a duration; use a number with its unit, such as 30s'),
+        ("9000h", "9000h is longer than a year; use a shorter duration"),
+        (True, "true is not a number with a unit; use a value such as 30s"),
+        (None, "nothing is not a number with a unit; use a value such as 30s"),
+        (["1s"], "a list is not a number with a unit; use a value such as 30s"),
     ],
 )
 def test_an_invalid_duration_is_explained(value: object, message: str) -> None:
@@ -66,12 +66,12 @@ def test_an_invalid_duration_is_explained(value: object, message: str) -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (512000, "512000 has no unit; write 512000MB, or use KB, GB or TB"),
-        (67108864, "67108864 has no unit; if it counts bytes, write 64MB"),
-        ("512mx", '"512mx" is not a size; write a number with its unit, such as 512MB'),
-        ("0.3B", "0.3B is not a whole number of bytes below 1 EB; write a size such as 512MB"),
-        ("9999999TB", "9999999TB is not a whole number of bytes below 1 EB; write a size such as 512MB"),
-        ({}, "a mapping is not text with a unit; write it like 512MB"),
+        (512000, "512000 has no unit; use 512000MB, or the unit KB, GB or TB"),
+        (67108864, "67108864 has no unit; if you mean bytes, use 64MB"),
+        ("512mx", '"512mx" is not a size; use a number with its unit, such as 512MB'),
+        ("0.3B", "0.3B is not a whole number of bytes below 1 EB; use a size such as 512MB"),
+        ("9999999TB", "9999999TB is not a whole number of bytes below 1 EB; use a size such as 512MB"),
+        ({}, "a mapping is not a number with a unit; use a value such as 512MB"),
     ],
 )
 def test_an_invalid_size_is_explained(value: object, message: str) -> None:

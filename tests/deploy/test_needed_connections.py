@@ -125,7 +125,7 @@ def evaluate(port, result, changes=None, serving=None, dispensable=()):
     [
         (2379, OPEN, {}, "good", "none is closed"),
         (2379, OCCUPIED, {}, "good", "in use and not tested: 2379/tcp"),
-        (2379, CLOSED, {}, "blocker", "write warn_only: [connections]"),
+        (2379, CLOSED, {}, "blocker", "set warn_only: [connections]"),
         (2379, UNCERTAIN, {}, "warning", "may be unreachable"),
         (8471, CLOSED, {}, "warning", "8471/tcp"),
         (VRRP, CLOSED, {}, "warning", "IP protocol 112"),

@@ -229,9 +229,9 @@ def test_no_kind_name_or_time_from_etcd_breaks_the_status(kind: Reason) -> None:
     ("node", "connection", "message"),
     [
         ("n1", Connection.ACCEPTED, "yrnode does not report, but its ranks still accept connections"),
-        ("n1", Connection.REFUSED, "the machine answers, but yrnode and its ranks do not"),
+        ("n1", Connection.REFUSED, "the machine responds, but yrnode and its ranks do not"),
         ("n9", Connection.ACCEPTED, "yrnode does not report, but its components still accept connections"),
-        ("n9", Connection.REFUSED, "the machine answers, but yrnode and its components do not"),
+        ("n9", Connection.REFUSED, "the machine responds, but yrnode and its components do not"),
     ],
 )
 def test_an_absent_node_has_ranks_only_in_a_group(node: str, connection: Connection, message: str) -> None:

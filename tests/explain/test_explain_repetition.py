@@ -114,7 +114,7 @@ def test_other_exceptions_and_error_codes_differ(first: str, second: str) -> Non
     assert compute_signature(crash(first)).key != compute_signature(crash(second)).key
 
 
-SAME = f"3 the same exception, each time after a good start: {ERROR}"
+SAME = f"3 the same exception, each time after a successful start: {ERROR}"
 LOST_NODE = Cause(Reason.NODE_LOST, "lost its power", node="b")
 CASES: dict[str, tuple[list[Event], Snapshot, list[str]]] = {
     "twice is no pattern": (series(crash(), crash(), times=TIMES[:2]), layout(2), []),
@@ -156,12 +156,12 @@ CASES: dict[str, tuple[list[Event], Snapshot, list[str]]] = {
     "a native crash": (
         series(*[crash("Fatal Python error: Segmentation fault; exited: pid 7", error="native-crash")] * 3),
         layout(),
-        ["3 the same exception, each time after a good start: Fatal Python error: Segmentation fault"],
+        ["3 the same exception, each time after a successful start: Fatal Python error: Segmentation fault"],
     ),
     "no descriptors": (
         series(*[crash("OSError: [Errno 24] Too many open files")] * 3),
         layout(),
-        ["3 the same lack of a resource: OSError: [Errno 24] Too many open files"],
+        ["3 the same resource shortage: OSError: [Errno 24] Too many open files"],
     ),
     "every night": (
         series(*different(), times=(3 * HOUR, 27 * HOUR + 200, 99 * HOUR + 60)),
@@ -234,13 +234,13 @@ MOUNT = "log_dir /mnt/log: no answer from mount /mnt for 12 s; starts wait"
 NEIGHBOURS = {
     "a restart of worker on b": worker_exit,
     "a restart of prefill": lambda at: event(at, "prefill", T.GROUP_RESTARTING),
-    "an outage of etcd": lambda at: event(at, "etcd", T.ETCD_AVAILABLE, "after an outage of 900.0 s"),
+    "an etcd outage": lambda at: event(at, "etcd", T.ETCD_AVAILABLE, "after an outage of 900.0 s"),
     "an outage of the mount /mnt": lambda at: event(at, "node", T.CHECK_FAILED, MOUNT),
     "the node's check of log_dir failed": lambda at: event(at, "node", T.CHECK_FAILED, "log_dir /x is full"),
     "an outage of the mount /data": lambda at: replace(event(at, "node", T.CHECK_FAILED, "any"), subject="/data"),
     "a resource was nearly used up": lambda at: event(at, "node", T.CHECK_FAILED, "", "resource-low"),
     "node c became unreachable": lambda at: event(at, "c", T.NODE_UNREACHABLE),
-    "a change of the clock, or a standstill of the host": lambda at: event(at, "yrnode", T.CLOCK_CHANGED),
+    "a clock change or a host stall": lambda at: event(at, "yrnode", T.CLOCK_CHANGED),
     "the command yrnode restart worker": lambda at: event(at, "worker", T.OPERATOR_RESTART),
 }
 

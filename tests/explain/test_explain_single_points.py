@@ -101,7 +101,7 @@ def test_a_drain_stops_ranks_at_once_and_the_rest_only_with_the_machine() -> Non
         "switching a off stops automatic restarts: etcd has no other member",
     ]
     assert describe_drain("a", points, stops_ranks=True) == [
-        "this drain is an OUTAGE: no replica serves but blue",
+        "this drain is an OUTAGE: no replica is serving except blue",
         *off,
     ]
     assert describe_drain("a", points, stops_ranks=False) == off
@@ -122,7 +122,7 @@ def test_the_status_names_those_that_arise_now() -> None:
     assert list_risks(add_replica(cluster(), record(GroupState.FAILED)))["last-replica"] == list(NODES)
 
 
-@pytest.mark.parametrize(("can_fail_over", "cure"), [(True, "give each role a second group"), (False, "list spares")])
+@pytest.mark.parametrize(("can_fail_over", "cure"), [(True, "give each role a second group"), (False, "add spares")])
 def test_the_advice_for_prefill_and_decode_suits_the_router(can_fail_over: bool, cure: str) -> None:
     router = replace(ROUTERS, replica_sets=(), decode=("green",), can_fail_over=can_fail_over)
     (point,) = find_single_points(replace(SAFE, router=router))

@@ -36,7 +36,7 @@ def advise(report, history=SAME, served_on=ME, **fields):
 def test_no_error_is_blamed_on_the_settings(error, node):
     text = advise(fault(node, reason=Reason.START_FAILED, error=error), served_on=node)["text"]
     assert f"has served on {node}" in text
-    assert not re.search(r"\b(arguments|lower|raise|correct|set|fewer|env_from|switch off)\b", text)
+    assert not re.search(r"\b(arguments|lower|raise|correct|set|fewer|env_from|switch off|disable)\b", text)
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_only_the_history_of_the_failed_start_counts(fields):
     [
         (SAME, 1, "was found; compiled files remain, as in /compiled", "/compiled"),
         (SAME, 2, "this start gets an empty directory", "本次启动"),
-        (SAME, 3, "for compiled files has failed", "也已失败"),
+        (SAME, 3, "for compiled files failed", "也已失败"),
         (StartHistory(has_rebooted=True), 1, "has rebooted", "重启过"),
         (StartHistory(changes="/{model}"), 1, "changed since: /{model}", "/{model}"),
     ],
@@ -104,7 +104,7 @@ def test_the_failed_start_of_a_single_component_has_its_history(reason, state, i
 
 
 @pytest.mark.parametrize(
-    ("served", "expected"), [("worker", "restore the earlier state"), ("serve", "correct the cluster file")]
+    ("served", "expected"), [("worker", "restore the previous state"), ("serve", "correct the cluster file")]
 )
 def test_a_group_that_waits_for_the_worker_gets_the_history_of_the_worker(served, expected):
     s = cluster(stopping(REJECTED, failures=1), fail_worker(Reason.CONFIGURATION), start_histories={served: SAME})

@@ -60,8 +60,8 @@ def fail_probes(failure, seconds=20, phase=Phase.READY, s=UP):
 @pytest.mark.parametrize(
     ("s", "detail"),
     [
-        (fail_probes(SILENT), "node n2 does not answer at 192.0.2.2:6600"),
-        (fail_probes(replace(SILENT, has_answered=False)), "node n2 does not answer at 192.0.2.2:6600"),
+        (fail_probes(SILENT), "node n2 does not respond at 192.0.2.2:6600"),
+        (fail_probes(replace(SILENT, has_answered=False)), "node n2 does not respond at 192.0.2.2:6600"),
         (fail_probes(REFUSED), "a rank on n2 refuses connections at 192.0.2.2:6600"),
         (fail_probes(replace(SILENT, has_answered=False, is_api_port=False)), ""),
         (fail_probes(SILENT, seconds=6), ""),

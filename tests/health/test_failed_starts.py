@@ -33,7 +33,7 @@ def test_damaged_files_and_then_a_changed_host(tmp_path: Path) -> None:
 
         def find_advice() -> str:
             texts = (incident["advice"]["text"] for incident in node.status().get("incidents", ()))
-            return next((text for text in texts if "compiled files has failed" in text), "")
+            return next((text for text in texts if "compiled files failed" in text), "")
 
         (shared,) = list_roots()
         Path(shared, "damaged").touch()
@@ -82,7 +82,7 @@ def test_a_replaced_program_rejects_settings_that_have_served(tmp_path: Path, co
         node.wait_ready()
         os.kill(node.component(component)["pid"], signal.SIGKILL)
         advice = node.wait("the advice", find_advice)
-        assert advice.startswith(f"action needed: restore the earlier state of n0 and restart {component}")
+        assert advice.startswith(f"action needed: restore the previous state of n0 and restart {component}")
         assert advice.endswith(f"has served on n0 before; changed since: {program}")
 
         install("")

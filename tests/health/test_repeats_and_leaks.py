@@ -87,5 +87,5 @@ def test_a_request_is_suspected_after_repeated_crashes_also_by_a_new_daemon(node
     node.start()
     assert "as the prompt requested" in node.wait("the repetition", find_exception, 180)
     for text in (node.cli("status").stdout, node.cli("incidents").stdout, node.get("/")[1]):
-        assert "the same exception, each time after a good start" in text
+        assert "the same exception, each time after a successful start" in text
         assert "action needed: a request is the likely cause" in text

@@ -130,7 +130,7 @@ def test_the_only_member_is_replaced_after_the_death_of_its_machine() -> None:
 def recover_on_another_node(c: EtcdMachines) -> None:
     power_off(c, "n0")
     ranks = c.pids("rank")
-    c.wait_for_status("n2", "switch on or reconnect n0", "yrnode recover-etcd --confirm-off")
+    c.wait_for_status("n2", "power on or reconnect n0", "yrnode recover-etcd --confirm-off")
     output = run_command(c["n2"], "fence", "n0", "--confirm-off", code=1)
     assert "etcd is unavailable" in output
     assert "yrnode recover-etcd --confirm-off" in output
@@ -203,7 +203,7 @@ def recover_on_last_members(c: EtcdMachines) -> None:
     c.wait_for_target()
     ranks = c.pids("rank")
     power_off(c, "n0", "n3", "n4")
-    c.wait_for_status("n1", "switch on or reconnect n0, n3, n4")
+    c.wait_for_status("n1", "power on or reconnect n0, n3, n4")
     assert "fences n0, n3, n4" in run_command(c["n1"], *RECOVER)
     c.wait_for_config(revision=104)
     c.wait_for_members("n1")

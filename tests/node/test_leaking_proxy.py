@@ -48,8 +48,8 @@ def test_the_other_replica_serves_on(node):
 def test_the_status_names_the_cause_and_its_fix(node):
     """Without a relay, a restart would cut the requests of the other replica, so it is left to an operator."""
     problem = find_problem(node)
-    assert f"does not take {BLUE} back" in problem["text"]
-    assert "count a cancelled request for ever" in node.cli("status").stdout
+    assert f"does not add {BLUE} again" in problem["text"]
+    assert "count a cancelled request forever" in node.cli("status").stdout
     assert (problem["advice"]["action_needed"], problem["advice"]["commands"]) == (True, ["yrnode restart router"])
     assert node.status()["service"]["state"] == "reduced"
     assert node.component("router")["restarts"] == 0

@@ -151,7 +151,7 @@ def test_one_node_follows_apply_shows_failures_and_hides_secrets(tmp_path: Path)
         node.start(prefix=guarded_daemon.build_prefix(guard))
         node.wait_ready(DEADLINE_S)
         node.wait_for_etcd()
-        assert "has no key notify" in node.cli("notify", "--test").stderr
+        assert "has no notify section" in node.cli("notify", "--test").stderr
 
         node.config.write_text(str(file.changed({"notify": chat.build_settings()})))
         rejected = node.cli("apply", "--yes")
@@ -166,7 +166,7 @@ def test_one_node_follows_apply_shows_failures_and_hides_secrets(tmp_path: Path)
 
         chat.arrivals.clear()
         assert node.cli("stop", "serve", "--yes").returncode == 0
-        node.wait("the failure", lambda: "notification to feishu has failed" in node.cli("status").stdout, DEADLINE_S)
+        node.wait("the failure", lambda: "notification to feishu failed" in node.cli("status").stdout, DEADLINE_S)
         assert "error 19024" in node.find_events("notification-failed")[-1]["detail"]
         assert 'yrnode_notify_faults{node="n0"} 1' in node.get("/metrics")[1]
         chat.clear_errors()

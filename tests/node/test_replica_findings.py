@@ -112,7 +112,7 @@ def test_a_machine_that_is_drained_from_another_node_and_switched_off_is_no_inci
     assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "n1: stopped; all requests finished"), done
     assert nodes["n1"].component("rank/green/0")["state"] == "stopped"
     nodes["n1"].kill_everything()
-    nodes.wait("a probe", lambda: "the machine answers" in json.dumps(nodes["n0"].status()["problems"]))
+    nodes.wait("a probe", lambda: "the machine responds" in json.dumps(nodes["n0"].status()["problems"]))
     assert json.loads(nodes["n0"].get("/incidents")[1]) == []
 
 

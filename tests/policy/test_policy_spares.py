@@ -86,7 +86,7 @@ Change = Callable[[Spares], object]
         (lambda c: c.lose("b", Connection.UNKNOWN), "its ports have not been probed yet"),
         (lambda c: c.request("b", should_run=False), "it was drained or stopped by an operator"),
         (lambda c: c.request("b", drain_s=5.0), "it was drained or stopped by an operator"),
-        (lambda c: c.store(shutdowns={"b": Shutdown()}), "it was shut down in order"),
+        (lambda c: c.store(shutdowns={"b": Shutdown()}), "it was shut down gracefully"),
         (lambda c: c.request("blue", should_run=False), "blue is stopped"),
         (lambda c: c.request("all", paused=True), "all is paused"),
         (lambda c: c.request("blue", paused=True), "blue is paused"),
@@ -112,7 +112,7 @@ def test_when_a_lost_node_is_replaced(change: Change, expected: int | str) -> No
     [
         ({"spares": {"nodes": ["d"], "automatic": False}}, "b", "spares.automatic is false"),
         ({"network.timeout": "10m"}, "b", 500),
-        ({"etcd.nodes": ["b"]}, "b", "it has the only member of etcd; write three nodes in etcd.nodes first"),
+        ({"etcd.nodes": ["b"]}, "b", "it has the only etcd member; list three nodes in etcd.nodes first"),
     ],
 )
 def test_settings_of_the_file(edits: Edits, node: str, expected: int | str) -> None:
@@ -139,8 +139,8 @@ def test_no_spare_is_chosen_for_a_replica_with_another_image() -> None:
     for node, image in {"a": "new", "b": "new", "c": "old", "d": "old"}.items():
         c.report(node, image=image)
     c.lose("b")
-    assert c.get_status()["spares"]["lost"]["b"]["obstacle"] == "d has another image than a; run yrnode deploy"
-    with pytest.raises(RequestRejected, match="d has another image than a"):
+    assert c.get_status()["spares"]["lost"]["b"]["obstacle"] == "d has a different image than a; run yrnode deploy"
+    with pytest.raises(RequestRejected, match="d has a different image than a"):
         plan_replacement(ReplaceRequest("b"), c.create_snapshot(NOW))
     assert plan_replacement(ReplaceRequest("b", "d"), c.create_snapshot(NOW))["new"] == "d"
     c.lose("c")

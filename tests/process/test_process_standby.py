@@ -125,7 +125,7 @@ REASONS = {
     "module": "main.py has changed",
     "package": "vllm-9.dist-info has changed",
     "record": "its record was lost",
-    "frozen": "it does not answer",
+    "frozen": "it does not respond",
     "importing": "it was still importing",
     "child": "it has exited",
 }

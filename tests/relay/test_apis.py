@@ -36,7 +36,7 @@ def create_client(path, body, content_type="application/json"):
 @pytest.mark.parametrize("path", [CHAT, MESSAGES, COUNT, RESPONSES, "/v1/embeddings"])
 def test_broken_json_is_refused_in_the_form_of_its_api(path):
     for body in (b"", b'{"secret": ', b"[1]", b"null", b'{"a": "\xff"}', b"[" * 100_000, b'{"a": 1}x'):
-        with pytest.raises(RelayError, match=r"^the body of the request is not (valid|a) JSON") as raised:
+        with pytest.raises(RelayError, match=r"^the request body is not (valid|a) JSON") as raised:
             create_client(path, body)
         response = raised.value.create_response(path)
         answer = json.loads(response.body)

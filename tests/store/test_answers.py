@@ -86,14 +86,14 @@ async def test_health_checks_stop_reading_and_fail() -> None:
         ):
             found = await probe()
             assert found.status is CheckStatus.FAIL
-            assert "the answer is longer than 1 MiB" in found.detail
+            assert "the response is longer than 1 MiB" in found.detail
             assert peer.sent < MAX_ANSWER_BYTES + BUFFERED_BYTES
         found = await EngineProgressCheck(
             CheckSpec("c", period_s=1.0, timeout_s=5.0, params=params), create_context(http)
         ).probe(SUBJECT)
         assert (found.status, "longer than 16 MiB" in found.detail) == (CheckStatus.UNKNOWN, True)
         assert await count_unfinished_requests(http, peer.url, 5.0) is None
-        with pytest.raises(RouterError, match="the answer is longer than 1 MiB"):
+        with pytest.raises(RouterError, match="the response is longer than 1 MiB"):
             await request_router(http, "GET", peer.url, 5.0)
         assert peer.sent < MAX_PAGE_BYTES + BUFFERED_BYTES
 

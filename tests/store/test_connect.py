@@ -63,13 +63,13 @@ def test_the_password_is_not_in_the_representation(write_cluster: ClusterWriter)
 
 
 TLS_PROBLEMS = {
-    "no CA": ("ca: {tmp}/none", "etcd.tls.ca: {tmp}/none: No such file or directory; write the path"),
-    "a directory": ("ca: {tmp}", "etcd.tls.ca: {tmp}: Is a directory; write the path"),
-    "an empty CA": ("ca: {tmp}/empty", "etcd.tls.ca: {tmp}/empty has no certificate; write"),
-    "no PEM": ("ca: {tmp}/text", "etcd.tls.ca: {tmp}/text has no certificate; write"),
+    "no CA": ("ca: {tmp}/none", "etcd.tls.ca: {tmp}/none: No such file or directory; set it to the path"),
+    "a directory": ("ca: {tmp}", "etcd.tls.ca: {tmp}: Is a directory; set it to the path"),
+    "an empty CA": ("ca: {tmp}/empty", "etcd.tls.ca: {tmp}/empty has no certificate; set"),
+    "no PEM": ("ca: {tmp}/text", "etcd.tls.ca: {tmp}/text has no certificate; set"),
     "no key": (
         "ca: {certs}/ca.pem, cert: {certs}/client.pem, key: {tmp}/none",
-        "etcd.tls.key: {tmp}/none: No such file or directory; write the path",
+        "etcd.tls.key: {tmp}/none: No such file or directory; set it to the path",
     ),
     "a key that does not match": (
         "ca: {certs}/ca.pem, cert: {certs}/client.pem, key: {certs}/server.key",
@@ -103,7 +103,7 @@ def test_tls_files_that_cannot_be_used_are_named(
 @pytest.mark.parametrize(
     ("content", "line"),
     [
-        (None, "{file}: No such file or directory; write the path of a file that this user may read"),
+        (None, "{file}: No such file or directory; set it to the path of a file that this user may read"),
         (b"", "{file} must have one line of text; write"),
         (b"one\ntwo\n", "{file} must have one line of text; write"),
         (b"\xff\xfe", "{file} must have one line of text; write"),

@@ -497,7 +497,7 @@ async def test_a_frozen_etcd_is_reported_as_unavailable(connect: StoreFactory, o
         )
         for error in await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), scale(DEADLINE_S)):
             assert isinstance(error, StoreUnavailable)
-            assert "no answer in time" in str(error)
+            assert "no response in time" in str(error)
             assert own_etcd.url in str(error)
             assert not error.was_not_sent
         await until(lambda: not kept.is_alive and watch.unbroken_since is None)

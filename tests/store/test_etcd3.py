@@ -63,7 +63,7 @@ def test_a_missing_package_is_reported_in_one_line(tmp_path: Path, missing: str)
     done = run(code)
     assert done.returncode == 2
     assert done.stderr.startswith("etcd.client: etcd3 cannot be imported here (")
-    assert done.stderr.endswith("); install yrnode[etcd3], or write gateway\n")
+    assert done.stderr.endswith("); install yrnode[etcd3], or set it to gateway\n")
     assert done.stderr.count("\n") == 1
 
 

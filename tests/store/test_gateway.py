@@ -123,7 +123,7 @@ async def test_a_write_without_a_response_is_never_repeated(etcd: Etcd, prefix: 
         proxy.delay_s = 30
         for write in (store.put(prefix, b"2"), store.txn([absent(prefix + "n")], [Put(prefix + "n", b"1")])):
             await delete(direct, prefix + "n")
-            with pytest.raises(StoreUnavailable, match="no answer in time") as caught:
+            with pytest.raises(StoreUnavailable, match="no response in time") as caught:
                 await write
             assert not caught.value.was_not_sent
             store._transport._avoid_endpoint(etcd.url)

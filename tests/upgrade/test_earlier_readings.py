@@ -157,7 +157,7 @@ def test_a_revision_of_the_second_version_keeps_its_id_and_its_words(flags, tmp_
 
 def test_a_later_reading_is_not_taken_for_the_own_one(tmp_path):
     renderer = Renderer(str(tmp_path / "cluster.yaml"), "a", tmp_path, {})
-    with pytest.raises(UsageError, match=r"it has the reading of yrnode 9\.0\.0"):
+    with pytest.raises(UsageError, match=r"it needs the parsing rules of yrnode 9\.0\.0"):
         renderer.parse_revision(Revision(1, FILE, reading="9.0.0"))
 
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 REDUCIBLE = {
-    "programs": "a program or the router's script is missing, or the script is another kind of proxy",
+    "programs": "a program or the router's script is missing, or the script is a different kind of proxy",
     "directories": "a directory cannot be written, its disk is full, or its path is too long for a socket",
-    "ports": "a port cannot be bound, usually because another process has it",
-    "this host": "the host is meant to be a node, but has not exactly one node's address",
-    "address": "another machine answers for this node's address, or this machine has that of another node",
-    "network interface": "the host lacks an interface or address of the file, or has the address on another one",
+    "ports": "a port cannot be bound, usually because another process uses it",
+    "this host": "the host is meant to be a node, but does not have the address of exactly one node",
+    "address": "another machine responds at this node's address, or this machine has another node's address",
+    "network interface": "a configured interface or address is missing, or the address is on a different interface",
     "listen address": "a rank would listen where its clients cannot reach it, or its socket cannot be created",
     "connections": "over ssh: a host's packets do not arrive at a port that it needs on another host",
     "other nodes": "over ssh: the hosts differ in versions or in a model's files",
@@ -27,17 +27,17 @@ REDUCIBLE = {
     "model of GROUP": "`config.json`, the weights or a file of their index is missing or unreadable",
     "config file of vLLM": "the file of `--config` does not exist",
     "NPUs": "both `npu-smi` and `/dev` show fewer devices than the node needs",
-    "devices of a rank": "a rank's flags need other NPUs than the file gives it",
+    "devices of a rank": "a rank's flags do not match the NPUs that the file assigns to it",
     "hash seed": "ranks that share cached blocks differ in `PYTHONHASHSEED`; for a store in `args`, it only warns. "
     "Or `bin.vllm` overrides a seed that yrnode has chosen",
     "vLLM for GROUP": "the installed vLLM rejects the group's flags, configuration or connectors",
     "vllm-ascend": "the installed source has no yuanrong backend, or one that rejects its caller's arguments",
-    "handoff": "with `kind: relay` for prefill and decode, the installed vLLM lacks a name that the relay uses",
+    "handoff": "with `kind: relay` for prefill and decode, the installed vLLM is missing a name that the relay uses",
     "yr.datasystem": "the ranks' Python fails to import the SDK",
-    "vllm-ascend with datasystem": "the installed SDK lacks a method or keyword that the installed backend uses",
+    "vllm-ascend with datasystem": "the installed SDK is missing a method or keyword that the installed backend uses",
     "datasystem client": "the installed SDK rejects a call of the worker's health checks",
     "page size": "`dscli --version` reports that the datasystem's allocator does not support the host's page size",
-    **dict.fromkeys(("memory", "huge pages"), "the kernel reports less in total than `datasystem.shared_memory`"),
+    **dict.fromkeys(("memory", "huge pages"), "the kernel reports less total memory than `datasystem.shared_memory`"),
     "liveness file": "a `liveness_check_path` of your own cannot be written, or is where dscli rejects it",
     "router's imports": "the router's Python fails to import what its script needs",
     "keepalived": "its `--config-test` reports an unknown keyword, or its files cannot express a name",
@@ -49,7 +49,7 @@ PROTECTIVE = {
     **dict.fromkeys(
         ("etcd upgrade", "etcd downgrade"), "etcd does not support the step to the version of `bin.etcd`"
     ),
-    "earlier yrnode": "processes of an earlier release run, which this one cannot adopt",
+    "earlier yrnode": "processes of an older release run, which this one cannot adopt",
     "certificates": "a certificate is unusable, has expired, is not valid yet, or belongs to another node or CA",
     "accounts": "a component's user does not exist, or yrnode cannot start processes as that user",
     "writable programs": "every user can change a program that root runs",
@@ -78,4 +78,4 @@ def name_flag_check(group: str) -> str:
 
 def describe_reduction(name: str, warn_only: Iterable[str] = ()) -> str:
     """Return the note of a blocker. `warn_only`: the names that the file has already."""
-    return f"to make this a warning, write warn_only: [{', '.join((*warn_only, name))}] in the cluster file"
+    return f"to make this a warning, set warn_only: [{', '.join((*warn_only, name))}] in the cluster file"

@@ -43,11 +43,11 @@ class KnownError:
 
 
 _FREE_NPUS = (
-    "look with npu-smi info for another process on its NPUs, or reset them",
+    "check npu-smi info for another process on its NPUs, or reset them",
     "用 npu-smi info 查找占用其 NPU 的其他进程，或复位 NPU",
 )
 _RESTORE_SOFTWARE = (
-    "restore the driver, CANN and packages with which it has served",
+    "restore the driver, CANN and packages that it last worked with",
     "恢复此前正常服务时的驱动、CANN 和软件包",
 )
 _FIND_LATE_RANK = (
@@ -61,7 +61,7 @@ PORT_IN_USE = KnownError(
     "address already in use|EADDRINUSE|(?:already been|been already) bound|bound already",
     ("a port of vLLM or HCCL is in use", "vLLM 或 HCCL 的端口已被占用"),
     (
-        "end the process that has it, or move HCCL's ports with HCCL_IF_BASE_PORT and HCCL_NPU_SOCKET_PORT_RANGE",
+        "stop the process that uses it, or move HCCL's ports with HCCL_IF_BASE_PORT and HCCL_NPU_SOCKET_PORT_RANGE",
         "结束占用端口的进程，或通过 HCCL_IF_BASE_PORT 和 HCCL_NPU_SOCKET_PORT_RANGE 更换 HCCL 的端口",
     ),
 )
@@ -69,7 +69,7 @@ PROCESS_DIED = KnownError(
     "process-died",
     "",
     "died unexpectedly|died with exit code",
-    ("a process of the rank ended without a message", "该 rank 的某个进程未输出任何信息即退出"),
+    ("a process of the rank exited without a message", "该 rank 的某个进程未输出任何信息即退出"),
     ("look in the kernel's log for a kill or a crash", "在内核日志中查找进程被终止或崩溃的记录"),
 )
 NATIVE_CRASH = KnownError(
@@ -78,7 +78,7 @@ NATIVE_CRASH = KnownError(
     r"Segfault encountered|Segmentation fault|Fatal Python error|terminate called after|Bus error|Illegal instruction"
     r"|\bSIG(?:SEGV|BUS|ILL|ABRT|FPE)\b|double free|corrupted (?:size|double)|\b(?:free|malloc)\(\): |stack smashing"
     r"|Check failed: ",
-    ("native code has crashed", "原生代码崩溃"),
+    ("native code crashed", "原生代码崩溃"),
     (
         "check that the versions of the driver, CANN and torch_npu match, and report the stack in the log",
         "确认驱动、CANN 与 torch_npu 的版本配套，并上报日志中的调用栈",
@@ -154,7 +154,7 @@ _TABLE = (
         r"\b(?:ub|cbuf|cc) overflow",
         ("a Triton kernel does not fit into the NPU's buffer", "Triton 算子超出 NPU 的片上缓冲区"),
         (
-            "install the triton-ascend that vllm-ascend needs, or switch off the feature that uses this kernel",
+            "install the triton-ascend that vllm-ascend needs, or disable the feature that uses this kernel",
             "安装与当前 vllm-ascend 配套的 triton-ascend，或关闭使用该算子的特性",
         ),
         prevents_start=True,
@@ -213,9 +213,9 @@ _TABLE = (
         "hccl-resources",
         "EI0007",
         "",
-        ("HCCL lacks a resource of the NPU, which the log names", "HCCL 申请 NPU 资源失败，资源类型见日志"),
+        ("HCCL ran out of an NPU resource, which the log names", "HCCL 申请 NPU 资源失败，资源类型见日志"),
         (
-            "end other processes on this NPU, capture fewer graphs, or lower gpu-memory-utilization",
+            "stop other processes on this NPU, capture fewer graphs, or lower gpu-memory-utilization",
             "结束该 NPU 上的其他进程、减少捕获的图，或调低 gpu-memory-utilization",
         ),
         prevents_start=True,
@@ -237,8 +237,8 @@ _TABLE = (
         "hccl-leftover",
         "EJ0001",
         "",
-        ("an earlier process still uses the NPU's communication service", "之前的进程仍在占用 NPU 的通信服务"),
-        ("end the processes that npu-smi info lists for this NPU", "结束 npu-smi info 列出的该 NPU 上的进程"),
+        ("a previous process still uses the NPU's communication service", "之前的进程仍在占用 NPU 的通信服务"),
+        ("stop the processes that npu-smi info lists for this NPU", "结束 npu-smi info 列出的该 NPU 上的进程"),
     ),
     KnownError(
         "hccl-connect",
@@ -258,14 +258,14 @@ _TABLE = (
         "EI0002",
         "collective operation timeout|notify wait timeout|hccl fftsplus task timeout",
         ("HCCL waited too long for another rank", "HCCL 等待其他 rank 超时"),
-        ("look for the rank with another error, or with none", "排查报错不同或没有报错的 rank"),
+        ("look for the rank with a different error, or with none", "排查报错不同或没有报错的 rank"),
         is_victim=True,
     ),
     KnownError(
         "npu-link",
         "507056 EI0012 EI0013 EI0018",
         "HCCS LINK ERROR|error cqe",
-        ("the link to another NPU broke, or its process ended", "与其他 NPU 的链路中断，或对端进程已退出"),
+        ("the link to another NPU broke, or its process exited", "与其他 NPU 的链路中断，或对端进程已退出"),
         (
             "check the other ranks, then read the history of the link with hccn_tool",
             "先排查其他 rank，再用 hccn_tool 查看链路的历史状态",
@@ -286,7 +286,7 @@ _TABLE = (
         "",
         ("a task on the NPU timed out, often while it waited for another rank", "NPU 任务超时，多因等待其他 rank"),
         (
-            "look for the rank with another error; without one, check this NPU with npu-smi",
+            "look for the rank with a different error; without one, check this NPU with npu-smi",
             "排查报错不同的 rank；若没有，用 npu-smi 检查该 NPU",
         ),
         is_victim=True,
@@ -310,7 +310,7 @@ _TABLE = (
         "device-unavailable",
         "107002 507010 507033 507899",
         "",
-        ("the NPU cannot be opened, or its driver does not answer", "无法打开 NPU，或其驱动无响应"),
+        ("the NPU cannot be opened, or its driver does not respond", "无法打开 NPU，或其驱动无响应"),
         (
             "check its health with npu-smi, that no other container has it, and that the driver fits CANN; then "
             "reset it",
@@ -325,8 +325,8 @@ _TABLE = (
         "",
         ("a computation or a copy failed on the NPU", "NPU 上的计算或拷贝失败"),
         (
-            "suspect the hardware if it is always the same NPU, and else an operator or a request; CANN's log in "
-            "ascend/log has the details",
+            "suspect the hardware if it is always the same NPU, and otherwise a CANN operator or a request; "
+            "CANN's log in ascend/log has the details",
             "查看 ascend/log 中的 CANN 日志：总是同一个 NPU 则怀疑硬件，否则怀疑算子或请求",
         ),
     ),
@@ -334,7 +334,7 @@ _TABLE = (
         "npu-operator",
         "161001 161002 561002 561003 EZ1001",
         r"\baclnn\w+",
-        ("an operator of CANN is missing, or rejects its input", "CANN 算子缺失，或不支持当前输入"),
+        ("a CANN operator is missing, or rejects its input", "CANN 算子缺失，或不支持当前输入"),
         (
             "install the CANN and kernels that vllm-ascend needs, and check that it supports the model on this NPU",
             "安装与当前 vllm-ascend 配套的 CANN 和算子包，并确认该 NPU 支持此模型",
@@ -385,7 +385,10 @@ _TABLE = (
         "network-interface",
         "",
         "Unable to find (?:address|interface) for|Cannot assign requested address",
-        ("the rank names an interface or an address that this node lacks", "该 rank 使用了本节点没有的网卡或地址"),
+        (
+            "the rank names an interface or an address that this node does not have",
+            "该 rank 使用了本节点没有的网卡或地址",
+        ),
         (
             "correct the node's address, or GLOO_SOCKET_IFNAME and HCCL_SOCKET_IFNAME",
             "修正节点的 address，或 GLOO_SOCKET_IFNAME 和 HCCL_SOCKET_IFNAME",
@@ -424,7 +427,7 @@ _TABLE = (
         r"RPC call to \w+ timed out",
         ("a worker did not finish its step, or waited for another rank", "worker 未能完成当前步，或在等待其他 rank"),
         (
-            "look for the rank with another error; for long steps, raise VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS",
+            "look for the rank with a different error; for long steps, raise VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS",
             "排查报错不同的 rank；若单步确实耗时较长，调大 VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS",
         ),
         is_victim=True,

@@ -33,7 +33,7 @@ def parse_duration(value: object) -> float:
     """Like `parse_time_span`, for a setting, which may be a year at most."""
     seconds = parse_time_span(value)
     if seconds > _MAX_DURATION_S:
-        raise ValueError(f"{value} is longer than a year; write a shorter duration")
+        raise ValueError(f"{value} is longer than a year; use a shorter duration")
     return seconds
 
 
@@ -41,9 +41,9 @@ def parse_time_span(value: object) -> float:
     """Convert `30s`, `5 min`, `1h30m` or `7d` to seconds. Raise ValueError with the correct spelling."""
     text = _read_text(value, "30s")
     if _NUMBER.fullmatch(text):
-        raise ValueError(f"{text} has no unit; write {text}s for seconds, or use ms, m or h")
+        raise ValueError(f"{text} has no unit; use {text}s for seconds, or the unit ms, m or h")
     if not re.fullmatch(f"(?:{_DURATION_PART.pattern}){{1,100}}", text.lower()):
-        raise ValueError(f'"{text}" is not a duration; write a number with its unit, such as 30s')
+        raise ValueError(f'"{text}" is not a duration; use a number with its unit, such as 30s')
     return sum(float(Fraction(number) * _TIME_UNITS[unit]) for number, unit in _DURATION_PART.findall(text.lower()))
 
 
@@ -71,15 +71,15 @@ def parse_size(value: object) -> int:
     text = _read_text(value, "512MB")
     if _NUMBER.fullmatch(text):
         if text.isdecimal() and int(text) >= MB:
-            raise ValueError(f"{text} has no unit; if it counts bytes, write {format_size(int(text))}")
-        raise ValueError(f"{text} has no unit; write {text}MB, or use KB, GB or TB")
+            raise ValueError(f"{text} has no unit; if you mean bytes, use {format_size(int(text))}")
+        raise ValueError(f"{text} has no unit; use {text}MB, or the unit KB, GB or TB")
     found = _SIZE.fullmatch(text.upper())
     if not found:
-        raise ValueError(f'"{text}" is not a size; write a number with its unit, such as 512MB')
+        raise ValueError(f'"{text}" is not a size; use a number with its unit, such as 512MB')
     number, prefix = found.groups("")
     size = Fraction(number) * _BYTES[f"{prefix}B"]
     if size.denominator != 1 or size > _MAX_SIZE:
-        raise ValueError(f"{text} is not a whole number of bytes below 1 EB; write a size such as 512MB")
+        raise ValueError(f"{text} is not a whole number of bytes below 1 EB; use a size such as 512MB")
     return int(size)
 
 
@@ -90,7 +90,7 @@ def format_size(size: int) -> str:
 
 def _read_text(value: object, example: str) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise ValueError(f"{_describe_value(value)} is not text with a unit; write it like {example}")
+        raise ValueError(f"{_describe_value(value)} is not a number with a unit; use a value such as {example}")
     return str(getattr(value, "text", value)).strip()
 
 

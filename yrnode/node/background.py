@@ -118,7 +118,7 @@ class BackgroundTasks:
             loop.default_exception_handler(context)
 
     def describe_error(self, error: BaseException | None) -> str:
-        text = "it has ended" if error is None else f"{type(error).__name__}: {error}"
+        text = "it exited unexpectedly" if error is None else f"{type(error).__name__}: {error}"
         return truncate_text(self._node_state.redact(text))
 
     def _emit_failure(self, name: str, error: BaseException | None, next_step: str, event: EventType) -> None:

@@ -67,8 +67,8 @@ def detect_busy_router(snapshot: Snapshot) -> FoundProblems:
     """The problem names no component, because a rollout does not wait for a router that has a problem."""
     if snapshot.router is None or not snapshot.router.refused_ranks:
         return {}
-    message = f"the router does not take {shorten_names(snapshot.router.refused_ranks)} back until it is idle"
-    detail = "it may never be: some releases of the sample proxy count a cancelled request for ever"
+    message = f"the router does not add {shorten_names(snapshot.router.refused_ranks)} again until it is idle"
+    detail = "this may never happen: some releases of the sample proxy count a cancelled request forever"
     return {ROUTER: Cause(Reason.ROUTER_BUSY, message, detail)}
 
 
@@ -77,7 +77,7 @@ def detect_unpaired_stages(snapshot: Snapshot) -> FoundProblems:
     unpaired = list_unpaired_groups(snapshot) if ROUTER in snapshot.components else []
     if not unpaired:
         return {}
-    message = f"sends no requests to {shorten_names(unpaired)} until yrnode rollout ends"
+    message = f"sends no requests to {shorten_names(unpaired)} until yrnode rollout finishes"
     detail = "prefill and decode run revisions with different weights or leases, or one for another kind of router"
     return {ROUTER: Cause(Reason.DEGRADED, message, detail, ROUTER)}
 

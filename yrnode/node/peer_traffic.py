@@ -73,12 +73,12 @@ class PeerTraffic:
 
     async def _request_report(self, cluster: Cluster, node: str, context: ReloadingContext) -> NodeTraffic | str:
         if (port := find_peer_port(cluster, node)) is None:
-            return "a component there has the default of api.peer_port"
+            return "a component there uses the default port of api.peer_port"
         url = f"https://{cluster.nodes[node].address}:{port}/traffic"
         async with self._slots, self._http.get(url, ssl=context, allow_redirects=False) as response:
             # One certificate may be valid for all nodes.
             if response.headers.get("Yrnode-Node") != f"{cluster.cluster}/{node}":
-                return "another program answers on api.peer_port"
+                return "another program responds on api.peer_port"
             if response.status != 200:
                 return "yrnode is older than 0.3.0 there" if response.status == 404 else f"HTTP {response.status}"
             return codec.load_record(NodeTraffic, parse_json(await read_at_most(response, MAX_PAGE_BYTES)))

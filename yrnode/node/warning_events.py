@@ -105,7 +105,7 @@ class WarningEvents:
         for node, absence in snapshot.absent_nodes.items():
             if absence.connection is Connection.NO_ANSWER and node not in self._silent_nodes:
                 self._silent_nodes.add(node)
-                message = f"no answer; its groups stop if that lasts {snapshot.settings.network_timeout_s:g} s"
+                message = f"no response; its groups stop if that lasts {snapshot.settings.network_timeout_s:g} s"
                 self._events.emit(node, EventType.NODE_UNREACHABLE, Cause(Reason.NODE_LOST, message))
         for node in [node for node in self._silent_nodes if node in snapshot.cluster.nodes]:
             self._silent_nodes.remove(node)

@@ -45,14 +45,14 @@ def lock_node(state_dir: Path) -> BinaryIO:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         os.fchmod(fd, 0o600)
     except OSError as e:
-        raise UsageError(f"{path} cannot be opened: {e.strerror}; remove it, or use another state_dir") from None
+        raise UsageError(f"{path} cannot be opened: {e.strerror}; remove it, or use a different state_dir") from None
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while not _try_lock(fd, fcntl.LOCK_EX):
         if time.monotonic() >= deadline:
             holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
             os.close(fd)
             problem = f"another yrnode (pid {holder}) runs this node from {state_dir}"
-            raise UsageError(f"{problem}; stop it, or use another state_dir")
+            raise UsageError(f"{problem}; stop it, or use a different state_dir")
         time.sleep(_RETRY_PERIOD_S)
     # On a full disk the lock is valid all the same. Only the pid for the message above is missing.
     with contextlib.suppress(OSError):

@@ -125,7 +125,7 @@ class Standby:
     def end_process(self, reason: str) -> None:
         """With SIGKILL, because it has nothing to finish."""
         if self.record is not None:
-            log.info("%s standby ended: %s", self._rank, reason)
+            log.info("%s standby stopped: %s", self._rank, reason)
             self._kill_processes()
         self._remove_files()
 
@@ -139,7 +139,7 @@ class Standby:
             log.info("%s starts from its standby (pid %d)", self._rank, process.pid)
             self.record = None
         except (_Unusable, OSError) as e:
-            reason = f"it does not answer ({e})" if isinstance(e, OSError) else e
+            reason = f"it does not respond ({e})" if isinstance(e, OSError) else e
             log.info("%s starts without a standby: %s", self._rank, reason)
             process = None
             self._kill_processes()

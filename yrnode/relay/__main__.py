@@ -73,7 +73,7 @@ def main(settings: RelaySettings) -> int:
         for worker in [running.pop(sentinel) for sentinel in list(running) if sentinel in ready]:
             worker.join()
             if worker.exitcode:
-                print(f"a process of the relay ended with code {worker.exitcode}", flush=True)
+                print(f"a relay process exited with code {worker.exitcode}", flush=True)
                 for other in running.values():
                     other.kill()
                 return 1

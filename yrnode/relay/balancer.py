@@ -154,7 +154,9 @@ def _explain_refusal(table: RouteTable, demand: Demand, access: Access) -> Relay
     own = ", ".join(_list_own_models(table, access))
     model = demand.model[:MAX_NAME_LENGTH]
     if demand.model in list_model_names(table, table.models):
-        return RelayError(401, "invalid_api_key", f"the API key is not valid for model {model!r}; it opens: {own}")
+        return RelayError(
+            401, "invalid_api_key", f"the API key is not valid for model {model!r}; it is valid for: {own}"
+        )
     return RelayError(404, "model_not_found", f"the model {model!r} does not exist; use one of: {own}")
 
 

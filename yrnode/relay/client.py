@@ -143,14 +143,14 @@ def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
         problem = "is not valid JSON: it is not UTF-8"
     except (ValueError, RecursionError):
         # It is refused whatever its headers are, because a rank with higher limits could find a ticket in it.
-        message = "the body of the request is not valid JSON: it is nested too deeply, or has too long a number"
+        message = "the request body is not valid JSON: it is nested too deeply, or contains a number that is too long"
         raise RelayError(400, "invalid_json", message) from None
     else:
         if isinstance(fields, dict):
             return fields
         problem = "is not a JSON object"
     if _needs_json(request):
-        raise RelayError(400, "invalid_json", f"the body of the request {problem}")
+        raise RelayError(400, "invalid_json", f"the request body {problem}")
     return {}
 
 

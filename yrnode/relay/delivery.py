@@ -229,8 +229,8 @@ class RelayDelivery:
         if outcome in TIMEOUTS:
             return RelayError(504, "answer_timeout", outcome.value)
         if not self._client.can_continue:
-            return RelayError(502, "stream_lost", "the answer broke off, and this request cannot be resumed")
-        message = f"no rank has answered in {self._history.failures.total()} attempts: {outcome.value}"
+            return RelayError(502, "stream_lost", "the response was interrupted, and this request cannot be resumed")
+        message = f"no rank responded in {self._history.failures.total()} attempts: {outcome.value}"
         return RelayError(502, "stream_lost" if self._client.writes else "no_answer", message)
 
     def _record_failure(self, cause: FailureCause, attempt: RelayAttempt, survived_s: float) -> None:

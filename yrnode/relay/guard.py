@@ -50,7 +50,7 @@ class EntryGuard:
         if kind is PathKind.ADMINISTRATION:
             raise RelayError(403, "path_closed", "only the nodes of the cluster may administer the router")
         if kind is PathKind.CLOSED:
-            raise RelayError(403, "path_closed", "this path is closed; correct it, or add it to router.paths")
+            raise RelayError(403, "path_closed", "this path is not allowed; correct it, or add it to router.paths")
         return Access(self._ring, keys, groups, is_restricted=True)
 
     async def _wait_for_rules(self) -> AccessRules | None:
@@ -58,7 +58,9 @@ class EntryGuard:
             try:
                 await asyncio.wait_for(self._has_rules.wait(), RULES_TIMEOUT_S)
             except asyncio.TimeoutError:
-                raise RelayError(503, "relay_starting", "the relay has not got the API keys from yrnode") from None
+                raise RelayError(
+                    503, "relay_starting", "the relay has not received the API keys from yrnode"
+                ) from None
         return self._rules
 
     def _is_from_node(self, request: web.BaseRequest, rules: AccessRules) -> bool:

@@ -110,7 +110,7 @@ class HandoffCall:
         if decode.done() or self._removal.done():
             self.stage = HandoffStage.DECODE
             reason = (decode.exception() or f"HTTP {decode.result().status}") if decode.done() else "it was removed"
-            raise StageUnavailable(f"decode has not taken the request: {reason}")
+            raise StageUnavailable(f"decode did not accept the request: {reason}")
 
 
 def _release_response(call: asyncio.Task[aiohttp.ClientResponse]) -> None:

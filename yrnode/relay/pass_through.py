@@ -50,9 +50,9 @@ async def _send_to_reachable_target(context: RelayContext, client: RelayClient) 
                     # A write to a client that has left raises the same errors.
                     return None
                 kind = "rank" if target.group else "router"
-                raise RelayError(502, "no_answer", f"the {kind} gave no answer") from None
+                raise RelayError(502, "no_answer", f"the {kind} did not respond") from None
     is_router = target is not None and not target.group
-    raise RelayError(503, NO_ROUTER, "the router does not run" if is_router else "no rank is available")
+    raise RelayError(503, NO_ROUTER, "the router is not running" if is_router else "no rank is available")
 
 
 async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Upstream) -> None:

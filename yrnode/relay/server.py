@@ -174,7 +174,7 @@ async def _await_data(request: web.Request) -> bytes:
         async with timeout(CLIENT_TIMEOUT_S):
             return await request.content.readany()
     except asyncio.TimeoutError:
-        raise RelayError(408, "body_timeout", "the body of the request did not arrive") from None
+        raise RelayError(408, "body_timeout", "the request body did not arrive") from None
 
 
 async def _postpone_continue(_: web.Request) -> None:

@@ -47,7 +47,7 @@ class RequestWait:
             await asyncio.wait_for(step, self.left_s)
         except asyncio.TimeoutError:
             max_wait = self._context.settings.max_wait
-            raise RelayError(503, "wait_exceeded", f"no rank took the request in {max_wait:g} s") from None
+            raise RelayError(503, "wait_exceeded", f"no rank accepted the request in {max_wait:g} s") from None
         finally:
             self._waited_s += time.monotonic() - began_at
 

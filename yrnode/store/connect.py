@@ -60,7 +60,7 @@ def load_credentials(cluster: Cluster) -> Credentials:
             advice = "create the files with `yrnode certs` on one machine, and copy them as it prints"
             problems.append(f"etcd.tls: {next(iter(unreadable.values()))}; {advice}")
         elif unreadable:
-            advice = "write the path of a PEM file that this user may read"
+            advice = "set it to the path of a PEM file that this user may read"
             problems += [f"{key}: {error}; {advice}" for key, error in unreadable.items()]
         elif error := _find_tls_problem(credentials):
             problems.append(error)
@@ -87,12 +87,12 @@ def _find_tls_problem(own: Credentials) -> str:
     try:
         Credentials(own.ca).load_context()
     except OSError:
-        return f"etcd.tls.ca: {own.ca} has no certificate; write the path of a PEM file with the CA's certificate"
+        return f"etcd.tls.ca: {own.ca} has no certificate; set it to the path of a PEM file with the CA's certificate"
     try:
         own.load_context()
     except OSError:
         problem = f"{own.cert} and {own.key} are not a certificate and its private key"
-        return f"etcd.tls.cert: {problem}; write two PEM files that belong together, the key without a passphrase"
+        return f"etcd.tls.cert: {problem}; use a matching pair of PEM files, and a key without a passphrase"
     return ""
 
 
@@ -102,7 +102,7 @@ def _read_password(file: Path) -> str:
         # Editors end a file with a newline, which is no part of the password.
         password = file.read_text("utf-8").rstrip("\r\n")
     except OSError as e:
-        raise ValueError(f"{file}: {e.strerror}; write the path of a file that this user may read") from None
+        raise ValueError(f"{file}: {e.strerror}; set it to the path of a file that this user may read") from None
     except UnicodeDecodeError:
         password = ""
     if not password or "\n" in password:

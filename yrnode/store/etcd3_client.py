@@ -93,7 +93,7 @@ def import_etcd3() -> Etcd3Package:
     except (ImportError, TypeError) as e:
         reason = str(e).partition("\n")[0]
         problem = f"etcd.client: etcd3 cannot be imported here ({reason})"
-        raise UsageError(f"{problem}; install yrnode[etcd3], or write gateway") from None
+        raise UsageError(f"{problem}; install yrnode[etcd3], or set it to gateway") from None
     finally:
         for name in SWITCHES.keys() - previous.keys():
             del os.environ[name]

@@ -44,5 +44,5 @@ async def read_at_most(response: aiohttp.ClientResponse, limit: int = MAX_ANSWER
         body += part
         if len(body) > limit:
             response.close()
-            raise aiohttp.ClientPayloadError(f"the answer is longer than {limit // 1024**2} MiB")
+            raise aiohttp.ClientPayloadError(f"the response is longer than {limit // 1024**2} MiB")
     return bytes(body)

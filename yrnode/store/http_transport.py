@@ -82,7 +82,7 @@ class _HttpWatch(WatchStream):
         result = body.get("result")
         if not isinstance(result, dict):
             _, text = wire.parse_error(body)
-            text = text or f"not a message of etcd: {line[:80]!r}"
+            text = text or f"not an etcd message: {line[:80]!r}"
             raise StoreUnavailable(self._format_error(text))
         return result
 
@@ -132,7 +132,7 @@ def _read_response(endpoint: str, path: str, response: aiohttp.ClientResponse, r
         raise unavailable(format_error(endpoint, path, f"HTTP {status}: {text}"), code=code)
     kind = response.headers.get("Content-Type", "no content type").partition(";")[0]
     start = shorten_text(" ".join(raw[:200].decode("utf-8", "replace").split()), 80)
-    raise unavailable(format_error(endpoint, path, f"HTTP {status}, not an answer of etcd ({kind}): {start}"))
+    raise unavailable(format_error(endpoint, path, f"HTTP {status}, not an etcd response ({kind}): {start}"))
 
 
 @contextlib.contextmanager
@@ -142,5 +142,7 @@ def _convert_errors(endpoint: str, path: str) -> Iterator[None]:
         yield
     except (aiohttp.ClientError, OSError) as error:
         was_not_sent = isinstance(error, (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError))
-        text = "no answer in time" if isinstance(error, asyncio.TimeoutError) else str(error) or type(error).__name__
+        text = (
+            "no response in time" if isinstance(error, asyncio.TimeoutError) else str(error) or type(error).__name__
+        )
         raise StoreUnavailable(format_error(endpoint, path, text), was_not_sent=was_not_sent) from error

@@ -195,7 +195,7 @@ class EtcdTransport(ABC):
         try:
             return await run_with_timeout(work, deadline - time.monotonic())
         except asyncio.TimeoutError:
-            raise StoreUnavailable(format_error(endpoint, request.path, "no answer in time")) from None
+            raise StoreUnavailable(format_error(endpoint, request.path, "no response in time")) from None
 
     async def _get_token(self, endpoint: str, deadline: float) -> str:
         if self._credentials.user and not self._token:
@@ -248,7 +248,7 @@ class WatchStream(ABC):
     async def probe(self, prefix: str) -> wire.Fingerprint:
         """Read the prefix at the endpoint of this connection."""
         if not self.transport.has_endpoint(self.endpoint):
-            raise StoreUnavailable(self._format_error("it is no endpoint any more"))
+            raise StoreUnavailable(self._format_error("it is no longer an endpoint"))
         return await self.transport.call_endpoint(self.endpoint, wire.fingerprint(prefix))
 
     @abstractmethod
@@ -280,7 +280,7 @@ def _parse_response(endpoint: str, request: Request[T], response: Json) -> T:
     try:
         return request.parse(response)
     except wire.MALFORMED as error:
-        message = format_error(endpoint, request.path, f"not an answer of etcd: {error!r}")
+        message = format_error(endpoint, request.path, f"not an etcd response: {error!r}")
         raise StoreUnavailable(message) from error
 
 

@@ -122,7 +122,7 @@ async def test_nothing_is_migrated_while_an_earlier_daemon_is_registered(store):
     await store.put(keys.node("n1"), b'{"instance":"ab","protocol":1}', lease=lease)
     await store.put(keys.node("n2"), codec.encode(NodeRegistration("cd")), lease=other_lease)
     before = await read_values(store, keys)
-    assert "an earlier yrnode (format 1) runs on n1;" in await migrate_etcd(store, keys)
+    assert "an older yrnode (format 1) runs on n1;" in await migrate_etcd(store, keys)
     assert await read_values(store, keys) == before
     await store.lease_revoke(lease)
     assert await migrate_etcd(store, keys) == ""

@@ -312,6 +312,6 @@ def test_a_saved_record_with_an_unknown_state_is_refused_and_left_unchanged(tmp_
     saved = json.loads(path.read_text())
     path.write_text(json.dumps(saved | {"record": saved["record"] | {"state": "draining"}}))
     before = read_tree(state_dir)
-    with pytest.raises(UsageError, match=r"serve\.json is from a later yrnode"):
+    with pytest.raises(UsageError, match=r"serve\.json is from a newer yrnode"):
         migrate(state_dir)
     assert read_tree(state_dir) == before

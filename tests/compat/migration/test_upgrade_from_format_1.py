@@ -86,7 +86,7 @@ def test_one_node_keeps_everything():
         assert re.search(r"etcd \(pid \d+\), rank/serve/0 \(pid \d+\), worker \(pid \d+\)", line)
         assert node.cli("clean", "--yes").returncode == 2
         assert read_state_files(node) == before
-        command = line.rpartition("end them with: ")[2]
+        command = line.rpartition("kill them with: ")[2]
         assert set(map(int, command.split()[2:])) <= set(pids)
         subprocess.run(["sh", "-c", command], check=False)
         node.process = None
@@ -150,7 +150,7 @@ def test_two_nodes_are_upgraded_in_turn_and_one_has_an_empty_disk():
         # Now only etcd and the earlier daemon have the pause.
         (first.home / "wishes.json").unlink()
         upgrade(first)
-        first.wait("the reason", lambda: "an earlier yrnode (format 1) runs on n1" in first.output.read_text(), 120)
+        first.wait("the reason", lambda: "an older yrnode (format 1) runs on n1" in first.output.read_text(), 120)
         assert [name for name, pid in first.pids().items() if pid] == ["etcd"]
 
         second.stop(120)

@@ -117,7 +117,7 @@ def test_the_threads_of_a_user_other_than_root(tmp_path: Path) -> None:
     )
     with run_child(code) as (instance, _):
         use = find_low(tmp_path, {}, instance)[Resource.USER_TASKS]
-    assert (use.limit, use.component, use.note) == (20, "", "of the components, rank/serve/0 has most: 20")
+    assert (use.limit, use.component, use.note) == (20, "", "of the components, rank/serve/0 uses the most: 20")
 
 
 FULL_GROUP = {f"{GROUP}/memory.current": f"{95 * MIB}"}

@@ -120,7 +120,7 @@ async def test_a_receiver_that_refuses_or_does_not_answer(chat, monkeypatch):
         client = create_client(chat, "json", url=f"http://127.0.0.1:{silent.getsockname()[1]}/{TOKEN}")
         assert str(await get_failure(client)) == "cannot connect to 127.0.0.1: Connection refused"
         silent.listen()
-        assert str(await get_failure(client)) == "no answer from 127.0.0.1 within 2 s"
+        assert str(await get_failure(client)) == "no response from 127.0.0.1 within 2 s"
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ def test_a_wrong_timeout_causes_no_restart_hides_no_hang_and_blocks_no_start() -
         node, pids = nodes["n0"], nodes.pids()
 
         def wait_for_problem(checks: str) -> None:
-            text = f"new settings of check {checks} do not act"
+            text = f"new settings of check {checks} are not active"
             node.wait(text, lambda: any(text in problem["text"] for problem in node.status().get("problems", ())))
 
         apply_changes(node, with_timeouts("0.01ms", "1ms"))
@@ -90,10 +90,10 @@ def test_a_wrong_timeout_causes_no_restart_hides_no_hang_and_blocks_no_start() -
 
         os.kill(pids[f"n0 {RANK}"], signal.SIGSTOP)
         nodes.wait("restart", lambda: nodes.get_generations() == {(2, "running")} and nodes.is_serving(), 120)
-        assert "no answer within 5 s" in node.get_restart_cause()
+        assert "no response within 5 s" in node.get_restart_cause()
         wait_for_problem("health, canary")
 
         apply_changes(node, with_timeouts("4s", "9s"))
         node.wait("new settings", lambda: (s := node.status())["ready"] and "new settings" not in str(s["problems"]))
         os.kill(node.pids()[RANK], signal.SIGSTOP)
-        node.wait("new timeout", lambda: "no answer within 4 s" in node.get_restart_cause(), 120)
+        node.wait("new timeout", lambda: "no response within 4 s" in node.get_restart_cause(), 120)

@@ -235,7 +235,7 @@ async def test_a_start_with_other_weights_warns_until_any_node_applies(tmp_path:
     (tmp_path / "glm").rename(tmp_path / "hidden")
     history.apply({})
     assert history.get_seed() != "0"
-    assert "other weights" not in history.list_notes("start")
+    assert "if the weights changed" not in history.list_notes("start")
 
 
 async def test_a_fault_restarts_a_group_with_other_weights_and_apply_renews_its_seed(tmp_path: Path) -> None:
@@ -265,7 +265,7 @@ async def test_a_rollout_warns_of_weights_that_were_overwritten_after_apply(tmp_
     history.apply(in_both({"args.max-num-seqs": 4}))
     write_weights(tmp_path, "new")
     await history.publish_weights_times()
-    assert "other weights" in " ".join(history.preview()[1])
+    assert "if the weights changed" in " ".join(history.preview()[1])
 
 
 @pytest.mark.parametrize("is_emptied", [False, True])

@@ -30,7 +30,7 @@ from yrnode.store import codec
 OPERATOR = Cause(Reason.OPERATOR, "requested")
 A, OTHER_A, B = "/models/v1/glm", "/models/v2/glm", "/models/glm-2"
 RENAME = "to avoid the outage, give the model's path a new last part instead of glm; a symbolic link is enough"
-RESTART = "to avoid the outage, first run yrnode restart cache, which may still have blocks of an earlier glm"
+RESTART = "to avoid the outage, first run yrnode restart cache, which may still have blocks of a previous glm"
 MOONCAKE = {"kv_connector.ascend_store.backend": "mooncake"}
 ON_THIS_NODE = {"groups.green.ranks.a": 1, "groups.green.port": 7100, "groups.green.devices.a": [4]}
 
@@ -119,7 +119,7 @@ def test_a_new_model_and_back_keeps_the_cache_and_the_other_replica(always: Edit
         ({"model": "org/glm"}, RENAME),
         ({"model": "/models/glm@0"}, RENAME),
         ({"args.dtype": "float16"}, RENAME),
-        ({"model": "models/glm-2/"}, "write the model's directory"),
+        ({"model": "models/glm-2/"}, "set model to the model's directory"),
         ({"model": B, "env.VLLM_MODEL_REDIRECT_PATH": "/names"}, "unset VLLM_MODEL_REDIRECT_PATH"),
     ],
 )
@@ -219,7 +219,7 @@ def test_two_models_with_the_same_keys_are_not_rolled_out_side_by_side() -> None
 def test_a_served_name_that_follows_the_path_is_a_warning() -> None:
     history = History({"args.served-model-name": None})
     history.apply(in_both({"model": B}))
-    warning = f"requests for the model {A} will fail; to keep that name, write it in served-model-name"
+    warning = f"requests for the model {A} will fail; to keep that name, add it to served-model-name"
     assert history.preview() == (False, [warning])
 
 
@@ -229,7 +229,7 @@ def test_a_failed_model_returns_alone_and_the_replica_is_warned() -> None:
     history.change("rank/blue/0", exit_cause=Cause(Reason.EXITED, "exited"), ready_at=None)
     assert history.decide_revisions() == {"blue": 1}
     history.complete_restart()
-    assert history.preview("green")[1][0].startswith("the same change has failed on blue: ")
+    assert history.preview("green")[1][0].startswith("the same change failed on blue: ")
     history.apply(in_both({"model": "/models/third"}))
     assert history.preview("green") == (False, [])
 
@@ -268,7 +268,7 @@ def test_the_preview_offers_no_revision_whose_node_is_gone() -> None:
     history.apply({"groups.blue.ranks.b": None})
     history.remove_node("b")
     history.state.cluster = replace(history.state.cluster, fences={"b": Fence("root")})
-    warning = "if it fails, it cannot return by itself: revision 1 needs node b, which is gone"
+    warning = "if it fails, it cannot roll back: revision 1 needs node b, which is gone"
     assert history.preview()[1] == [warning]
 
 

@@ -65,9 +65,9 @@ def list_pids(c: ChangingCluster, kind: str = "") -> dict[str, int]:
 
 def reject_wrong_names(c: ChangingCluster) -> None:
     assert "there is no node n9" in run_command(c["n0"], "replace", "n9", code=2)
-    assert "n1 is no spare; use n3" in run_command(c["n0"], "replace", "n2", "n1", code=2)
+    assert "n1 is not a spare; use n3" in run_command(c["n0"], "replace", "n2", "n1", code=2)
     assert "n3 is a spare" in run_command(c["n0"], "replace", "n3", code=2)
-    assert "the only member of etcd" in run_command(c["n0"], "replace", "n0", code=1)
+    assert "the only etcd member" in run_command(c["n0"], "replace", "n0", code=1)
     plan = json.loads(c["n0"].cli("replace", "n2", "--dry-run", "-o", "json").stdout)
     assert (plan["new"], plan["components"]) == ("n3", ["service/idle", "rank/serve/1"])
     assert (plan["needs_drain"], plan["has_outage"], plan["replaced"]) == (True, True, False)
@@ -150,7 +150,7 @@ def write_the_successors_into_the_file(c: ChangingCluster) -> None:
 
 def leave_a_node_alone_that_was_shut_down(c: ChangingCluster) -> None:
     assert c["n1"].stop() == 0
-    c.wait_for_status("n0", "n1 is not replaced by itself it was shut down in order")
+    c.wait_for_status("n0", "n1 is not replaced by itself it was shut down gracefully")
     c["n1"].start()
     wait_for_ranks(c, "n2", "n1")
     c.power_off("n1")

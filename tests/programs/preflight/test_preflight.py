@@ -159,7 +159,7 @@ def test_a_port_in_use_delays_the_start_of_its_component(place: Place, name: str
     assert refused == [], "the component waits for it"
     where = f"port 127.0.0.1:{place.ports[name]} ({PURPOSES[name]})"
     assert line.startswith(f"{where} is in use by pid {os.getpid()} (")
-    assert f"; end that process, or change {PURPOSES[name]}; " in line
+    assert f"; stop that process, or change {PURPOSES[name]}; " in line
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ PLAIN = CLUSTER.replace("{shared_memory: 64MB}", "false").replace("ascend_store:
 
 
 def read_setting(line: str) -> str:
-    return re.findall(r"write (warn_only: \[.*\]) in the cluster file", line)[0]
+    return re.findall(r"set (warn_only: \[.*\]) in the cluster file", line)[0]
 
 
 @pytest.mark.parametrize("name", [name for name in list_reducible_names(["serve"], []) if name != "ports"])

@@ -47,7 +47,7 @@ async def migrate_etcd(store: Store, keys: ClusterKeys) -> str:
                     await store.txn([], _list_deletions(keys))
             return ""
         if old_nodes:
-            problem = f"an earlier yrnode (format 1) runs on {', '.join(old_nodes)}"
+            problem = f"an older yrnode (format 1) runs on {', '.join(old_nodes)}"
             return f"{problem}; etcd is migrated, and this node starts, when it is stopped or upgraded there"
         if not await _write_next_part(store, keys, listing):
             return ""

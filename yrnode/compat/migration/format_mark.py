@@ -38,7 +38,7 @@ def reject_later_format(state_dir: Path) -> None:
         if number > FORMAT:
             raise UsageError(
                 f"{path} has format {number}, and this yrnode reads formats up to {FORMAT}; nothing was changed; "
-                "install the later yrnode that has written it"
+                "install the newer yrnode that wrote it"
             )
 
 

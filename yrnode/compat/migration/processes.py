@@ -27,13 +27,13 @@ def describe_old_processes(owner: InstanceOwner) -> str:
     if not found:
         return ""
     names = ", ".join(f"{component} (pid {pids[0]})" for component, pids in found.items())
-    problem = f"processes of an earlier yrnode (format 1) still run, and cannot be adopted: {names}"
+    problem = f"processes of an older yrnode (format 1) still run, and cannot be adopted: {names}"
     with contextlib.suppress(OSError):
         daemon = read_text(owner.state_dir / LOCK_FILE).strip()
         if is_node_locked(owner.state_dir) and daemon.isdigit() and not (owner.state_dir / "ownership.key").exists():
             return f"{problem}; their daemon stops them: systemctl stop yrnode, or without systemd: kill {daemon}"
     all_pids = " ".join(str(pid) for pids in found.values() for pid in pids)
-    return f"{problem}; end them with: kill -KILL {all_pids}"
+    return f"{problem}; kill them with: kill -KILL {all_pids}"
 
 
 def find_old_processes(owner: InstanceOwner) -> dict[str, list[int]]:

@@ -76,7 +76,7 @@ def _reject_later_records(state_dir: Path) -> None:
         path = state_dir / "groups" / name
         record = parse_object(read_file(path)).get("record") if path.suffix == ".json" else None
         if record and is_newer(GroupRecord, json.dumps(record).encode()):
-            raise UsageError(f"{path} is from a later yrnode; nothing was changed; install that version again")
+            raise UsageError(f"{path} is from a newer yrnode; nothing was changed; install that version again")
 
 
 def needs_migration(state_dir: Path) -> bool:

@@ -76,14 +76,14 @@ def _create_unknown(headline: Headline) -> Observation:
 def _observe_router(overview: Overview, snapshot: Snapshot) -> Observation | None:
     """While reports are missing, the probes and the test of a router's node show whether requests are answered."""
     if (lost_at := snapshot.routers_lost_at) is not None:
-        cause = IntervalCause(Reason.NODE_LOST.value, "no router answers, and etcd does not either", (ROUTER,))
+        cause = IntervalCause(Reason.NODE_LOST.value, "neither a router nor etcd responds", (ROUTER,))
         return Observation(ServingLevel.NOT_SERVING, SUSPECTED, lost_at, cause=cause, may_follow=True)
     layout = snapshot.router_layout
     failed = {failure.group for failure in snapshot.replica_failures if failure.has_answered}
     failed |= {name for name in layout.groups if overview.groups[name].condition not in WORKING}
     silent = next(filter(failed.issuperset, layout.replica_sets), ())
     if silent and (_is_needed(snapshot) or _is_in_contact(snapshot)):
-        cause = IntervalCause(Reason.NOT_ANSWERING.value, "no replica answers", silent[:MAX_AFFECTED])
+        cause = IntervalCause(Reason.NOT_ANSWERING.value, "no replica responds", silent[:MAX_AFFECTED])
         return Observation(ServingLevel.NOT_SERVING, SUSPECTED, cause=cause)
     route = find_route(snapshot)
     if route is None or snapshot.components[ROUTER].get_result(COMPLETION_CHECK).status is not CheckStatus.OK:
@@ -94,7 +94,7 @@ def _observe_router(overview: Overview, snapshot: Snapshot) -> Observation | Non
     if missing := tuple(name for name in layout.groups if name not in working):
         cause = IntervalCause(Reason.NOT_ROUTED.value, "a replica is not in the router", missing[:MAX_AFFECTED])
         for node in [f.node for f in snapshot.replica_failures if f.connection is Connection.NO_ANSWER][:1]:
-            cause = IntervalCause(Reason.NODE_LOST.value, f"node {node} does not answer", cause.affected, node)
+            cause = IntervalCause(Reason.NODE_LOST.value, f"node {node} does not respond", cause.affected, node)
         return Observation(ServingLevel.REDUCED, WITNESSED, cause=cause, may_follow=True)
     return Observation(ServingLevel.SERVING, WITNESSED)
 

@@ -52,8 +52,8 @@ RISK_TEXTS = {
     ),
     Risk.NO_ADDRESS: RiskText(
         RiskEffect.SOME_CLIENTS,
-        "the routers share no address",
-        "set router.address, unless a load balancer of yours is in front",
+        "the routers have no virtual IP",
+        "set router.address, unless you use your own load balancer",
     ),
     Risk.ONLY_REPLICA: RiskText(
         RiskEffect.OUTAGE,
@@ -67,7 +67,7 @@ RISK_TEXTS = {
     ),
     Risk.SHARED_NODE: RiskText(RiskEffect.OUTAGE, "all replicas need it", "move one of {name} to nodes of its own"),
     Risk.LAST_REPLICA: RiskText(
-        RiskEffect.OUTAGE, "no replica serves but {name}", "wait for {down}, or bring it back"
+        RiskEffect.OUTAGE, "no replica is serving except {name}", "wait for {down}, or bring it back"
     ),
     Risk.ONLY_SERVICE: RiskText(
         RiskEffect.NO_HEALING, "groups need {name}, which runs nowhere else", "list a second node for the service"
@@ -81,11 +81,11 @@ RISK_TEXTS = {
         "give the ranks a circuit breaker, or keep three members of etcd running",
     ),
 }
-SPARES_CURE = "list spares to shorten it, because this kind of router cannot fail over to a second group"
+SPARES_CURE = "add spares to shorten the outage, because this kind of router cannot fail over to a second group"
 NEEDING_MORE_NPUS = (Risk.ONLY_REPLICA, Risk.PREFILL_DECODE)
 EFFECT_TEXTS = {
     RiskEffect.OUTAGE: "is an outage",
-    RiskEffect.SOME_CLIENTS: "cuts off the clients of its router",
+    RiskEffect.SOME_CLIENTS: "disconnects the clients of its router",
     RiskEffect.NO_HEALING: "stops automatic restarts",
 }
 _STOPPED_BY_DRAIN = (Risk.ONLY_REPLICA, Risk.PREFILL_DECODE, Risk.SHARED_NODE, Risk.LAST_REPLICA)

@@ -46,7 +46,7 @@ def _restarts(title_zh: str) -> ReasonAdvice:
 
 
 def _watch(title_zh: str, text: str, text_zh: str, runbook: str, *commands: str) -> ReasonAdvice:
-    return _inform(title_zh, f"if this lasts, {text}", text_zh, runbook, *commands)
+    return _inform(title_zh, f"if this persists, {text}", text_zh, runbook, *commands)
 
 
 def _act(title_zh: str, text: str, text_zh: str, runbook: str, *commands: str) -> ReasonAdvice:
@@ -134,7 +134,7 @@ ADVICE = {
     ),
     Reason.ETCD_ERRORS: _watch(
         "etcd 请求失败",
-        "look for this error in the log of etcd on {etcd}; restarts may be delayed",
+        "look for this error in the etcd log on {etcd}; restarts may be delayed",
         "如持续如此，请在 {etcd} 上的 etcd 日志中排查该错误；重启可能因此延迟。",
         "YrnodeEtcdUnavailable",
     ),
@@ -216,20 +216,20 @@ ADVICE = {
     ),
     Reason.HANDOFF_FAILED: _act(
         "prefill 到 decode 的交接失败",
-        "write router.kind: ascend-proxy with its script and relay: true, or use the previous vLLM; nothing restarts",
+        "set router.kind: ascend-proxy with its script and relay: true, or use the previous vLLM; nothing restarts",
         "需要处理：请将 router.kind 改为 ascend-proxy（并配置 script 和 relay），或回退 vLLM；不会因此重启。",
         "The handoff fails",
     ),
     Reason.ROUTER_BUSY: _act(
         "路由无法重新加入 rank",
-        "restart the router on {node}, which cuts its requests; with router.relay, yrnode does that and holds them",
+        "restart the router on {node}, which aborts its requests; with router.relay, yrnode does that and holds them",
         "需要处理：请重启 {node} 上的路由（会中断其请求）；配置 router.relay 后，yrnode 会自动重启并暂存请求。",
         "YrnodeReduced",
         "yrnode restart router",
     ),
     Reason.FOREIGN_BACKEND: _act(
         "未知的后端",
-        "unless you have added it, restart the router on {node}, guard the entry, and change the API key",
+        "unless you have added it, restart the router on {node}, enable router.guard, and rotate the API key",
         "需要处理：如果不是您添加的，请重启 {node} 上的路由、启用入口防护并更换 API 密钥。",
         "The router has a foreign backend",
         "yrnode restart router",
@@ -242,7 +242,7 @@ ADVICE = {
     ),
     Reason.SLOW_RECOVERY: _watch(
         "恢复缓慢",
-        "see on {node} what it waits for",
+        "check on {node} what it is waiting for",
         "如长时间未恢复，请在 {node} 上查看等待的原因。",
         "YrnodeNodeNotReady",
         "yrnode status {target}",
@@ -256,7 +256,7 @@ ADVICE = {
     ),
     Reason.DEVICE_BUSY: _watch(
         "NPU 显存被占用",
-        "end the process that holds the NPU on {node}; the start then continues",
+        "stop the process that holds the NPU on {node}; the start then continues",
         "如长时间未恢复，请在 {node} 上结束该进程，之后启动将自动继续。",
         _HELD,
         "npu-smi info",
@@ -275,19 +275,19 @@ ADVICE = {
     ),
     Reason.LEFTOVERS: _act(
         "存在残留",
-        "remove this obstacle on {node}; the start then continues",
+        "fix this problem on {node}; the start then continues",
         "需要处理：请在 {node} 上清除该残留，之后启动将自动继续。",
         _HELD,
     ),
     Reason.TASK_LIMIT: _act(
         "进程数已达上限",
-        "raise TasksMax or the container's limit of processes on {node}",
+        "raise TasksMax or the container's process limit on {node}",
         "需要处理：请在 {node} 上调高 TasksMax 或容器的进程数上限。",
         _HELD,
     ),
     Reason.HOST_FAULT: _act(
         "主机故障",
-        "correct this on {node}; the start is then tried again without its delay",
+        "correct this on {node}; the start is then retried immediately",
         "需要处理：请在 {node} 上排除该故障，之后将立即重新尝试启动。",
         "A rank cannot start",
     ),
@@ -318,7 +318,7 @@ ADVICE = {
     ),
     Reason.NODE_LOST: _act(
         "断电或断网",
-        "switch on or reconnect {node}; if it stays off, use a spare, or declare it off and remove it from the file",
+        "power on or reconnect {node}; if it stays off, use a spare, or fence it and remove it from the file",
         "需要处理：请将 {node} 开机或恢复其网络；若不再开机，请改用备用节点，或将其隔离并上线不含它的修订版本。",
         "A node is lost",
         "yrnode fence {node} --confirm-off",
@@ -345,7 +345,7 @@ ADVICE = {
     ),
     Reason.ETCD_MEMBERS_LOST: _act(
         "etcd 所在机器无响应",
-        "switch on or reconnect {node}, or no group can restart; only if it stays off, start a new etcd on one node",
+        "power on or reconnect {node}, or no group can restart; only if it stays off, start a new etcd on one node",
         "需要处理：请启动 {node} 或恢复其网络，否则各组都无法重启；若无法恢复，再在某一个节点上启动新的 etcd。",
         _DEAD_ETCD,
         "yrnode recover-etcd --confirm-off",
@@ -365,7 +365,7 @@ ADVICE = {
     ),
     Reason.WRONG_ANSWERS: _act(
         "回答错误",
-        "restart {target}; if the answers stay wrong, check the model's files, the devices of {node} and the cache",
+        "restart {target}; if responses stay wrong, check the model's files, the devices of {node} and the cache",
         "需要处理：请重启 {target}；若回答仍然错误，请检查模型文件、{node} 的设备和缓存。",
         "A rank gives wrong answers",
         _RESTART,
@@ -379,7 +379,7 @@ ADVICE = {
     ),
     Reason.SERVICE_FAILED: _inform(
         "经路由的请求失败",
-        "no action needed: yrnode restarts one part after another until requests are answered",
+        "no action needed: yrnode restarts one part after another until requests succeed",
         "无需处理：yrnode 将逐一重启各部分，直到请求得到应答。",
         _NO_ANSWERS,
     ),
@@ -415,13 +415,13 @@ ADVICE = {
     ),
     Reason.REVISION_BLOCKED: _act(
         "暂时无法运行该修订版本",
-        "remove this obstacle on {node}, or apply another revision; the start then continues",
+        "fix this problem on {node}, or apply a different revision; the start then continues",
         "需要处理：请在 {node} 上排除该问题，或应用其他修订版本，之后启动将自动继续。",
         _HELD,
     ),
     Reason.WRONG_IMAGE: _act(
         "镜像不符",
-        "run yrnode deploy with your cluster file, on any machine with ssh to the hosts; it gives them one image",
+        "run yrnode deploy with your cluster file, on any machine with ssh to the hosts; it deploys one image to all",
         "需要处理：请在任意一台能通过 ssh 登录各主机的机器上，用集群文件运行 yrnode deploy，使各主机的镜像一致。",
         _INTERRUPTED,
         _DEPLOY,
@@ -435,7 +435,7 @@ ADVICE = {
     ),
     Reason.DEPLOYING: _inform(
         "正在部署",
-        "no action needed: the stop ends when its container is replaced, or when the deployment ends",
+        "no action needed: it starts again when its container is replaced, or when the deployment finishes",
         "无需处理：容器替换完成或部署结束后，将自动解除停止。",
         _INTERRUPTED,
     ),
@@ -463,7 +463,7 @@ ADVICE = {
     ),
     Reason.SCALED_DOWN: _inform(
         "已缩容",
-        "not urgent: repair the cause on {node}, then plan a restart of {target}, which interrupts its service",
+        "not urgent: fix the cause on {node}, then plan a restart of {target}, which interrupts its service",
         "如需恢复全部 rank，请在 {node} 正常后择机重启 {target}；重启期间 {target} 不提供服务。",
         "YrnodeReduced",
         _LOGS,
@@ -485,7 +485,7 @@ ADVICE = {
     ),
     Reason.PAUSED: _act(
         "自愈已暂停",
-        "nothing restarts until you end the pause",
+        "nothing restarts until you resume it",
         "需要处理：解除暂停之前，不会自动重启。",
         "YrnodePausedForLong",
         "yrnode resume {component}",
@@ -510,7 +510,7 @@ ERROR_ADVICE = {
 CANNOT_START = AdviceTemplate(True, ERROR_ADVICE["cannot-start"], "A rank cannot start", (_LOGS, _RESTART))
 NO_LONGER_ACCEPTED = _act(
     "配置错误",
-    "restore the earlier state of {node} and restart {target}, or roll out a revision that suits the present one",
+    "restore the previous state of {node} and restart {target}, or roll out a revision that fits its current state",
     "需要处理：请将 {node} 恢复原状并重启 {target}，或上线适配主机现状的修订版本。",
     _FAILED,
     *ADVICE[Reason.CONFIGURATION].commands,

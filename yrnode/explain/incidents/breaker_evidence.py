@@ -75,8 +75,8 @@ def detect_missing_breakers(snapshot: Snapshot) -> dict[str, Cause]:
 
 
 def detect_hidden_failures(snapshot: Snapshot) -> dict[str, Cause]:
-    message = "may give wrong answers until it restarts"
-    detail = "a load from the external cache has failed, which vLLM ignores with this model or setting"
+    message = "may give wrong responses until it restarts"
+    detail = "a load from the external cache failed, which vLLM ignores with this model or setting"
     return {
         rank.name: Cause(Reason.WRONG_ANSWERS, message, detail, rank.name)
         for rank in snapshot.components.values()

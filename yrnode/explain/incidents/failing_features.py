@@ -101,7 +101,7 @@ def qualify_result(rank: ComponentView, check: str, result: CheckResult) -> Chec
     if breaker and breaker.is_open:
         return not_tested("its circuit breaker is open")
     if evidence.error and not evidence.works:
-        return replace(result, detail=f"{result.detail}; but it has errors for the cache", is_tested=False)
+        return replace(result, detail=f"{result.detail}; but it reports cache errors", is_tested=False)
     if breaker and evidence.works and not result.is_tested:
         loads = breaker.calls["load"].succeeded
         return replace(result, detail=f"successful loads from the external cache: {loads}", is_tested=True)

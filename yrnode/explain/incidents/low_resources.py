@@ -41,7 +41,7 @@ RULES = {
     Resource.HOST_TASKS: ResourceRule("threads", 0.8, "raise kernel.pid_max and kernel.threads-max with sysctl"),
     Resource.HOST_FILES: ResourceRule("open files", 0.8, "raise fs.file-max with sysctl"),
     Resource.GROUP_MEMORY: ResourceRule("memory", 0.9, f"raise its memory limit, or {_LESS_MEMORY}", True),
-    Resource.HOST_MEMORY: ResourceRule("memory", 0.95, f"end other programs, or {_LESS_MEMORY}", True),
+    Resource.HOST_MEMORY: ResourceRule("memory", 0.95, f"stop other programs, or {_LESS_MEMORY}", True),
     Resource.SHARED_MEMORY: ResourceRule(
         "space", 0.9, "remove files from it, or raise its size with mount -o remount or --shm-size", True
     ),

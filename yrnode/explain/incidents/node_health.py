@@ -74,5 +74,5 @@ def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
         if names and component.state is ComponentState.READY and component.spec.kind not in kinds:
             kinds.add(component.spec.kind)
             since = max(component.since, applied_at)
-            message = f"new settings of check {names} do not act: not passed yet, so the previous limits apply"
+            message = f"new settings of check {names} are not active until it passes; the old limits apply"
             yield create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, since, snapshot)

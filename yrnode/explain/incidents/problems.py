@@ -22,8 +22,8 @@ from yrnode.policy.components.services import list_awaited_services
 
 _ABSENCES = {
     Connection.ACCEPTED: (Reason.DAEMON_ABSENT, "yrnode does not report, but its {parts} still accept connections"),
-    Connection.REFUSED: (Reason.DAEMON_ABSENT, "the machine answers, but yrnode and its {parts} do not"),
-    Connection.NO_ANSWER: (Reason.NODE_LOST, "unreachable, no answer from the machine"),
+    Connection.REFUSED: (Reason.DAEMON_ABSENT, "the machine responds, but yrnode and its {parts} do not"),
+    Connection.NO_ANSWER: (Reason.NODE_LOST, "unreachable, no response from the machine"),
     Connection.UNKNOWN: (Reason.DAEMON_ABSENT, "yrnode does not report"),
 }
 
@@ -98,7 +98,7 @@ def _find_absent_nodes(snapshot: Snapshot) -> Iterator[Problem]:
         message = message.format(parts="ranks" if has_ranks else "components")
         if reason is Reason.DAEMON_ABSENT and is_abandoned(node, snapshot):
             reason = Reason.DEPLOY_UNFINISHED
-            message = "yrnode deploy has ended before the new container was running"
+            message = "yrnode deploy exited before the new container was running"
         if fence := snapshot.cluster.fences.get(node):
             reason = Reason.NODE_LOST
             message = f"declared powered off by {fence.requested_by}"
@@ -170,7 +170,7 @@ def _find_requests(snapshot: Snapshot) -> Iterator[Problem]:
             if not is_abandoned(target, snapshot):
                 yield Problem(cause, since, (target, *groups))
             elif target not in snapshot.absent_nodes:
-                message = "yrnode deploy has ended, and the node has not reported a start since"
+                message = "yrnode deploy exited, and the node has not reported a start since"
                 yield Problem(Cause(Reason.DEPLOY_UNFINISHED, message, node=target), since, tuple(groups))
 
 

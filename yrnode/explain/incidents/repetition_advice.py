@@ -10,19 +10,19 @@ RUNBOOK = "The same fault returns"
 PATTERN_TEXTS: dict[PatternKind | NeighbourKind, str] = {
     PatternKind.TIME_OF_DAY: "at about {value}, on different days",
     PatternKind.DEVICE: "a fault of the same device: {value}",
-    PatternKind.EXHAUSTION: "the same lack of a resource: {value}",
+    PatternKind.EXHAUSTION: "the same resource shortage: {value}",
     PatternKind.UPTIME: "about {value} after the start",
-    PatternKind.EXCEPTION: "the same exception, each time after a good start: {value}",
+    PatternKind.EXCEPTION: "the same exception, each time after a successful start: {value}",
     PatternKind.RANK: "the same rank: {value}",
     PatternKind.NODE: "the same node: {value}",
     PatternKind.FAULT: "the same fault: {value}",
     NeighbourKind.RESTART: "shortly after a restart of {value}",
-    NeighbourKind.ETCD_OUTAGE: "shortly after an outage of etcd",
+    NeighbourKind.ETCD_OUTAGE: "shortly after an etcd outage",
     NeighbourKind.MOUNT_OUTAGE: "shortly after an outage of the mount {value}",
     NeighbourKind.NODE_OUTAGE: "shortly after node {value} became unreachable",
     NeighbourKind.NODE_CHECK: "shortly after the node's check of {value} failed",
     NeighbourKind.RESOURCE_WARNING: "shortly after a resource was nearly used up",
-    NeighbourKind.CLOCK_CHANGE: "shortly after a change of the clock, or a standstill of the host",
+    NeighbourKind.CLOCK_CHANGE: "shortly after a clock change or a host stall",
     NeighbourKind.OPERATOR_COMMAND: "shortly after the command yrnode {value}",
 }
 
@@ -49,12 +49,14 @@ PATTERN_ADVICE = {
     PatternKind.UPTIME: _suggest("search for a leak or an expiry; until then, plan an earlier restart", _LOGS),
     PatternKind.EXCEPTION: AdviceTemplate(
         True,
-        "action needed: a request is the likely cause, because each start was good; find it in the log on {node}, "
+        "action needed: a request is the likely cause, because each start succeeded; find it in the log on {node}, "
         "and stop the client that sends it",
         RUNBOOK,
         (_LOGS,),
     ),
-    PatternKind.RANK: _suggest("find what sets this rank apart on {node}: devices, links or other programs", _LOGS),
+    PatternKind.RANK: _suggest(
+        "find what is different about this rank on {node}: devices, links or other programs", _LOGS
+    ),
     PatternKind.NODE: _suggest("check the hardware, the network and the other programs of {node}", "journalctl -e"),
     # It comes first only if no node stands out.
     PatternKind.FAULT: _suggest("find the common cause of these incidents; restarts do not remove it", _TIMELINE),

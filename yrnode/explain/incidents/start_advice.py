@@ -21,7 +21,7 @@ NOTES = {
     "unchanged": ("no change of packages, files or variables was found", "未发现软件包、文件或环境变量有变化。"),
     "remained": ("compiled files remain, as in {compile_dir}", "此前的编译产物仍在，例如 {compile_dir}。"),
     "recompiles": ("this start gets an empty directory for compiled files", "本次启动改用空的编译目录。"),
-    "recompiled": ("the try with an empty directory for compiled files has failed", "改用空编译目录的尝试也已失败。"),
+    "recompiled": ("the attempt with an empty directory for compiled files failed", "改用空编译目录的尝试也已失败。"),
 }
 """In English and Chinese. They follow the text of the advice."""
 REPEATED_REASONS = (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)

@@ -24,7 +24,7 @@ ACTIVITIES = {
     StartPhase.WEIGHTS: "loading weights",
     StartPhase.COMPILATION: "compiling",
     StartPhase.WARM_UP: "warming up",
-    StartPhase.FIRST_ANSWER: "waiting for its first answer",
+    StartPhase.FIRST_ANSWER: "waiting for its first response",
 }
 
 

@@ -57,7 +57,7 @@ def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None
     if own_s < max(SLOW_FACTOR * other_s, other_s + MIN_DIFFERENCE_S):
         return None
     detail = f"{1000 * own_s:.0f} ms per token, but {1000 * other_s:.0f} ms on {other}"
-    return Cause(Reason.SLOW_REPLICA, "is much slower than its replicas under a like load", detail, name)
+    return Cause(Reason.SLOW_REPLICA, "is much slower than its replicas under a similar load", detail, name)
 
 
 def _is_timed(rates: Flow) -> bool:

@@ -219,7 +219,7 @@ class InitProcess:
         self._exit_code = decide_exit_code(exit_code, self._served, self._stopping, self._failures)
         if self._exit_code is not None:
             if self._stopping and self._exit_code:
-                log.error("stopping the components failed; those that still run end with the container")
+                log.error("stopping the components failed; those that still run are killed with the container")
             return
         delay_s = compute_restart_delay(self._failures, self._stopping)
         self._start_at = now + delay_s

@@ -171,7 +171,7 @@ class GroupCoordinator:
         save = self.save_requests()
         if await threads.wait_until_done(save, CONFIRM_TIMEOUT_S):
             return describe_save_error(save)
-        return f"state_dir did not answer within {CONFIRM_TIMEOUT_S:g} s"
+        return f"state_dir did not respond within {CONFIRM_TIMEOUT_S:g} s"
 
     def follow_save(self, name: str, save: Future[None], problem: str, repeat: Callable[[], object]) -> None:
         """Report the result when the save has ended, and call `repeat` some time after a failure.

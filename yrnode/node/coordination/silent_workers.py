@@ -48,4 +48,4 @@ async def _revoke_lease(store: Store, cluster: Cluster, node: str) -> None:
     registration = await store.get(key)
     if registration is not None and registration.lease:
         await store.lease_revoke(registration.lease)
-        log.info("worker on %s: deregistered, because its node does not answer", node)
+        log.info("worker on %s: deregistered, because its node does not respond", node)

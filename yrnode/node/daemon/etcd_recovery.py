@@ -46,7 +46,7 @@ POLL_S = 0.1
 @dataclass(frozen=True)
 class RecoveryRequest:
     follow: Annotated[Name, Doc("use the new etcd on this node, instead of starting one")] = ""
-    reason: Annotated[Text, Doc("why, for the events")] = ""
+    reason: Annotated[Text, Doc("the reason, which is recorded in the events")] = ""
     dry_run: Annotated[bool, Doc("only return what would happen")] = False
 
 
@@ -135,8 +135,8 @@ class EtcdRecovery:
     def _describe_effects(self, lost: tuple[str, ...], is_cut_off: bool) -> Iterator[str]:
         cluster = self._library.current.cluster
         if is_cut_off:
-            yield "CAUTION: no other node answers, so this node's own network may have failed"
-        yield f"fences {', '.join(lost)}; a node that returns starts its ranks only after: yrnode start NODE"
+            yield "CAUTION: no other node responds, so this node's own network may have failed"
+        yield f"fences {', '.join(lost)}; a node that rejoins starts its ranks only after: yrnode start NODE"
         yield "the nodes write their saved records to the new etcd"
         if cluster.datasystem.enabled:
             restarts_ranks = cluster.datasystem.on_worker_restart == "group"
@@ -150,7 +150,7 @@ class EtcdRecovery:
             yield f"etcd has no certificates, so run on every other node: yrnode {COMMAND} --follow {node}"
         if etcd.auth:
             yield "create the users of etcd again, and enable authentication"
-        yield f"write {node} and two more nodes as etcd.nodes into your cluster file, and run: yrnode apply --rollout"
+        yield f"set etcd.nodes to {node} and two more nodes in your cluster file, and run: yrnode apply --rollout"
 
     async def _start_member(self, revision: Revision, cause: Cause) -> None:
         """The old data go first: with them, a single member would wait for the dead ones for ever."""
@@ -197,7 +197,7 @@ class EtcdRecovery:
         is_followed = state.cluster_synced and node in state.names.component_nodes.get(ETCD_COMPONENT, ())
         if search.successor != node and not is_followed:
             advice = f"first run there: yrnode {COMMAND} --confirm-off"
-            raise RequestRejected(f"{COMMAND}: no etcd with a later revision answers on {node}; {advice}")
+            raise RequestRejected(f"{COMMAND}: no etcd with a newer revision responds on {node}; {advice}")
         if search.successor == node and not request.dry_run:
             # An open etcd does not get a text that has a secret.
             own = await asyncio.to_thread(self._create_revision, node, requester)

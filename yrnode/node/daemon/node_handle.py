@@ -110,7 +110,7 @@ class NodeHandle:
         state = self.supervisor.node_state
         groups = self.supervisor.groups
         if not 0 <= drain_s <= MAX_DRAIN_TIMEOUT_S:
-            raise UsageError(f"{request}: the time to drain must be from 0 s to {MAX_DRAIN_TIMEOUT_S:g} s")
+            raise UsageError(f"{request}: the drain timeout must be from 0 s to {MAX_DRAIN_TIMEOUT_S:g} s")
         if dry_run and verbs.VERBS[request].starts:
             await self.compare_own_file()
         resolved = verbs.resolve_request(request, target, state.create_snapshot(0.0))

@@ -116,7 +116,7 @@ def _create_view(view: ComponentView, instance: Instance, now: float) -> Compone
         view,
         state=ComponentState.READY if is_ready else ComponentState.STARTING,
         since=started_at if record.ready_at is None else record.ready_at,
-        cause=Cause(Reason.START, f"instance {record.instance} was started by an earlier yrnode"),
+        cause=Cause(Reason.START, f"instance {record.instance} was started by a previous yrnode"),
         instance=record.instance,
         generation=record.generation,
         group_generation=record.group_generation,

@@ -105,7 +105,7 @@ def _read_tasks(
     threads: Counter[str] = Counter()
     for member in members:
         threads[member.owner.name] += member.status.get("Threads", 0)
-    note = "".join(f"of the components, {name} has most: {count}" for name, count in threads.most_common(1))
+    note = "".join(f"of the components, {name} uses the most: {count}" for name, count in threads.most_common(1))
     for limit in control_group.read_limits("pids"):
         yield ResourceUse(Resource.GROUP_TASKS, limit.used, limit.maximum, f"cgroup {limit.directory}", note=note)
     if total := re.search(r"/(\d+)", read_text(root / "proc/loadavg")):
@@ -132,7 +132,7 @@ def _read_memory(members: Sequence[_Member], root: Path) -> Iterator[ResourceUse
     note = ""
     if largest := max(members, key=lambda member: member.status.get("RssAnon", 0), default=None):
         size = largest.status.get("RssAnon", 0) * _KIB // MB
-        note = f"of the components, {largest} of {largest.owner.name} has most: {size} MiB"
+        note = f"of the components, {largest} of {largest.owner.name} uses the most: {size} MiB"
     reserved = sum(_read_reserved_bytes(member) for member in members if member.owner.spec.required_memory)
     for group, limit, used in read_memory_limits(root):
         yield ResourceUse(Resource.GROUP_MEMORY, used, limit, f"cgroup {group}", note=note, reserved=reserved)

@@ -255,8 +255,8 @@ class Notifier:
                 yield name, f"cannot send notifications to {name}", problem
             elif delivery.error and log.term.node == self.node_state.node_name:
                 is_given_up = len(delivery.failed_on) >= policy.MAX_ATTEMPTS
-                outlook = "is not tried again" if is_given_up else "is tried again"
-                yield name, f"the last notification to {name} has failed, and {outlook}", delivery.error
+                outlook = "will not be retried" if is_given_up else "will be retried"
+                yield name, f"the last notification to {name} failed, and {outlook}", delivery.error
         if links.listen_error:
             yield "own port", "cannot open notify.port", links.listen_error
         for node, since in self._blocked_since.items():
@@ -271,7 +271,7 @@ class Notifier:
         """With `test`, first send a test message to each receiver. RequestRejected without the key `notify`."""
         cluster = self.get_cluster()
         if cluster.notify is None:
-            raise RequestRejected("notify: the current revision has no key notify; add it, and run yrnode apply")
+            raise RequestRejected("notify: the current revision has no notify section; add it, and run yrnode apply")
         self._update_clients(cluster)
         clients = self._clients
         results = await asyncio.gather(*(self._describe_receiver(*item, test=test) for item in clients.items()))

@@ -176,7 +176,7 @@ def _describe_error(error: Exception, destination: _Destination) -> str:
     proxy = f"the proxy {urlsplit(destination.proxy).hostname}" if destination.proxy else ""
     route = f"{host} through {proxy}" if proxy else host
     if isinstance(error, asyncio.TimeoutError):
-        return f"no answer from {route} within {TIMEOUT_S:g} s"
+        return f"no response from {route} within {TIMEOUT_S:g} s"
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return f"the certificate of {host} is rejected: {getattr(error.certificate_error, 'verify_message', '')}"
     if isinstance(error, aiohttp.ClientSSLError):

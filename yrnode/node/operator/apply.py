@@ -71,7 +71,7 @@ class ApplyRequest:
 
     text: Annotated[str, Doc("the new cluster file")] = ""
     file: Annotated[Text, Doc("its name, for messages")] = ""
-    number: Annotated[Count, Doc("the earlier revision to apply again")] = 0
+    number: Annotated[Count, Doc("the previous revision to apply again")] = 0
     compared: Annotated[Name | None, Doc("apply only while the revision with this ID is current")] = None
     dry_run: Annotated[bool, Doc("only compare")] = False
 
@@ -180,7 +180,7 @@ def _describe_replacements(library: RevisionLibrary, new: Revision) -> list[str]
     lines = [f"{node} has the roles of {old} in this file, since it has replaced it" for old, node in after.items()]
     ended = ((old, node) for old, node in before.items() if old not in after)
     return lines + [
-        f"the replacement of {old} by {node} ends: this file counts as it is written" for old, node in ended
+        f"the replacement of {old} by {node} no longer applies: this file is used as written" for old, node in ended
     ]
 
 
@@ -248,7 +248,7 @@ def _reject_newer_settings(new: LoadedRevision, current: LoadedRevision, file: s
 def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False) -> None:
     """`is_stopped`: nothing runs on this node."""
     if never := list_changed_keys(old, new, Effect.NEVER):
-        raise UsageError(f"{file}: {never[0]} can never change: that would be another cluster")
+        raise UsageError(f"{file}: {never[0]} can never change: that would be a different cluster")
     keys = list_fixed_changes(old, new)
     if keys and not is_stopped:
         advice = "; ".join(filter(None, (STOP_ADVICE, describe_opening(old, new))))

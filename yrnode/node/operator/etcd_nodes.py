@@ -56,4 +56,4 @@ async def _list_voters(cluster: Cluster, snapshot: Snapshot) -> list[str]:
                 return [m.find_node(peer_urls) or m.label for m in reply.members if not m.is_learner]
     finally:
         await client.close()
-    raise RequestRejected("apply: no member of etcd answers on etcd.peer_port; nothing was changed")
+    raise RequestRejected("apply: no etcd member responds on etcd.peer_port; nothing was changed")

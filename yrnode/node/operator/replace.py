@@ -31,9 +31,11 @@ if TYPE_CHECKING:
 class ReplaceRequest:
     old: Annotated[Name, Doc("the node that loses its roles")]
     new: Annotated[Name, Doc("the spare; by default the first one that is available")] = ""
-    drain_s: Annotated[Delay, Doc("how long the ranks of a node that runs may finish their requests")] = 300.0
-    force: Annotated[bool, Doc("also if the spare rejects the revision, or ranks run without their daemon")] = False
-    reason: Annotated[Text, Doc("why, for the events")] = ""
+    drain_s: Annotated[Delay, Doc("how long the ranks of a running node may finish their requests")] = 300.0
+    force: Annotated[
+        bool, Doc("replace even if the spare rejects the revision, or ranks run without their daemon")
+    ] = False
+    reason: Annotated[Text, Doc("the reason, which is recorded in the events")] = ""
     dry_run: Annotated[bool, Doc("only return the plan")] = False
 
 
@@ -81,7 +83,7 @@ def _validate_names(request: ReplaceRequest, snapshot: Snapshot) -> None:
     if not spares:
         raise UsageError(f"replace: the cluster has no spare; {advice}")
     if request.new and request.new not in spares:
-        raise UsageError(f"replace: {request.new} is no spare; use {', '.join(spares)}, or {advice}")
+        raise UsageError(f"replace: {request.new} is not a spare; use {', '.join(spares)}, or {advice}")
 
 
 def _choose_spare(request: ReplaceRequest, snapshot: Snapshot) -> str:

@@ -34,8 +34,8 @@ class RolloutStep:
     revision: Annotated[Name, Doc("restart only while the revision with this ID is current")] = ""
     drain_s: Annotated[Delay, Doc("how long ranks may finish their requests")] = 60.0
     force: Annotated[bool, Doc("ignore the results of the checks")] = False
-    allow_outage: Annotated[bool, Doc("restart also if no other group serves meanwhile")] = False
-    reason: Annotated[Text, Doc("why, for the events")] = ""
+    allow_outage: Annotated[bool, Doc("restart even if no other group serves meanwhile")] = False
+    reason: Annotated[Text, Doc("the reason, which is recorded in the events")] = ""
     dry_run: Annotated[bool, Doc("only return the plan")] = False
 
 

@@ -89,7 +89,7 @@ class RevisionLibrary:
         is_other = chosen in loaded and chosen != view.current
         if is_other and (keys := list_fixed_changes(self.current.cluster, loaded[chosen].cluster)):
             advice = "stop yrnode here and start it again"
-            unavailable[chosen] = f"it has another {keys[0]} than yrnode was started with; {advice}"
+            unavailable[chosen] = f"it has a different {keys[0]} than yrnode was started with; {advice}"
             self.next_current = chosen
             del loaded[chosen]
         current = chosen if chosen in loaded else view.current

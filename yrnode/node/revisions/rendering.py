@@ -63,7 +63,7 @@ class Renderer:
     def parse_file(self, revision: Revision, name: str, *, is_stored: bool = True) -> ClusterFile:
         """`name`: for messages. Raises UsageError."""
         if revision.reading not in READINGS:
-            raise UsageError(f"{name}: it has the reading of yrnode {revision.reading}")
+            raise UsageError(f"{name}: it needs the parsing rules of yrnode {revision.reading}")
         base = Path(self.file).absolute().parent
         return parse_cluster_file(revision.text.encode(), name, base, revision.reading, is_stored=is_stored)
 

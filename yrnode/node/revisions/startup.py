@@ -78,7 +78,7 @@ def find_local_config(
         return LocalConfig(renderer, SavedRevisions(), first, found.cluster)
     if local.cluster.cluster != found.cluster.cluster:
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
-        raise UsageError(f"{file}: cluster: {problem}; write that name, or use another state_dir")
+        raise UsageError(f"{file}: cluster: {problem}; set that name, or use a different state_dir")
     return local
 
 

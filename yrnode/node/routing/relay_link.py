@@ -67,7 +67,9 @@ class RelayLink:
         """A rollout does not wait until a router with a problem takes a group, so it reaches the router's step."""
         if is_outdated != self.state.has_outdated_router:
             self.state.has_outdated_router = is_outdated
-            cause = Cause(Reason.DEGRADED, "has another API key than a group until yrnode rollout ends", "", ROUTER)
+            cause = Cause(
+                Reason.DEGRADED, "has a different API key than a group until yrnode rollout finishes", "", ROUTER
+            )
             found = {ROUTER: cause} if is_outdated else {}
             report_problems(self.state, self.events, "router key", found)
             self.state.wake.set()

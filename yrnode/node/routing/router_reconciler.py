@@ -118,7 +118,7 @@ class RouterReconciler:
 
     def update_desired_state(self, snapshot: Snapshot) -> None:
         """Evaluate which backends the router should have, and wake the reconcile loop if anything has changed."""
-        former = dict.fromkeys(self._access.former_backends, DesiredBackend(Desired.ABSENT, "of an earlier revision"))
+        former = dict.fromkeys(self._access.former_backends, DesiredBackend(Desired.ABSENT, "of a previous revision"))
         desired = evaluate_backends(self._access.backends, snapshot) | former
         router = snapshot.components.get(ROUTER)
         self._node_state.relay_backends = select_relay_backends(self._access.backends, desired, snapshot)
@@ -297,7 +297,7 @@ class RouterReconciler:
 
     def _restart_behind_relay(self, rank: str) -> None:
         if may_restart_unnoticed(self._node_state.create_snapshot(time.monotonic())):
-            cause = Cause(Reason.NOT_ROUTED, f"it is too busy to take {rank} back; the relay holds the requests")
+            cause = Cause(Reason.NOT_ROUTED, f"it is too busy to add {rank} again; the relay holds the requests")
             self._node_state.request_restart(ROUTER, cause)
             self._node_state.wake.set()
 

@@ -320,7 +320,7 @@ class ComponentRunner:
         try:
             return await (instance.kill(self.hooks.kill_delay_s) if must_kill else instance.stop(grace_s))
         except Exception as e:
-            background.report_error(f"{self.name} stop", e, "ending its processes directly")
+            background.report_error(f"{self.name} stop", e, "killing its processes directly")
         processes = await asyncio.to_thread(instance.list_processes)
         return await termination.end_processes(processes, instance.list_processes, grace_s)
 
@@ -331,7 +331,7 @@ class ComponentRunner:
         self._may_have_strays = False
 
     async def _wait_for_remaining(self, processes: list[ProcessInfo]) -> None:
-        problem = f"did not end after SIGKILL: {', '.join(map(str, processes))}"
+        problem = f"did not exit after SIGKILL: {', '.join(map(str, processes))}"
         self._node_state.set_cause(self.name, Cause(Reason.LEFTOVERS, problem, "", self.name))
         self._node_state.wake.set()
         await asyncio.sleep(RETRY_DELAY_S)

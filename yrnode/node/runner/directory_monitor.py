@@ -81,7 +81,7 @@ class DirectoryMonitor:
         for key, (path, _) in directories.items():
             if key not in self._watchers:
                 is_written = not key.startswith("groups.")
-                answers = partial(ok, f"{key} {path}: mount answers")
+                answers = partial(ok, f"{key} {path}: mount responds")
                 check = partial(self._check_space, key, path) if is_written else answers
                 self._watchers[key] = DirectoryWatcher(path, is_written, check)
         return {key: components for key, (_, components) in directories.items()}

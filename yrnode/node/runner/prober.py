@@ -61,7 +61,7 @@ class Prober:
         check = health_checks.create_check(self.instance.spec.kind, spec, self.context)
         guard = CpuStarvationGuard(check)
         task = f"run the check {spec.name} of {self.instance.spec.name}"
-        answers = f"get a good answer to the check {spec.name} of {self.instance.spec.name}"
+        answers = f"get a valid response to the check {spec.name} of {self.instance.spec.name}"
         try:
             while not self._closed:
                 if self._may_run(spec):
@@ -106,7 +106,7 @@ class Prober:
                 detail = f"reading this host's processes or files took more than {spec.timeout_s:g} s"
                 result = unknown(detail, no_verdict=1)
             else:
-                result = fail(f"no answer within {spec.timeout_s:g} s", timed_out=1)
+                result = fail(f"no response within {spec.timeout_s:g} s", timed_out=1)
         except Exception as e:
             # An error of the check says nothing about the component.
             result = unknown(f"the check itself failed: {e!r}", no_verdict=1)

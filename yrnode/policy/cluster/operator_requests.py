@@ -48,7 +48,7 @@ def decide_request_actions(snapshot: Snapshot) -> list[Action]:
     node = snapshot.node_name
     is_fenced = node in snapshot.cluster.fences and node not in snapshot.pending_writes
     if is_fenced and snapshot.records_restored and not _may_run_earlier_generation(snapshot):
-        cause = Cause(Reason.RECOVERED, "the node runs again, without processes of an earlier generation")
+        cause = Cause(Reason.RECOVERED, "the node runs again, without processes of a previous generation")
         actions.append(writes.remove_fence(cause, snapshot))
     return actions
 
@@ -77,7 +77,7 @@ def _end_expired_stop(snapshot: Snapshot) -> AcceptRequest | None:
         should_run=True,
         drain_s=0.0,
         requested_by=node,
-        reason="started again, because the lease of yrnode deploy has ended",
+        reason="started again, because the lease of yrnode deploy expired",
         requested_at=snapshot.to_node_time(snapshot.now).wall,
         command=None,
     )

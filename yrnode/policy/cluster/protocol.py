@@ -27,5 +27,5 @@ def describe_mismatch(snapshot: Snapshot) -> str:
     if newer := snapshot.cluster.newer_values:
         key = min(newer)
         advice = "upgrade this node, or delete the key if no yrnode has written it"
-        return f"etcd key {key:.200} is from a later yrnode and is left unchanged: {newer[key]}; {advice}"
+        return f"etcd key {key:.200} is from a newer yrnode and is left unchanged: {newer[key]}; {advice}"
     return ""

@@ -23,7 +23,7 @@ def decide_version_action(snapshot: Snapshot) -> AcceptVersion | PublishVersion 
     own = snapshot.cluster_version
     stored = snapshot.cluster.version or ClusterVersion()
     if is_before(own.version, stored.version):
-        message = f"all nodes run {stored.version} or later, and cannot return to an earlier version"
+        message = f"all nodes run {stored.version} or later, and can no longer be downgraded"
         return AcceptVersion(NAME, Cause(Reason.READY, message), stored)
     if not snapshot.cluster_synced or NAME in snapshot.pending_writes or not _is_writer(snapshot):
         return None

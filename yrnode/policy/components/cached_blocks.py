@@ -69,8 +69,8 @@ def describe_start_blocker(name: str, revision: str, snapshot: Snapshot) -> str:
     if collision is None or not collision.kind.cache_generation:
         return ""
     if writer := collision.writer:
-        return f"a rollout or stop of {writer}, whose cached blocks have the same keys but other content"
-    return "an empty cache, which has other blocks with the same keys (run: yrnode restart cache)"
+        return f"a rollout or stop of {writer}, whose cached blocks have the same keys but different content"
+    return "an empty cache: it now has different blocks with the same keys (run: yrnode restart cache)"
 
 
 def list_block_rollbacks(snapshot: Snapshot) -> dict[str, str]:

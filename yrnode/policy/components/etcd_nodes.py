@@ -50,16 +50,16 @@ def find_unsafe_change(voters: Sequence[str], new: Sequence[str], snapshot: Snap
     staying = [node for node in voters if node in new]
     unready = [node for node in staying if not is_member_ready(node, snapshot)]
     if leaving and len(voters) == 1:
-        return f"the only member cannot leave {voters[0]}; first add two members, then exchange this one"
+        return f"the only member cannot leave {voters[0]}; first add two members, then replace this one"
     if len(new) < len(voters):
         return f"a running etcd cannot shrink from {len(voters)} members to {len(new)}; {STOP_ADVICE}"
     if len(leaving) > 1:
-        return f"{' and '.join(leaving)} would leave together; exchange one member at a time"
+        return f"{' and '.join(leaving)} would leave together; replace one member at a time"
     if leaving and len(staying) == 1:
         return f"the member on {leaving[0]} cannot leave before a third one has joined"
     is_growing = len(new) > len(list_members(snapshot))
     if unready and (is_growing or len(staying) - len(unready) < get_quorum_size(len(voters))):
-        return f"the member on {unready[0]} is not ready, and this change needs it; repair or exchange it first"
+        return f"the member on {unready[0]} is not ready, and this change needs it; repair or replace it first"
     if is_growing and (absent := [node for node in new if node not in snapshot.cluster.nodes]):
         # Two of three members would tolerate no loss, and depend on two machines.
         return f"node {absent[0]} is absent; first add it to nodes and start yrnode there, then add it to etcd.nodes"

@@ -184,5 +184,5 @@ def _explain_missing_etcd(snapshot: Snapshot) -> str:
         return "yrnode is still starting, or reading etcd again; retry in a few seconds"
     problem = "etcd is unavailable, and a fence is stored there"
     if lost := ", ".join(snapshot.etcd_search.lost_members):
-        return f"{problem}; if {lost} will not return, run: yrnode recover-etcd --confirm-off"
+        return f"{problem}; if {lost} will not rejoin, run: yrnode recover-etcd --confirm-off"
     return f"{problem}; retry when it is back; see yrnode status"

@@ -41,9 +41,9 @@ def find_excuse(rank: ComponentView, snapshot: Snapshot) -> Excuse | None:
     found = []
     abort_s = params["abort_timeout_s"]
     if _is_worker_down(rank, snapshot):
-        found.append(Excuse("the worker is down or has just returned", MAX_FACTOR * params["stall_timeout_s"]))
+        found.append(Excuse("the worker is down or has just recovered", MAX_FACTOR * params["stall_timeout_s"]))
     elif lacks_breaker(rank, snapshot) and _is_other_worker_down(rank, snapshot):
-        reason = "the worker of another node is down or has just returned"
+        reason = "the worker of another node is down or has just recovered"
         found.append(Excuse(reason, MAX_FACTOR * params["stall_timeout_s"]))
     # A canary that fails after the return of prefill, or through another prefill group, shows a fault of its own.
     settled_s = 0.0 if rank.fails_now("canary") else SETTLED_S

@@ -104,11 +104,11 @@ def _describe_first_starts(name: str, compared: str, snapshot: Snapshot) -> str 
 def describe_outage(plan: RolloutPlan, snapshot: Snapshot) -> str:
     revisions = snapshot.revisions
     if revisions.has_tier(plan.target, Tier.ROUTER) and not revisions.rendered[revisions.current].router.nodes:
-        return "its address no longer answers"
+        return "its address no longer responds"
     running = revisions.rendered.get(revisions.router_revision) if plan.target == ROUTER else None
     changes = running.changes.get(ROUTER, ()) if running and revisions.has_router_on_each_node else ()
     if any(change.key == "router.port" for change in changes):
-        return "its port no longer answers"
+        return "its port no longer responds"
     if running and changes_router_scheme(revisions.router_revision, snapshot):
         return "its clients must change between http and https"
     if plan.typical_s is None:

@@ -63,12 +63,12 @@ def find_recovery_blocker(connections: Mapping[str, Connection], snapshot: Snaps
     members = list_members(snapshot)
     if successor := snapshot.etcd_search.successor:
         advice = f"if you have started it there, run: yrnode recover-etcd --follow {successor}"
-        return f"a later etcd already runs on {successor}; {advice}"
+        return f"a newer etcd already runs on {successor}; {advice}"
     if snapshot.etcd_available:
         return "etcd works; to move a member, change etcd.nodes and apply the file"
     if snapshot.revisions.is_provisional:
         return "this node has saved no revision; run this command on a node that has run before"
     if not list_lost_members(connections, snapshot):
         running = ", ".join(node for node in members if connections.get(node) is not Connection.NO_ANSWER)
-        return f"the machine of {running} answers; start yrnode and etcd there, or power it off first"
+        return f"the machine of {running} responds; start yrnode and etcd there, or power it off first"
     return ""

@@ -74,7 +74,7 @@ def _roll_out(status: TargetStatus, plan: RolloutPlan, snapshot: Snapshot) -> Ac
         previous,
         seq=(previous.seq + 1) % END,
         requested_by=snapshot.node_name,
-        reason=f"rollout of {name_revision(current)}, because node {snapshot.node_name} has returned",
+        reason=f"rollout of {name_revision(current)}, because node {snapshot.node_name} rejoined",
         requested_at=snapshot.to_node_time(snapshot.now).wall,
         restart=None,
         rollout=RolloutRequest(current, attempt, tuple(plan.joined)),

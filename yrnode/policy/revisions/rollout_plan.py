@@ -139,7 +139,7 @@ def find_rejection(plan: RolloutPlan, snapshot: Snapshot) -> str:
             return f"{current} does not have {name}{reason}; first run: yrnode stop {name}"
     for first, other in find_requested_rollouts(snapshot).items():
         if first != plan.target and not {first, *other.joined_groups}.isdisjoint(names):
-            return f"the rollout of {first} is in progress; retry when it has ended"
+            return f"the rollout of {first} is in progress; retry when it has finished"
     for node in _list_nodes(plan, snapshot):
         if node not in snapshot.cluster.nodes:
             return f"{current} needs node {node}, which is absent; start yrnode there, or apply a revision without it"
@@ -282,7 +282,7 @@ def _evaluate_backends(snapshot: Snapshot) -> tuple[list[str], list[str]]:
         return [], []
     missing = [name for name in new.groups if name not in serving]
     problems = [
-        f"{status.name} does not serve; the router keeps its present groups"
+        f"{status.name} does not serve; the router keeps its current groups"
         for status in list_target_statuses(snapshot)
         if status.name in missing and status.progress in (RolloutProgress.FAILING, RolloutProgress.STOPPED)
     ]

@@ -30,7 +30,7 @@ def list_warnings(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
     statuses = list_target_statuses(snapshot)
     own = next(status for status in statuses if (status.name, status.node) == (plan.target, plan.member))
     failed = find_failed_twin(own, statuses, snapshot.router_layout.replicas)
-    failures = [f"the same change has failed on {failed.label}: {failed.rollout.return_reason}"] if failed else []
+    failures = [f"the same change failed on {failed.label}: {failed.rollout.return_reason}"] if failed else []
     stays_reachable = snapshot.router_layout.address or snapshot.revisions.keeps_relay(
         own.rollout.revision, snapshot.revisions.current
     )
@@ -67,9 +67,9 @@ def _list_model_warnings(plan: RolloutPlan, snapshot: Snapshot) -> Iterator[str]
     for other, settings in find_shared_keys(name, snapshot).items():
         yield f"{name} and {other} would share cached blocks although they differ in {', '.join(settings)}"
     if peer := _find_unchanged_peer(name, old, new, snapshot):
-        yield f"{name} gets another model, and its peer {peer} does not; with different weights, responses are wrong"
+        yield f"{name} gets a new model, but its peer {peer} does not; with different weights, responses are wrong"
     if lost := sorted(old.served_names - new.served_names):
-        yield f"requests for the model {lost[0]} will fail; to keep that name, write it in served-model-name"
+        yield f"requests for the model {lost[0]} will fail; to keep that name, add it to served-model-name"
 
 
 def _find_unchanged_peer(name: str, old: GroupLayout, new: GroupLayout, snapshot: Snapshot) -> str:
@@ -90,7 +90,7 @@ def _describe_remedy(name: str, snapshot: Snapshot) -> str:
     if not lists_left_blocks(snapshot):
         return f"first run yrnode {SECOND_VERSION} or later on all nodes"
     if not new.key_name:
-        return "write the model's directory as model, and unset VLLM_MODEL_REDIRECT_PATH"
+        return "set model to the model's directory, and unset VLLM_MODEL_REDIRECT_PATH"
     collision = find_collision(name, current, snapshot)
     rename = f"give the model's path a new last part instead of {new.key_name}; a symbolic link is enough"
     if may_share_keys(snapshot.group_layouts[name], new):
@@ -99,7 +99,7 @@ def _describe_remedy(name: str, snapshot: Snapshot) -> str:
         return ""
     if collision.writer or not collision.kind.cache_generation:
         return rename
-    return f"first run yrnode restart cache, which may still have blocks of an earlier {new.key_name}"
+    return f"first run yrnode restart cache, which may still have blocks of a previous {new.key_name}"
 
 
 def _describe_return(own: TargetStatus, snapshot: Snapshot) -> Iterator[str]:
@@ -107,6 +107,6 @@ def _describe_return(own: TargetStatus, snapshot: Snapshot) -> Iterator[str]:
     if not back or own.is_removed:
         return
     if gone := list_gone_nodes(own.name, back, snapshot):
-        yield f"if it fails, it cannot return by itself: {name_revision(back)} needs node {gone[0]}, which is gone"
+        yield f"if it fails, it cannot roll back: {name_revision(back)} needs node {gone[0]}, which is gone"
     elif back != own.rollout.revision:
-        yield f"if it fails, it returns to {name_revision(back)}, the last one that was ready"
+        yield f"if it fails, it rolls back to {name_revision(back)}, the last one that was ready"

@@ -95,7 +95,7 @@ def find_failed_replicas(snapshot: Snapshot) -> dict[str, str]:
 
 def describe_probe_failure(failure: ReplicaFailure) -> str:
     if failure.connection is Connection.NO_ANSWER:
-        return f"node {failure.node} does not answer"
+        return f"node {failure.node} does not respond"
     return f"a rank on {failure.node} refuses connections"
 
 

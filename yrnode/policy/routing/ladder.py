@@ -107,7 +107,7 @@ def _record_success(snapshot: Snapshot, is_queued: bool) -> Change:
     ladder = _end_failure(old if is_queued else replace(old, passed_with=_get_revisions(snapshot)))
     if not old.steps or old.is_exhausted or _is_pending(old.steps[-1], snapshot):
         return Change(ladder)
-    cause = Cause(Reason.RECOVERED, f"requests are answered after {_describe_step(old.steps[-1])}")
+    cause = Cause(Reason.RECOVERED, f"requests succeed after {_describe_step(old.steps[-1])}")
     return Change(replace(ladder, helped=old.steps[-1].remedy), (EventType.REMEDY_HELPED, cause))
 
 

@@ -29,7 +29,7 @@ def find_unserved_reason(routed: tuple[str, ...] | None, snapshot: Snapshot) -> 
     if routed is None:
         return "the backends of the router have not been read yet"
     can_serve = routed and snapshot.router_layout.can_answer_with(routed)
-    return "" if can_serve else "the router lacks backends, or fails its checks"
+    return "" if can_serve else "the router is missing backends, or fails its checks"
 
 
 def may_be_cut_off(snapshot: Snapshot) -> bool:

@@ -89,7 +89,7 @@ def find_image_conflict(spare: str, old: str, snapshot: Snapshot) -> str:
     report = snapshot.cluster.nodes[spare].health.revisions
     for group in conditions.list_groups(old, snapshot):
         if node := next(images.list_conflicts(report, old, group, snapshot), ""):
-            return f"{spare} has another image than {node}; run yrnode deploy"
+            return f"{spare} has a different image than {node}; run yrnode deploy"
     return ""
 
 
@@ -111,7 +111,7 @@ def _find_planned_work(node: str, snapshot: Snapshot) -> str:
     elif find_node_stop(node, snapshot):
         return "it was drained or stopped by an operator"
     elif node in snapshot.cluster.shutdowns:
-        return "it was shut down in order"
+        return "it was shut down gracefully"
     if groups and all(operator_requests.is_stopped(name, snapshot) for name in groups):
         return f"{groups[0]} is stopped"
     return ""

@@ -42,7 +42,7 @@ def find_cluster_obstacle(snapshot: Snapshot) -> str:
             return f"{name} runs yrnode {node.version}; upgrade it"
     history = revisions.replacements.history
     if len(history) >= MAX_HISTORY and any(history[0] in each.replacements for each in revisions.rendered.values()):
-        return f"{MAX_HISTORY} replacements are in effect; write the present nodes into the file, and roll it out"
+        return f"{MAX_HISTORY} replacements are in effect; list the current nodes in the file, and roll it out"
     return ""
 
 
@@ -76,7 +76,7 @@ def find_node_obstacle(old: str, snapshot: Snapshot) -> str:
         return f"{paused} is paused"
     members = snapshot.names.component_nodes.get(ETCD_COMPONENT, ())
     if members == (old,):
-        return "it has the only member of etcd; write three nodes in etcd.nodes first"
+        return "it has the only etcd member; list three nodes in etcd.nodes first"
     if old in members and old in snapshot.cluster.nodes:
         reports = list_component_rollouts(ETCD_COMPONENT, snapshot)
         ready = [node for node, report in reports.items() if node != old and report.state is ComponentState.READY]

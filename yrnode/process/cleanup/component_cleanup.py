@@ -102,10 +102,10 @@ async def _end_earlier_instances(
         find_unlisted = partial(orphans.find_unlisted_processes, owner.name, state_dir, components, listed_ticks)
         remaining += await _end_processes(find_unlisted, UNLISTED_GRACE_S, count_removed)
     if remaining:
-        return f"{_join(remaining)} of an earlier instance still runs after SIGKILL; the start waits for its end"
+        return f"{_join(remaining)} of a previous instance still runs after SIGKILL; the start waits for it to exit"
     uncertain = await asyncio.to_thread(orphans.find_uncertain_processes, prefix, state_dir, spec.log_file)
     if uncertain:
-        return f"{_join(uncertain)} may belong to an earlier instance, which cannot be proven; end it, {_ADVICE}"
+        return f"{_join(uncertain)} may belong to a previous instance, which cannot be proven; kill it, {_ADVICE}"
     return ""
 
 
@@ -135,8 +135,8 @@ async def _remove_stale_files(spec: ComponentSpec, count_removed: CountRemoved) 
         if spec.api_socket is not None and await asyncio.to_thread(spec.api_socket.is_socket):
             paths += (spec.api_socket,)
         if user := await asyncio.to_thread(directory_users.find_directory_user, *paths):
-            return f"{user}; end it, {_ADVICE}"
+            return f"{user}; kill it, {_ADVICE}"
         count_removed(LeftoverKind.FILE, await asyncio.to_thread(stale_files.remove_stale_files, paths))
     except OSError as e:
-        return f"cannot remove {e.filename} of an earlier instance: {e.strerror}; remove it, {_ADVICE}"
+        return f"cannot remove {e.filename} of a previous instance: {e.strerror}; remove it, {_ADVICE}"
     return ""

@@ -107,16 +107,16 @@ def _find_processes(scope: InventoryScope, instances: _NodeInstances) -> Iterato
         # A daemon may have started a component of a new revision just now.
         is_listed = component in scope.names or scope.daemon_running or not scope.is_complete
         status = LeftoverStatus.IN_USE if is_listed else LeftoverStatus.REMOVABLE
-        reason = "the present instance" if is_listed else _NOT_LISTED
+        reason = "the current instance" if is_listed else _NOT_LISTED
         yield _describe_processes(scope, processes, instances.records[component].mark, status, reason)
     recorded_marks = {record.mark for record in instances.records.values()}
     for mark, found in instances.marked.items():
         if found.own and mark not in recorded_marks:
             is_listed = orphans.get_marked_component(mark) in scope.names
-            reason = "left by an earlier instance" if is_listed else _NOT_LISTED
+            reason = "left by a previous instance" if is_listed else _NOT_LISTED
             yield _describe_processes(scope, found.own, mark, LeftoverStatus.REMOVABLE, reason)
         if found.uncertain:
-            reason = "may belong to this instance, which cannot be proven; end it by hand"
+            reason = "may belong to this instance, which cannot be proven; kill it by hand"
             yield _describe_processes(scope, found.uncertain, mark, LeftoverStatus.UNKNOWN, reason)
         if found.inherited:
             reason = "was not started by this instance, but from a shell with its environment; no action needed"
@@ -138,7 +138,7 @@ def _describe_processes(
 def _end_processes(scope: InventoryScope, mark: str) -> str:
     record = next((r for r in load_records(scope.owner).values() if r.mark == mark), None)
     if record is not None and record.component in scope.names:
-        return "it is the present instance now"
+        return "it is the current instance now"
 
     def find() -> list[ProcessInfo]:
         if record is not None:
@@ -146,7 +146,7 @@ def _end_processes(scope: InventoryScope, mark: str) -> str:
         return orphans.find_own_processes(mark, scope.owner.state_dir)
 
     remaining = asyncio.run(end_processes(find(), find, GRACE_S))
-    return f"cannot be ended: {', '.join(map(str, remaining))}" if remaining else ""
+    return f"cannot be killed: {', '.join(map(str, remaining))}" if remaining else ""
 
 
 def _find_ports(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Leftover]:
@@ -175,12 +175,12 @@ def _find_shared_memory(scope: InventoryScope, instances: _NodeInstances) -> Ite
             user = instances.components.get(users[segment]) or describe_process(users[segment])
             return user, LeftoverStatus.IN_USE, "mapped"
         if component in instances.processes:
-            return component, LeftoverStatus.IN_USE, "created by the present instance"
+            return component, LeftoverStatus.IN_USE, "created by the current instance"
         if segment in started:
-            owner = component or "an earlier instance"
+            owner = component or "a previous instance"
             if hidden_ticks >= started[segment]:
                 return owner, LeftoverStatus.UNKNOWN, "may be mapped by a process of another user"
-            return owner, LeftoverStatus.REMOVABLE, "left by an earlier instance, and not mapped"
+            return owner, LeftoverStatus.REMOVABLE, "left by a previous instance, and not mapped"
         if get_owner(segment.path) == os.geteuid():
             return "", LeftoverStatus.UNKNOWN, "no instance of this node is known to have created it"
         return "", LeftoverStatus.NOT_OURS, "belongs to another user"
@@ -208,12 +208,12 @@ def _find_files(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Le
         if not paths:
             continue
         if spec.name in instances.processes:
-            usage = "used by the present instance"
+            usage = "used by the current instance"
         elif scope.daemon_running:
             usage = "yrnode removes it before the next start"
         else:
             usage = directory_users.find_directory_user(*paths)
-        yield _describe_unused_files(paths, spec.name, usage, "left by an earlier instance, and not in use")
+        yield _describe_unused_files(paths, spec.name, usage, "left by a previous instance, and not in use")
     state_dir = scope.owner.state_dir
     run_dir = scope.owner.run_dir
     for component, record in instances.records.items():

@@ -54,7 +54,7 @@ class PortConflict:
             return f"change {key}"
         if self.holder.peer:
             return f"to keep clients off this port, add {self.port} to the sysctl net.ipv4.ip_local_reserved_ports"
-        return f"end that process, or change {key}"
+        return f"stop that process, or change {key}"
 
     @property
     def in_use(self) -> bool:
