@@ -18,7 +18,7 @@ from yrnode.relay.rank import marks
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1200)]
 CASES = ("tools", "text", "stop", "length", "schema")
 RANK = "rank/serve/0"
-PROVEN = "a cut test stream has continued"
+PROVEN = "an interrupted test stream was resumed"
 
 
 def reciting(lab, **keys):

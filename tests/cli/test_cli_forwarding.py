@@ -215,7 +215,7 @@ def test_a_login_that_hangs_is_passed_over(run_away, monkeypatch):
         ("collect a.zip", {}, 2, "does not end in .tar.gz"),
         ("drain a", {"a": DEAD}, 1, "drain has not run: a: no route"),
         ("start a", {"a": DEAD}, 1, "pass --node with a running node"),
-        ("drain a", {"a": {"node": "b"}}, 1, "ssh leads to node b of cluster lab"),
+        ("drain a", {"a": {"node": "b"}}, 1, "ssh connects to node b of cluster lab"),
         ("clean --node a", {"a": WRONG_HOST}, 1, "without the address 192.0.2.1"),
     ],
 )

@@ -35,7 +35,7 @@ def test_several_nodes_lead_to_certificates_and_three_members(run_main) -> None:
     assert script == "next: put load_balance_proxy_server_example.py beside the cluster file"
     assert (": yrnode check --all --trial " in trial, ": yrnode deploy " in switch) == (True, True)
     assert ("add the deploy section" in container, container.endswith(" --container NAME")) == (True, True)
-    assert members.startswith("next: install etcd on p0, p1, p2; several members need another etcd than 3.5.0")
+    assert members.startswith("next: install etcd on p0, p1, p2; with several members, avoid etcd 3.5.0")
     assert (certificates.endswith(": yrnode certs --shared"), check.endswith(": yrnode check")) == (True, True)
 
 

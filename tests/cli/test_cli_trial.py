@@ -39,7 +39,7 @@ def test_a_check_needs_no_certificates_yet(node, run_main):
 
 def test_a_missing_image_is_reported_once():
     blocker = Finding.blocker("old container", "the cluster file has no deploy.image")
-    repeated = Finding.warning("deploy", "a, b: the cluster file lacks the image; write deploy.image: i:1")
+    repeated = Finding.warning("deploy", "a, b: the image is missing from the cluster file; set deploy.image: i:1")
     other = Finding.warning("deploy", "a: the hosts have different images")
     assert ContainerComparison([], [blocker], None).add_findings([repeated, other]) == [other, blocker]
 
@@ -113,5 +113,5 @@ def test_the_summary_names_what_one_host_has_not_checked(finding, start):
 
 def test_a_link_to_a_log_is_not_followed(tmp_path):
     (tmp_path / "link").symlink_to(__file__)
-    with pytest.raises(SourceUnavailable, match="name the file itself"):
+    with pytest.raises(SourceUnavailable, match="specify the file itself"):
         read_both_ends(tmp_path / "link", 100)

@@ -35,10 +35,10 @@ def test_a_host_with_a_port():
     ("word", "message"),
     [
         ("npu1\uff0cnpu2", "FULLWIDTH COMMA"),
-        ("10.0.0.1-3", "write '10.0.0.[1-3]'"),
-        ("me@10.0.0.1-10.0.0.3", "write 'me@10.0.0.[1-3]'"),
-        ("10.0.0.0/24", "is no host"),
-        ("npu1..3", "is no host"),
+        ("10.0.0.1-3", "use '10.0.0.[1-3]'"),
+        ("me@10.0.0.1-10.0.0.3", "use 'me@10.0.0.[1-3]'"),
+        ("10.0.0.0/24", "is not a valid host"),
+        ("npu1..3", "is not a valid host"),
         ("hosts.txt", "$(cat hosts.txt)"),
     ],
 )

@@ -227,7 +227,7 @@ def test_the_default_range_of_hccl_is_only_a_warning(tmp_path: Path) -> None:
     (found,) = check.evaluate_hccl_ports(near, "n0")
     assert (found.severity, found.blocks_start) == ("warning", False)
     assert found.message == "HCCL of serve and group serve (groups.serve.port) may both take port 60003"
-    assert found.advice == "write another port, or HCCL_IF_BASE_PORT under groups.serve.env"
+    assert found.advice == "set a different port, or HCCL_IF_BASE_PORT under groups.serve.env"
     (good,) = check.evaluate_hccl_ports(one(tmp_path, 60004), "n0")
     assert good.severity == "good"
     # The highest device number matters, not the number of devices.
@@ -240,7 +240,7 @@ def test_the_same_base_port_for_two_groups_is_a_warning(tmp_path: Path) -> None:
     (found,) = check.evaluate_hccl_ports(both, "n0")
     assert (found.severity, found.blocks_start) == ("warning", False)
     assert found.message == "HCCL of a and HCCL of b (env.HCCL_IF_BASE_PORT) may both take port 50000"
-    assert found.advice == "write HCCL_IF_BASE_PORT of its own for each group"
+    assert found.advice == "set a separate HCCL_IF_BASE_PORT for each group"
 
 
 def test_the_digest_depends_on_the_order_of_groups_that_share_a_node(

@@ -64,10 +64,10 @@ def test_the_old_container_keeps_its_files_and_does_not_start_after_a_reboot(hos
 
 def test_a_runtime_that_does_not_answer(host):
     host.write_program("/usr/local/bin/docker", "exit 1")
-    with pytest.raises(CommandFailed, match="it lacks the image other:1; run podman pull"):
+    with pytest.raises(CommandFailed, match="the image other:1 is missing; run podman pull"):
         find(host, "other:1")
     host.write_program("/usr/local/bin/podman", "exit 1")
-    with pytest.raises(CommandFailed, match="docker does not answer"):
+    with pytest.raises(CommandFailed, match="docker does not respond"):
         find(host, IMAGE)
 
 
@@ -80,6 +80,6 @@ def test_entry_points_and_a_moved_tag(host):
     build_image(host, "own:1", 'ENTRYPOINT ["sh", "-c", "echo serving"]')
     moved = find(host, "own:1")
     assert Move.CREATE in moved.moves
-    assert "the entry point of own:1 has failed to run a command" in moved.environment.warning
-    with pytest.raises(CommandFailed, match="it lacks /templates of deploy"):
+    assert "the entry point of own:1 failed to run a command" in moved.environment.warning
+    with pytest.raises(CommandFailed, match=r"/templates of deploy\.mounts is missing"):
         find(host, "own:1", ("/templates",))

@@ -106,7 +106,7 @@ def test_one_replica_after_another(rollout):
 def test_it_stops_before_an_unplanned_outage(rollout, lost, actions, outage):
     rollout.lost = lost
     rollout.lost_after = len(actions)
-    with pytest.raises(CommandFailed, match=f"stopped before an outage that the plan did not name: {outage}"):
+    with pytest.raises(CommandFailed, match=f"stopped before an outage that the plan did not mention: {outage}"):
         rollout.run()
     assert rollout.actions == actions
 
@@ -135,7 +135,7 @@ def test_the_stop_of_an_operator_stays(rollout):
 def test_a_lost_lease_ends_the_run_without_a_rollback(rollout, lost, after, is_broken, actions):
     rollout.hosts[lost].lost_after = after
     rollout.hosts["a"].is_image_broken = is_broken
-    with pytest.raises(CommandFailed, match=rf"^{lost}: the lease is lost \(timeout\)"):
+    with pytest.raises(CommandFailed, match=rf"^{lost}: the lease was lost \(timeout\)"):
         rollout.run()
     assert rollout.actions == actions
 

@@ -41,7 +41,7 @@ def test_the_life_of_a_copy(site, tmp_path):
     for other in set(VENV.glob("wheels/*.whl")) - {wheel}:
         (tmp_path / other.name).symlink_to(other)
     offline = f"--packages={tmp_path}"
-    assert "lacks the locked wheel of openyuanrong-datasystem" in site.deploy(offline, code=1)
+    assert "is missing the locked wheel of openyuanrong-datasystem" in site.deploy(offline, code=1)
     assert "copy etcd, keepalived, nft, the datasystem;" in site.deploy()
     site.operate("verify")
     assert_only_in_use(host, COPY)
@@ -53,7 +53,7 @@ def test_the_life_of_a_copy(site, tmp_path):
     assert_only_in_use(host, COPY)
 
     site.change({"deploy.image": "own:broken"})
-    assert "returned to the old container, which serves" in site.deploy(code=1)
+    assert "rolled back to the old container, which is serving" in site.deploy(code=1)
     assert_only_in_use(host, COPY)
     site.change({"deploy.image": "own:1"})
     assert "use the datasystem of /usr/local/bin/dscli" in site.deploy()

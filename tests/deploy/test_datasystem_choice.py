@@ -89,7 +89,7 @@ def write_wheel(directory, version, machine="aarch64"):
 @pytest.mark.parametrize(
     ("platform", "words"),
     [
-        (ARM, "lacks the locked wheel .* pip download .* --python-version 3.12 .*_aarch64"),
+        (ARM, "is missing the locked wheel .* pip download .* --python-version 3.12 .*_aarch64"),
         (replace(ARM, python="3.13"), "has no wheel for Python 3.13"),
         (replace(ARM, glibc=31), "glibc 2.31 may be too old"),
     ],

@@ -90,7 +90,7 @@ def test_the_rounds_of_a_new_image(observed, rounds, has_begun):
     ("edits", "of_c", "problem"),
     [
         ({}, {"version": "99.0.0"}, "c: it has yrnode 99.0.0"),
-        ({}, {"revision": UsedRevision(1, "other")}, "c: its revision 1 is not that of a"),
+        ({}, {"revision": UsedRevision(1, "other")}, "c: its revision 1 differs from that of a"),
         ({"etcd.client_port": 2479}, {}, "cannot change while the cluster runs"),
     ],
 )

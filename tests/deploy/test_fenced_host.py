@@ -58,8 +58,8 @@ def test_a_flag_changes_on_the_others_and_the_host_gets_it_when_it_returns(site)
         output = site.deploy()
     client.assert_nothing_lost()
     print(f"{client.sent} requests, none lost")
-    assert "npu3 is left out, because it is fenced: ssh: " in output
-    assert "leaving out on-npu3: node npu3 is fenced" in output
+    assert "npu3 is skipped because it is fenced: ssh: " in output
+    assert "skipping on-npu3: node npu3 is fenced" in output
     assert list_hosts_with_flag(site, 17) == ["npu1", "npu2"]
 
     switch_on(site)
@@ -75,7 +75,7 @@ def test_a_serving_host_without_its_weights_keeps_its_rank(site):
     output = site.deploy()
     sick.run("mv", "/root/model.safetensors", MODEL)
     assert "only a warning, because the cluster already serves with it" in output
-    assert "leaving out on-npu2: node npu2 rejects revision" in output
+    assert "skipping on-npu2: node npu2 rejects revision" in output
     assert list_hosts_with_flag(site, 18) == ["npu1", "npu3"]
 
 

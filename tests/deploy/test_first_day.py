@@ -60,7 +60,7 @@ def test_a_lost_and_another_ca(site):
         assert "the hosts have this file and this yrnode" in site.deploy("--dry-run")
         assert not (site.dir / "ca").exists()
         subprocess.run([site.program, "certs", "--shared", "--config", site.file], check=True, capture_output=True)
-        assert "the hosts keep their certificates, which are of another CA" in site.deploy("--dry-run")
+        assert "the hosts keep their certificates, which were signed by a different CA" in site.deploy("--dry-run")
     shutil.rmtree(site.dir / "ca")
     kept.rename(site.dir / "ca")
 

@@ -96,7 +96,7 @@ def test_nothing_is_left_of_a_silent_command(install, spawn, end, code):
     ends = {"close": process.stdout.close, "connection": far.parent().terminate}
     (ends.get(end) or getattr(process, end))()
     assert process.wait(scale(30)) == code
-    assert ("may have had its effect" in process.stderr.read()) == (end == "connection")
+    assert ("may have taken effect" in process.stderr.read()) == (end == "connection")
     wait_until(lambda: not far.is_running() and not Path(directory).parent.exists())
 
 
@@ -118,7 +118,7 @@ def test_an_archive_is_written_here(install, words, path):
     )
     assert run(command, "collect", *words, "--log-size", "1MB") == (1, f"{path}\n", "")
     assert (Path(path).read_bytes(), Path(path).stat().st_mode & 0o777) == (bytes(range(256)) * 1000, 0o600)
-    assert run(command, "collect", path) == (2, "", f"{path} exists already; name another file\n")
+    assert run(command, "collect", path) == (2, "", f"{path} already exists; choose a different file\n")
 
 
 def test_the_variable_names_a_file_of_the_host(install, monkeypatch):
@@ -139,7 +139,7 @@ def test_a_directory_is_written_here(install):
 )
 def test_no_other_file_is_written(install, line, name):
     install("")
-    with pytest.raises((CommandFailed, UsageError), match=r"unexpected file|exists with other content"):
+    with pytest.raises((CommandFailed, UsageError), match=r"unexpected file|exists with different content"):
         FileArguments(line.split()).save_file(name, 0o600, io.BytesIO(b"new"))
 
 

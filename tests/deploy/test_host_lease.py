@@ -137,7 +137,7 @@ def test_a_step_reports_like_a_command(shell):
         shell.run_step("sh", "-c", "echo why >&2; exit 3")
     with pytest.raises(ProgramFailed, match="/missing: No such file"):
         shell.run_step("/missing")
-    with pytest.raises(ProgramFailed, match="sleep did not end within 1 s"):
+    with pytest.raises(ProgramFailed, match="sleep did not finish within 1 s"):
         shell.run_step("sleep", "200", timeout_s=1)
 
 

@@ -50,8 +50,8 @@ def test_an_upgrade_keeps_the_ranks(site):
     service.run("yrnode", "stop", "on-npu2", "--yes")
     site.change({"nodes.npu1.ssh": "npu1"})
     output = site.deploy("--timeout=20s", code=1)
-    assert "after the last node there is no way back to 0.2.0" in output
-    assert "npu2: not healthy before its upgrade, which stops here" in output
+    assert "after the last node is upgraded you cannot downgrade to 0.2.0" in output
+    assert "npu2: not healthy before its upgrade, so the upgrade was stopped" in output
     assert [host.status()["version"] for host in hosts] == [__version__, "0.2.0"]
 
     service.run("yrnode", "start", "on-npu2", "--yes")
@@ -92,7 +92,7 @@ def test_hosts_that_cannot_be_reached(site):
     with site.unchanged():
         key, sudo, network = site.deploy(code=1).splitlines()
     assert key.startswith("npu1: its host key differs")
-    assert sudo.startswith("npu2: its user is not root, and sudo fails")
+    assert sudo.startswith("npu2: the SSH user is not root, and sudo fails")
     assert network.startswith("npu3: ssh: connect to host 10.77.0.3")
 
 
@@ -133,7 +133,7 @@ def test_text_stays_text(site):
     host.run("mv", MODEL, f"/models/{text}")
     (site.dir / text).write_text("http://127.0.0.1:9/secret")
     for hosts in ("-oProxyCommand=touch${IFS}ran", "npu1,-V", text):
-        assert "is no host" in site.run("init", f"--hosts={hosts}", "--model", MODEL, code=2)
+        assert "is not a valid host" in site.run("init", f"--hosts={hosts}", "--model", MODEL, code=2)
     host.run("rm", "/usr/local/bin/dscli")
     flags = "--notify", f"json={text}", *PROGRAMS, "--", "--served-model-name", text
     assert "no external KV cache: npu1: bin.dscli" in site.run(

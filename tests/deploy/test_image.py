@@ -42,7 +42,7 @@ def test_one_host_returns_from_a_broken_image_and_takes_a_good_one(site):
     site.write_file({"deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
     assert "mount a volume there" not in site.deploy()
     site.change({"deploy.image": BROKEN_IMAGE})
-    assert "returned to the old container, which serves" in site.deploy(code=1)
+    assert "rolled back to the old container, which is serving" in site.deploy(code=1)
     assert list_containers(host) == {"yrnode": f"{IMAGE} true always"}
     site.change({"deploy.image": NEW_IMAGE})
     assert site.complete(site.deploy()) == 4
@@ -69,7 +69,7 @@ def test_a_broken_and_a_good_image_lose_no_request(site):
         assert "npu1, npu2 (pair): no outage" in output
         assert "such as patches, are not carried over" in output
         assert "this image is broken" in output
-        assert "returned to the old container, which serves" in output
+        assert "rolled back to the old container, which is serving" in output
         assert list(map(list_containers, hosts)) == [{"yrnode": f"{IMAGE} true always"}] * 3
         assert hosts[0].sh("podman exec yrnode cat /patch") == "mine"
         assert (hosts[2].pids(), hosts[2].status()["config"]["revision"]) == (untouched, 1)

@@ -181,7 +181,7 @@ def test_the_addresses_share_a_subnet():
     assert choose_addresses(surveys, dict.fromkeys(surveys, ""), "") == first
     assert choose_addresses(surveys, second, "") == second
     assert choose_addresses(surveys, second, "10.1.0.100") == first
-    with pytest.raises(UsageError, match="in no subnet"):
+    with pytest.raises(UsageError, match="not in a subnet"):
         choose_addresses(surveys, second, "10.3.0.100")
 
 

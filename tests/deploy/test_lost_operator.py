@@ -95,8 +95,8 @@ class LostOperator:
             rest = process.stdout.read()
             print(rest, flush=True)
         assert process.wait() == 1
-        assert "the lease is lost" in rest.splitlines()[-1]
-        assert "returning" not in rest
+        assert "the lease was lost" in rest.splitlines()[-1]
+        assert "rolling back" not in rest
 
     def wait_until_serving(self, release):
         self.wait(lambda: self.read_service()["state"] == "serving")
@@ -117,7 +117,7 @@ class LostOperator:
 
 def cut_after_the_drain(lab):
     lab.site.change({"deploy.image": NEW_IMAGE})
-    with lab.cut_at("these hosts change at once", gated=lab.hosts):
+    with lab.cut_at("these hosts are updated together", gated=lab.hosts):
         assert (lab.list_advice(), lab.list_ranks()) == ({("deploying",)}, [])
         lab.wait_until_serving("1")
     lab.take_over("2")

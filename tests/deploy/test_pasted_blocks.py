@@ -107,7 +107,7 @@ def test_a_command_below_is_not_a_model_name(below):
         ('vllm serve /m --api-key "${API_KEY:-}"', "read as not set"),
         ("export VLLM_API_KEY=$(cat secret)\nvllm serve /m", "block:1: VLLM_API_KEY=.* is not known"),
         ("export A=1\nVLLM_API_KEY=secret\nvllm serve /m", "vLLM gets no key"),
-        ("vllm serve /m &\n--seed 1", "a command of its own"),
+        ("vllm serve /m &\n--seed 1", "a separate command"),
         ("export A=$B\nvllm serve /m", "is not known"),
         ("[ -e /a ] && export A=1\nvllm serve /m", "its result is not known"),
         ("numactl -N 0 vllm serve /m", "words before a command"),

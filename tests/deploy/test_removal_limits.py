@@ -190,7 +190,7 @@ def test_only_the_named_cluster_and_node_are_removed(site):
     deployed = [take_inventory(host) for host in hosts]
     for changes, problem in (
         ({"cluster": "test"}, "it belongs to cluster prod"),
-        ({"nodes.npu1.ssh": "npu2", "nodes.npu2.ssh": "npu1"}, "ssh leads to a host without the address"),
+        ({"nodes.npu1.ssh": "npu2", "nodes.npu2.ssh": "npu1"}, "ssh connects to a host without the address"),
         ({"nodes.npu1.address": "10.77.0.2", "nodes.npu2.address": "10.77.0.1"}, "npu1: it was deployed as npu2"),
     ):
         site.write_file(changes)
@@ -198,7 +198,7 @@ def test_only_the_named_cluster_and_node_are_removed(site):
     assert list_changes(hosts[0], deployed[0]) == set()
 
     site.write_file({"nodes.npu1.ssh": "admin@npu1"})
-    assert "npu1: npu2 may go on running without it" in site.deploy("--remove", "--purge", "--node=npu1")
+    assert "npu1: npu2 may keep running without it" in site.deploy("--remove", "--purge", "--node=npu1")
     assert list_changes(hosts[0], empty[0]) == set()
     assert list_changes(hosts[1], deployed[1]) == set()
 

@@ -52,7 +52,7 @@ def test_a_replaced_file_reaches_the_container_or_is_reported(site):
     assert "to correct first" not in output
     site.change({"env_from": ["/opt/key.sh"], "env": {"MOONCAKE_CONFIG_PATH": "/opt/mooncake.json"}})
     output += site.deploy()
-    assert re.findall(r"(\S+), which the host has and the container lacks", output) == ["/opt/mooncake.json"]
+    assert re.findall(r"(\S+), which exists on the host but not in the container", output) == ["/opt/mooncake.json"]
     assert "npu-smi" not in output
     assert ask_with_both_keys(site, first) == (200, 401)
 

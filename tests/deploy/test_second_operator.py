@@ -41,7 +41,7 @@ def authorities(tmp_path_factory):
         ("missing", "renewed", ""),
         ("other", "ours", ""),
         ("ours", "new", ""),
-        ("missing", "other", "b: its certificates are of another CA than those of a"),
+        ("missing", "other", "b: its certificates were signed by a different CA than those of a"),
         ("missing", "new", "b: it needs a certificate, but the cluster's CA is not in"),
         ("other", "new", "b: it needs a certificate, but the cluster's CA is not in"),
         ("keyless", "new", "b: it needs a certificate, but .*ca.key is missing"),

@@ -68,9 +68,9 @@ def test_experts_at_any_depth(survey, config, has_experts):
     ("files", "message"),
     [
         ({"config.json": '{"a": 1,}'}, "invalid JSON: .* line 1 column"),
-        ({"config.json": None, "snapshots/abc/config.json": "{}"}, "write --model .*/snapshots/abc"),
-        ({"bin/npu-smi": "#!/bin/sh\necho ret is -8020; echo last >&2; exit 1"}, "fails: ret is -8020 last"),
-        ({"bin/npu-smi": "#!/bin/sh\necho ret is -8005"}, "fails: ret is -8005"),
+        ({"config.json": None, "snapshots/abc/config.json": "{}"}, "pass --model .*/snapshots/abc"),
+        ({"bin/npu-smi": "#!/bin/sh\necho ret is -8020; echo last >&2; exit 1"}, "failed: ret is -8020 last"),
+        ({"bin/npu-smi": "#!/bin/sh\necho ret is -8005"}, "failed: ret is -8005"),
     ],
 )
 def test_the_cause_is_named(survey, files, message):
@@ -107,4 +107,4 @@ def test_the_length_of_a_running_server(tmp_path, log, tokens):
         threading.Thread(target=server.handle_request, daemon=True).start()
         [line] = format_lengths(read_context_lengths(LengthRequest(text, "a", is_in_image=False)))
     assert line.startswith(f"max-model-len: {tokens} tokens in g")
-    assert ("in place of auto" in line) == (tokens < 4096)
+    assert ("replace auto with this number" in line) == (tokens < 4096)

@@ -232,7 +232,7 @@ def test_only_transitive_runtime_dependencies_are_selected(tmp_path: Path) -> No
     assert names("3.10") == ["a", "b", "c"]
     assert names("3.11") == ["a", "c"]
     at_hand[2].rename(tmp_path / "c-1-cp311-cp311-manylinux2014_x86_64.whl")
-    with pytest.raises(CommandFailed, match=r"lacks a wheel of c for Python 3\.11 on aarch64"):
+    with pytest.raises(CommandFailed, match=r"is missing a wheel of c for Python 3\.11 on aarch64"):
         names("3.11")
 
 
@@ -241,5 +241,5 @@ def test_a_wheel_with_another_hash_is_not_selected(tmp_path: Path) -> None:
     arguments = ["a"], [Pin("a", "1", "", (hash_file(file),))], Platform("3.11", "x86_64"), tmp_path
     assert select_wheels(*arguments) == [file]
     wheel(tmp_path, "a", "b")
-    with pytest.raises(CommandFailed, match="lacks the locked wheel of a "):
+    with pytest.raises(CommandFailed, match="is missing the locked wheel of a "):
         select_wheels(*arguments)

@@ -209,5 +209,5 @@ def test_variables_without_export_are_named(tmp_path, capsys, text, names):
     script = write(tmp_path, text)
     file = write(tmp_path, CLUSTER.format(env_from=script), "c.yaml")
     assert main(["render", "--all", "--config", str(file)]) == 0
-    expected = [f"warning: env_from: {script}: no component gets {names}; write export before each"] if names else []
+    expected = [f"warning: env_from: {script}: no component gets {names}; add export before each"] if names else []
     assert [line for line in capsys.readouterr().err.splitlines() if "env_from" in line] == expected

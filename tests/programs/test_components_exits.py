@@ -234,7 +234,7 @@ def test_a_worker_that_ended_itself(tmp_path: Path, logs: Path) -> None:
     os.utime(older, (1, 1))
     log.write_text("x\n" * 50000 + HEAD.format(pid=2601) + f"{KILLED}\nlast message\n")
     found = explain_exit("worker", ProcessExit(signal=9), True, [], 2601, working_dir=tmp_path)
-    assert "ended itself" in found.message
+    assert "it exited after" in found.message
     assert found.detail.endswith(KILLED)
     unexplained = Cause(R.KILLED, "was killed by SIGKILL", "", "worker", signal=9)
     # All instances write to one file: the last messages of an earlier one do not count.

@@ -71,7 +71,7 @@ def test_an_invalid_port_from_a_script_is_rejected_with_its_line(
         by_name(create_host(text(tmp_path, script)))
     (line,) = caught.value.lines
     assert line.startswith(f'env_from: {tmp_path}/set.sh:3: VLLM_PORT is "{value}"')
-    assert line.endswith("remove it, or write unset: [VLLM_PORT] in groups.serve")
+    assert line.endswith("remove it, or set unset: [VLLM_PORT] in groups.serve")
     # Both ways to correct it work.
     assert "VLLM_PORT" not in by_name(create_host(text(tmp_path, script, unset="VLLM_PORT")))["rank/serve/0"].env
     own = by_name(create_host(text(tmp_path, script, env="VLLM_PORT: 30000")))["rank/serve/0"].env

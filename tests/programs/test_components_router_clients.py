@@ -132,7 +132,7 @@ async def test_an_invalid_answer_is_an_error(connect, make: Make, answer: Any, s
 async def test_a_request_without_an_answer_times_out(connect, make: Make) -> None:
     client = await connect(Server("", hang=True), make)
     for ask in (client.list_backends(0.3), client.add_backend(DECODE, 0.3), client.remove_backend(DECODE, 0.3)):
-        with pytest.raises(RouterError, match=r"no answer within 0\.3 s"):
+        with pytest.raises(RouterError, match=r"no response within 0\.3 s"):
             await asyncio.wait_for(ask, scale(30))
 
 

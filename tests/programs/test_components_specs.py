@@ -391,11 +391,11 @@ def test_unknown_checks_are_rejected_on_every_node(create_host: HostOf) -> None:
         with pytest.raises(UsageError) as e:
             node.build_specs(create_host(text, name))
         assert e.value.lines == (
-            "checks.rank.progres: there is no such check; write one of "
+            "checks.rank.progres: there is no such check; use one of "
             "rank.process, rank.processes, rank.health, rank.engine, rank.progress, rank.generate, "
             "rank.sleep, rank.canary, rank.cache, rank.answers, rank.speed, rank.handoff, rank.release, "
             "rank.resume, rank.template",
-            "checks.node.disk: there is no such check; write one of " + ", ".join(ALL_CHECKS),
+            "checks.node.disk: there is no such check; use one of " + ", ".join(ALL_CHECKS),
             "checks.rank.canary.stall_timeout: this check does not have it; remove it",
         )
 

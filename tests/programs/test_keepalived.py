@@ -56,7 +56,7 @@ def test_a_name_that_the_files_cannot_express_is_reported_with_its_key(tmp_path,
     ("log", "severity", "text"),
     [
         ("(Line 11) Unknown keyword 'track_file'", "blocker", "does not know the keyword track_file"),
-        ("no such interface", "not here", "not tested, because its --config-test has failed: no such interface"),
+        ("no such interface", "not here", "not tested, because its --config-test failed: no such interface"),
     ],
 )
 def test_the_installed_program_tests_the_configuration(create_host, tmp_path, log, severity, text):

@@ -114,7 +114,7 @@ async def test_its_test_request_can_be_switched_off(create_host: HostOf) -> None
 @pytest.mark.parametrize(
     ("checks", "error"),
     [
-        ("beacon.blinc: {}", "write one of beacon.process, beacon.blink"),
+        ("beacon.blinc: {}", "use one of beacon.process, beacon.blink"),
         ("beacon.process: {mode: off}", "beacon.blink can be off"),
     ],
 )

@@ -171,6 +171,6 @@ async def test_the_packages_lose_no_stream_with_a_key_and_tls(tmp_path):
     bodies = {**BODIES, CHAT: {**_CHAT, "max_tokens": 57}}
     with relayed({"blue": group, "green": group}, relay={"tls": tls}) as node:
         node.wait_for_state()
-        assert node.get_proof("blue") == "a cut test stream has continued"
+        assert node.get_proof("blue") == "an interrupted test stream was resumed"
         whole = await stream_during(kill_ranks, node.url, certs.ca, bodies)
         assert whole[MESSAGES].parts["text"].startswith(" 4 5 6")

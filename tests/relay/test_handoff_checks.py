@@ -67,7 +67,7 @@ async def test_it_is_proved_once_when_a_peer_is_ready(pair, role, monkeypatch):
         ("prefill", {"middleware": None}, "the prefill rank runs without the handoff"),
         ("decode", {"middleware": None}, "the decode rank runs without the handoff"),
         ("decode", {"client": None}, "HTTP 500"),
-        ("decode", {"template": "other"}, "decode answers with HTTP 503: no-handoff"),
+        ("decode", {"template": "other"}, "decode responds with HTTP 503: no-handoff"),
     ],
 )
 async def test_a_failure_names_its_stage_and_lets_the_start_complete(pair, role, broken, fault, text):
@@ -118,7 +118,7 @@ async def test_an_engine_without_the_plugin_is_reported(pair, role):
     getattr(pair, role).package.plugin.reaches_engines = lambda _: False
     result = await pair.create("release", role).probe(READY)
     assert result.status == "fail"
-    assert "lacks the plug-in" in result.detail
+    assert "is missing the plug-in" in result.detail
 
 
 async def test_a_decode_port_that_prefill_cannot_reach_is_reported(pair):

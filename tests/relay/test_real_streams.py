@@ -45,7 +45,7 @@ async def test_a_cut_after_any_event_changes_nothing(group, speculation):
     group = {**group, "args": {**group["args"], "speculative-config": speculation}}
     with relayed({"blue": group}, ROUTER, PROGRAMS) as node:
         node.wait_for_state()
-        assert node.get_proof("blue") == "a cut test stream has continued"
+        assert node.get_proof("blue") == "an interrupted test stream was resumed"
         router = node.component("router")["checks"]["health"]["detail"].partition("/health")[0]
         assert await recited.list_unequal_answers(router, recited.COMPLETION_CASES) == []
         assert await recited.list_unequal_answers(node.get_rank_url("blue"), recited.AGENT_CASES) == []

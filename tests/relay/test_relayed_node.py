@@ -62,7 +62,7 @@ async def losing_nothing(node):
 async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
     with relayed({"serve": FAKE}, COMMAND, relay={"processes": 2}) as node:
         node.wait_for_state()
-        assert node.get_proof("serve") == "a cut test stream has continued"
+        assert node.get_proof("serve") == "an interrupted test stream was resumed"
         url, relay = node.url, node.pids()["relay"]
         async with open_client() as http:
             whole = await read_stream(http, url, REQUEST)

@@ -44,14 +44,14 @@ async def test_a_failed_api_is_turned_off_alone(tmp_path, monkeypatch, path, fau
     async with RawTestServer(rank) as server, aiohttp.ClientSession() as http:
         check = CheckWithoutNode(http, f"http://127.0.0.1:{server.port}", tmp_path)
         result = await check.probe(SimpleNamespace(component="rank/blue/0", instance="1", is_ready=False))
-    assert result.detail == "a cut test stream has continued" + f"; streams of {path} do not continue" * is_off
+    assert result.detail == "an interrupted test stream was resumed" + f"; streams of {path} do not continue" * is_off
     assert [file.name for file in tmp_path.iterdir()] == [switch.name_off_file(marks.find_api(path))] * is_off
 
 
 @pytest.mark.parametrize("status", [400, 500])
 async def test_an_error_has_the_words_of_the_rank(tmp_path, status):
     async def rank(_):
-        return web.json_response({"error": {"message": "no streams"}}, status=status)
+        return web.json_response({"error": {"message": "does not support streaming"}}, status=status)
 
     async with RawTestServer(rank) as server, aiohttp.ClientSession() as http:
         check = CheckWithoutNode(http, f"http://127.0.0.1:{server.port}", tmp_path)

@@ -117,7 +117,7 @@ def test_prefill_and_decode_change_from_the_proxy_and_back(front):
         for rank in (P, D):
             assert get_detail(node, rank, "handoff").startswith("a prompt was handed")
             node.wait("the release", lambda rank=rank: "has the plug-in" in get_detail(node, rank, "release"))
-        node.wait("the resumption", lambda: get_detail(node, D, "resume") == "a cut test stream has continued")
+        node.wait("the resumption", lambda: get_detail(node, D, "resume") == "an interrupted test stream was resumed")
         assert node.cli("verify").returncode == 0
 
         pids = node.pids()

@@ -47,12 +47,12 @@ def reject_unknown_checks(cluster: Cluster) -> None:
     for key, settings in cluster.checks.items():
         if key not in known:
             similar = [name for name in known if name.startswith(f"{key.partition('.')[0]}.")] or list(known)
-            errors.append(f"checks.{key}: there is no such check; write one of {', '.join(similar)}")
+            errors.append(f"checks.{key}: there is no such check; use one of {', '.join(similar)}")
         elif settings.stall_timeout is not None and not known[key].has_stall_timeout:
             errors.append(f"checks.{key}.stall_timeout: this check does not have it; remove it")
         elif settings.mode == "off" and not known[key].sends_requests:
             names = ", ".join(name for name, check in known.items() if check.sends_requests)
-            errors.append(f"checks.{key}.mode: only {names} can be off; write observe")
+            errors.append(f"checks.{key}.mode: only {names} can be off; use observe")
     if errors:
         raise UsageError(*errors)
 

@@ -35,7 +35,7 @@ def check_secret_files(file: str, cluster: Cluster) -> list[Finding]:
     used_by_root = [Path(file), *cluster.env_from, *(Path(path) for path in programs if os.path.isabs(path))]
     if writers := dict.fromkeys(line for path in used_by_root for line in find_writers(path)):
         message = f"other users can act as root by changing files: {', '.join(writers)}"
-        advice = "run: chown -h root FILE or chmod go-w FILE, unless they may"
+        advice = "run: chown -h root FILE or chmod go-w FILE, unless you trust these users"
         found.append(Finding.warning("files of others", message, "", advice))
     return found
 

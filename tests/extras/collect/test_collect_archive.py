@@ -163,7 +163,7 @@ def test_the_total_size_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(collector, "MAX_TOTAL_BYTES", 250)
     entries, files = collect(tmp_path / "a.tar.gz", {f"f{i}": lambda: b"x" * 100 for i in range(5)})
     assert len(files) == 3
-    assert sum("left out" in entry.error for entry in entries.values()) == 3
+    assert sum("skipped" in entry.error for entry in entries.values()) == 3
 
 
 def test_the_tail_of_rotated_files(tmp_path: Path) -> None:

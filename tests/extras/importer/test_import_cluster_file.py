@@ -329,7 +329,7 @@ def test_all_options_of_a_worker(import_texts: ImportTexts) -> None:
     # No script starts this etcd.
     assert data(found)["etcd"] == {"external": ["http://10.0.0.9:2379"]}
     assert has_note(found, "unresolved", "etcd at http://10.0.0.9:2379")
-    assert "name them in etcd.tls" in found.next_steps[0]
+    assert "set them in etcd.tls" in found.next_steps[0]
     assert has_note(found, "not_read", "worker.sh:1", "OTHER=1")
     assert has_note(found, "dropped", "--log_dir /logs")
 

@@ -218,7 +218,7 @@ def test_the_relay_is_put_in_front_of_prefill_and_decode(
     }
     file = convert(files)
     assert (file["router"]["script"], file["router"]["relay"]) == (proxy.split()[1], relay)
-    assert import_scripts(list(files), None).next_steps[-1].partition("write kind: relay, and remove ")[2] == unused
+    assert import_scripts(list(files), None).next_steps[-1].partition("set kind: relay, and remove ")[2] == unused
 
 
 def test_equal_proxies_are_one_router_and_another_one_is_a_service(convert: Import) -> None:

@@ -208,7 +208,7 @@ def test_no_note_has_a_password(run_import, line):
     ("script", "cause"),
     [
         (f"source .env\n{SERVE}", "needs export"),
-        (f'{SERVE} --additional-config "{{"a":true}}"', "is no JSON"),
+        (f'{SERVE} --additional-config "{{"a":true}}"', "is not valid JSON"),
         (f"docker run image bash -c {SERVE}", "put the command in quotes"),
         (f"docker run \\\n # -e A=1 \\\n -e B=1 image {SERVE}", "is a comment"),
         (f'eval "$(cat .env)"\n{SERVE}', "the commands that it runs are not known"),

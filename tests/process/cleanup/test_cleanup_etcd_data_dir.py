@@ -80,7 +80,7 @@ def test_only_a_running_etcd_holds_the_lock(tmp_path: Path) -> None:
     assert find_lock_holder(tmp_path / "none") == ""
     with start_etcd(tmp_path) as etcd:
         data = tmp_path / "data"
-        assert find_lock_holder(data) == f"etcd data in {data} is locked by another etcd; end that one first"
+        assert find_lock_holder(data) == f"etcd data in {data} is locked by another etcd; stop that one first"
         assert find_other_owner(data, "c", "n0").startswith(f"etcd data in {data} was not made by yrnode")
         etcd.freeze()
         assert find_lock_holder(data) != ""

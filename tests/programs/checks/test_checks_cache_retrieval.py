@@ -264,7 +264,7 @@ async def test_misses_during_an_outage_leave_no_longer_prompt(checks):
         ({"max_words": 2000}, "no prompt that the model accepts had a hit"),
         ({"block": 10**6}, "no prompt of up to 34000 tokens had a hit"),
         ({"slow_words": 1000}, "a prompt of 1280 words took too long"),
-        ({"fatal_words": 1000}, "a prompt of 1280 words got no answer"),
+        ({"fatal_words": 1000}, "a prompt of 1280 words got no response"),
         ({"has_counters": False}, "the rank's metrics count no lookups"),
         ({"clients": CacheCounts(9, 0, 9, 5)}, "other requests have raised the same counter"),
     ],

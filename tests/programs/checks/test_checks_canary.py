@@ -403,7 +403,7 @@ async def test_a_server_whose_metrics_alone_do_not_come_is_not_silent(rank: Rank
     checks = rank.checks
     rank.metrics_fault, rank.load = "hang", 40
     checks.progress.spec = replace(checks.progress.spec, timeout_s=2.0)
-    assert "metrics: no answer in time" in (await checks.probe_progress()).detail
+    assert "metrics: no response in time" in (await checks.probe_progress()).detail
     assert (checks.activity.may_hide_queue, checks.activity.client_requests) == (True, 40)
     await checks.progress.close()
 

@@ -120,7 +120,7 @@ async def test_values_that_are_not_read_back_are_counted(
     ("body", "error"),
     [
         ("if call == 'get' and n == 3: sys.exit()", "exited"),
-        ("if call == 'get' and n == 3: time.sleep(60)", "not returned within"),
+        ("if call == 'get' and n == 3: time.sleep(60)", "not return within"),
         ("if call == 'connect': answer(error='RPC unavailable'); continue", "connect.*: RPC unavailable"),
     ],
     ids=("exits", "hangs", "no connection"),

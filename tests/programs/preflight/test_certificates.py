@@ -25,7 +25,7 @@ FILE = Path("/c/node.crt")
         (CLUSTER.replace("127.0.0.1", "10.0.0.1"), "good", "from this host only"),
         (OPEN, "warning", "http://10.0.0.1:2379 accepts requests without a client certificate"),
         (OPEN, "warning", "any host in the network can run programs as root"),
-        (OPEN + "network: {trusted: true}\n", "good", "states to be trusted"),
+        (OPEN + "network: {trusted: true}\n", "good", "declares as trusted"),
         (OPEN + "etcd: {tls: /c}\n", "good", "with a client certificate"),
         (OPEN + "etcd: {external: ['http://etcd:2379']}\n", "warning", "http://etcd:2379 accepts"),
         (OPEN + "etcd: {external: ['http://localhost:2379']}\n", "good", "from this host only"),

@@ -35,8 +35,8 @@ def check_installation(directory, python, env):
     ("renamed", "env", "severity", "text"),
     [
         ("", {}, "OK", "has the names"),
-        ("add_request_async", {}, "BLOCKER", "lacks add_request_async.*ascend-proxy"),
-        ("core_engines", {}, "WARNING", "lacks core_engines.*timeout"),
+        ("add_request_async", {}, "BLOCKER", "is missing add_request_async.*ascend-proxy"),
+        ("core_engines", {}, "WARNING", "is missing core_engines.*timeout"),
         ("", {"VLLM_PLUGINS": "ascend"}, "WARNING", "excludes yrnode_resumption"),
     ],
 )

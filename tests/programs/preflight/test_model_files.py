@@ -173,7 +173,7 @@ def test_the_maximum_context(tmp_path: Path, value: str, verdict: str) -> None:
     path = model(tmp_path / "glm")
     (found,) = check(tmp_path, path, f"{{max-model-len: {value}}}")
     assert found.severity == verdict
-    assert verdict == "good" or found.advice == "write max-model-len: 202752 or less"
+    assert verdict == "good" or found.advice == "set max-model-len: 202752 or less"
 
 
 def test_the_context_of_a_model_with_several_parts() -> None:

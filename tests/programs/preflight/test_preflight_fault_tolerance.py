@@ -39,4 +39,4 @@ def test_only_groups_with_fault_tolerance_are_checked(tmp_path: Path) -> None:
     assert check_fault_tolerance(create_context(tmp_path, CLUSTER)) == []
     text = CLUSTER.replace("model:", "args: {enable-fault-tolerance: true}, model:")
     (finding,) = check_fault_tolerance(create_context(tmp_path, text))
-    assert finding.advice == f"write {PEER_TIMEOUT}: 30 in groups.serve.args"
+    assert finding.advice == f"set {PEER_TIMEOUT}: 30 in groups.serve.args"

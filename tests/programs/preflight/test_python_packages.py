@@ -124,7 +124,7 @@ def test_a_program_that_hangs_is_killed_with_its_children() -> None:
     script = f"sleep 600 & exec sleep 601 # {mark}"
     env = {"PATH": os.defpath, "MARK": mark}
     answers = run_commands([["/bin/sh", "-c", script]] * 2, env, 0.3)
-    assert {a.error for a in answers} == {"no answer within 0.3 s"}
+    assert {a.error for a in answers} == {"no response within 0.3 s"}
     wait_until(lambda: not left(mark), 30, lambda: left(mark))
 
 

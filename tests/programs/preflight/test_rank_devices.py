@@ -46,9 +46,9 @@ def test_flags_that_need_other_devices(tmp_path, keys, severities, words):
     ("port", "used", "present", "advice"),
     [
         (30000, 7, 7, ""),
-        (27999, 1, 1, "write 28000 or more as groups.p.kv_connector.mooncake.kv_port"),
-        (30000, 8, 0, "write 36000 or more as groups.p.kv_connector.mooncake.kv_port"),
-        (35999, 1, 15, "write 36000 or more as groups.p.kv_connector.mooncake.kv_port"),
+        (27999, 1, 1, "use 28000 or higher for groups.p.kv_connector.mooncake.kv_port"),
+        (30000, 8, 0, "use 36000 or higher for groups.p.kv_connector.mooncake.kv_port"),
+        (35999, 1, 15, "use 36000 or higher for groups.p.kv_connector.mooncake.kv_port"),
         (36000, 15, 15, ""),
     ],
 )

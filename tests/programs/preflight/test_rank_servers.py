@@ -45,7 +45,7 @@ def create_context(directory: Path, args: str, ranks: str = "a: 1", more: str = 
         ("uds: /tmp/yrnode-api.sock", "a: 2", "", "rank/serve/0 and rank/serve/1 would both listen on"),
         (f"uds: /tmp/{'x' * 103}", "a: 1", "", "too long"),
         ("uds: /nowhere/api.sock", "a: 1", "", "the directory /nowhere does not exist"),
-        ("uds: /tmp", "a: 1", "", "is no socket"),
+        ("uds: /tmp", "a: 1", "", "is not a socket"),
         ("host: 127.0.0.1", "a: 2", "router: {kind: vllm-router, node: a}", ""),
         ("host: localhost", "a: 1", "router: {kind: vllm-router, node: b}", "remove host from groups.serve.args"),
         ("host: 0.0.0.0", "a: 1, b: 1", "", ""),

@@ -80,7 +80,7 @@ def test_only_certain_errors_are_rejections(tmp_path):
             "no",
         ),
         "multiprocessing.Process().start()": ("not-checked", "starts other processes"),
-        "os.kill(os.getpid(), 9)": ("not-checked", "ended without a result"),
+        "os.kill(os.getpid(), 9)": ("not-checked", "exited without a result"),
     }
     rank = create_node(tmp_path).specs[-1]
     checks = check_ranks([with_code(rank, code) for code in expected])
@@ -125,7 +125,7 @@ def test_findings(tmp_path, keys, severity, words):
 def test_false_for_a_later_flag_that_stays_on_gets_a_warning(tmp_path, args, warned):
     node = create_node(tmp_path, model=f"{tmp_path}, args: {{{args}}}")
     _, *found = check_vllm_config(node, lambda _: None)
-    assert [finding.advice for finding in found] == [f"write no-{flag}: true in groups.serve.args" for flag in warned]
+    assert [finding.advice for finding in found] == [f"set no-{flag}: true in groups.serve.args" for flag in warned]
 
 
 @pytest.mark.parametrize(

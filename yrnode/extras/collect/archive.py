@@ -22,7 +22,7 @@ def create_archive(path: Path) -> Iterator[AddFile]:
     """Yield a function that adds a file by name. Only the owner can read the archive. No file is overwritten."""
     folder = path.name.removesuffix(".tar.gz")
     if os.path.lexists(path):
-        raise UsageError(f"{path} exists already; name another file")
+        raise UsageError(f"{path} already exists; choose a different file")
     # The name is chosen before the file exists, so that Ctrl-C during its creation removes it too.
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
 
@@ -37,7 +37,7 @@ def create_archive(path: Path) -> Iterator[AddFile]:
         try:
             fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except OSError as e:
-            raise UsageError(f"{path} cannot be written: {e.strerror}; name another place") from None
+            raise UsageError(f"{path} cannot be written: {e.strerror}; choose a different path") from None
         with os.fdopen(fd, "wb") as file:
             with tarfile.open(fileobj=file, mode="w:gz", compresslevel=6) as archive:
                 yield add_file
@@ -47,7 +47,7 @@ def create_archive(path: Path) -> Iterator[AddFile]:
             # Unlike a rename, a link does not replace a file that was created meanwhile.
             os.link(temporary, path)
         except FileExistsError:
-            raise UsageError(f"{path} was created by another program; name another file") from None
+            raise UsageError(f"{path} was created by another program; choose a different file") from None
         except OSError as e:
             if e.errno not in _NO_HARD_LINKS:
                 raise

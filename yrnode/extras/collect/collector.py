@@ -74,7 +74,7 @@ def collect_sources(
             name, data, error = results.get(timeout=max(0.0, started_at + timeout_s - time.monotonic()))
             missing.remove(name)
             if not error and total_bytes + len(data) > MAX_TOTAL_BYTES:
-                error = f"left out: the archive already has {total_bytes // 1024**2} MB of other files"
+                error = f"skipped: the archive already has {total_bytes // 1024**2} MB of other files"
             if not error:
                 add_file(name, data)
                 total_bytes += len(data)
@@ -119,7 +119,9 @@ def read_tail(paths: Sequence[Path], max_bytes: int) -> bytes:
 def read_both_ends(path: Path, max_bytes: int) -> bytes:
     """The beginning of a log shows the start, and its end the present."""
     if path.is_symlink():
-        raise SourceUnavailable("it is a symbolic link, which may lead to another user's file; name the file itself")
+        raise SourceUnavailable(
+            "it is a symbolic link, which may lead to another user's file; specify the file itself"
+        )
     with open_regular(path) as file:
         size = os.fstat(file.fileno()).st_size
         if size <= max_bytes:

@@ -84,7 +84,7 @@ class Bundles:
     def _find_locked_datasystem(self, platform: Platform) -> Path:
         pins = wheels.parse_pins(find_shipped("packaging/requirements/local.txt").read_text())
         pin = next(pin for pin in pins if pin.name == DATASYSTEM)
-        own_wheel = f"name a wheel of your own as deploy.programs.{DSCLI}"
+        own_wheel = f"specify your own wheel in deploy.programs.{DSCLI}"
         if not platform.matches(pin.marker):
             raise CommandFailed(f"datasystem {pin.version} has no wheel for {platform}; {own_wheel}")
         try:
@@ -116,7 +116,7 @@ class Bundles:
         try:
             return wheels.select_wheels(required, pins, platform, wheels.download_wheels(pins, platform, cache))
         except CommandFailed as e:
-            advice = "unpack the wheelhouse of make packages, and name the directory of its wheels with --packages"
+            advice = "unpack the wheelhouse of make packages, and pass its wheel directory with --packages"
             raise CommandFailed(f"{e}; {advice}") from None
 
 

@@ -149,9 +149,9 @@ class AgentConnection:
     def _explain_exit(self, code: int) -> str:
         self._errors.seek(0)
         errors = self._errors.read().decode(errors="replace")
-        reason = get_last_line(errors).rstrip(".") or f"the connection ended with code {code}"
+        reason = get_last_line(errors).rstrip(".") or f"the connection closed with exit code {code}"
         if code == _EXIT_NO_ROOT:
-            return f"its user is not root, and sudo fails: {reason}; log in as root, or as a user with sudo"
+            return f"the SSH user is not root, and sudo fails: {reason}; log in as root, or as a user with sudo"
         if "IDENTIFICATION HAS CHANGED" in errors:
             return "its host key differs from that in known_hosts; find out why before you replace the entry"
         return f"{reason}; try: ssh {shlex.quote(self._target)}" if code == _EXIT_SSH else reason

@@ -156,7 +156,7 @@ class Container:
         """Raise CommandFailed if the container has exited since its start."""
         found = self.runtime.read_container(CURRENT, self.spec.directories)
         if found is None or not found.is_running or found.restarts:
-            raise CommandFailed(f"its container exits: {self.runtime.read_last_output(CURRENT)}")
+            raise CommandFailed(f"its container exited: {self.runtime.read_last_output(CURRENT)}")
 
 
 def find_container(host: Shell, request: ContainerRequest, paths: NodePaths) -> Container | None:
@@ -177,14 +177,14 @@ def find_container(host: Shell, request: ContainerRequest, paths: NodePaths) -> 
     # A runtime that does not answer seems to have no container and no image.
     answering = [runtime.name for runtime, _ in candidates if host.query(runtime.name, "ps", "-q") is not None]
     if candidates and not answering:
-        raise CommandFailed(f"{candidates[0][0].name} does not answer; start it there")
+        raise CommandFailed(f"{candidates[0][0].name} does not respond; start it there")
     if request.image and not candidates:
         raise CommandFailed(f"an image needs one of {', '.join(RUNTIMES)}; install it")
     if request.image:
         name = answering[0]
-        raise CommandFailed(f"it lacks the image {request.image}; run {name} pull or {name} load there")
+        raise CommandFailed(f"the image {request.image} is missing; run {name} pull or {name} load there")
     if request.options or request.mounts:
-        raise CommandFailed("it has no container for the options and mounts under deploy; write deploy.image")
+        raise CommandFailed("the options and mounts under deploy need a container; set deploy.image")
     return None
 
 
@@ -216,17 +216,17 @@ def _build_goal(
 def _reject_missing_sources(host: Shell, request: ContainerRequest, found: HostContainers, goal: Goal) -> None:
     if lost := states.list_revival_obstacles(found, goal):
         raise CommandFailed(
-            f"its kept container {PREVIOUS} needs {lost[0]}; restore that path, or remove the container"
+            f"its previous container {PREVIOUS} needs {lost[0]}; restore that path, or remove the container"
         )
     if states.fits(found.active, goal):
         return
     if missing := [device for device in list_needed_devices(goal.spec.options) if not host.list_existing(device)]:
         raise CommandFailed(
-            f"it lacks the device {missing[0]}; repair it, or remove it from deploy.container_options"
+            f"the device {missing[0]} is missing; repair it, or remove it from deploy.container_options"
         )
     sources = (mount.partition(":")[0] for mount in request.mounts)
     if missing := [source for source in sources if not host.list_existing(source)]:
-        raise CommandFailed(f"it lacks {missing[0]} of deploy.mounts; copy that there")
+        raise CommandFailed(f"{missing[0]} of deploy.mounts is missing; copy it to this host")
 
 
 def _list_in_image(runtime: Runtime, spec: ContainerSpec, paths: Sequence[str]) -> list[str]:

@@ -11,19 +11,19 @@ from yrnode.extras.deploy.container_unit import is_runtime_disabled
 from yrnode.extras.deploy.replacement_plan import Round
 from yrnode.model.redaction import Redactor
 
-MISSING_IMAGE = "the cluster file lacks the image"
+MISSING_IMAGE = "the image is missing from the cluster file"
 _COPY = "copy one image to all hosts with docker save and docker load"
-_RECREATE = "to recreate it with the present devices, stop it and deploy again"
+_RECREATE = "to recreate it with the current devices, stop it and deploy again"
 
 
 def describe_container_change(container: Container) -> str:
     old = container.found.latest
     if Move.USE_REPLACED in container.moves:
-        return "return to the old container"
+        return "roll back to the old container"
     if old is None or not container.is_outdated:
         return "finish the interrupted replacement of the container"
     action = (
-        f"start the kept container {PREVIOUS} again"
+        f"start the previous container {PREVIOUS} again"
         if Move.USE_PREVIOUS in container.moves
         else "replace the container"
     )
@@ -36,13 +36,13 @@ def _format_differences(found: FoundContainer, container: Container) -> str:
 
 def format_rounds(rounds: Sequence[Round]) -> Iterator[str]:
     if rounds:
-        yield "drain and replace in this order, and return to the old containers if a replica does not serve:"
+        yield "rolling update in this order, with a rollback to the old containers if a replica does not serve:"
     for planned in rounds:
         groups = f" ({', '.join(planned.groups)})" if planned.groups else ""
         effect = f"OUTAGE: {'; '.join(planned.outages)}" if planned.outages else "no outage"
         yield f"  {', '.join(planned.nodes)}{groups}: {effect}"
         if planned.is_at_once and len(planned.nodes) > 1:
-            yield "  nothing serves meanwhile, so these hosts change at once"
+            yield "  the service is down during this step, so these hosts are updated together"
 
 
 def list_container_warnings(containers: Mapping[str, Container], keys: Deploy) -> Iterator[tuple[str, str]]:
@@ -61,10 +61,10 @@ def list_container_warnings(containers: Mapping[str, Container], keys: Deploy) -
                 f"{service} does not start at boot, so yrnode does not either; run systemctl enable {service}"
             )
         if not keys.image:
-            lines.append(f"{MISSING_IMAGE}; write deploy.image: {spec.image}")
+            lines.append(f"{MISSING_IMAGE}; set deploy.image: {spec.image}")
         if options := " ".join(map(Redactor(), spec.flag_options)):
             lines.append(
-                f"the cluster file lacks these options; write them under deploy.container_options: {options}"
+                f"these options are missing from the cluster file; add them to deploy.container_options: {options}"
             )
         yield from ((node, line) for line in lines)
 
@@ -80,11 +80,11 @@ def _warn_of_new_container(container: Container) -> Iterator[str]:
         return
     yield f"changes inside the old container, such as patches, are not carried over; it is kept as {PREVIOUS}"
     if Move.CREATE in moves and (previous := container.found.previous):
-        yield f"the present {PREVIOUS} ({previous.spec.image}) is then removed; to keep it, rename it first"
+        yield f"the existing {PREVIOUS} ({previous.spec.image}) is then removed; to keep it, rename it first"
         if previous.spec.image == container.spec.image:
-            yield f"{PREVIOUS} does not fit: {_format_differences(previous, container)}"
+            yield f"{PREVIOUS} is not compatible: {_format_differences(previous, container)}"
     if old.spec.image != container.spec.image and not container.changes_image:
-        yield f"the image has only another name; with deploy.image: {old.spec.image}, that needs no new container"
+        yield f"only the image's name differs; with deploy.image: {old.spec.image}, no new container is needed"
     if not old.spec.has_exact_options:
         yield "the options of the old container were read from its settings; check that none is missing"
 

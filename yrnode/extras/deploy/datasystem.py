@@ -24,7 +24,9 @@ def stage_datasystem(machine: StagedMachine, cluster: Cluster, text: str) -> Non
         _stage_wheel(machine, found)
     elif path := machine.supplies.kept_programs.get(DSCLI):
         if not found.has_usable_copy:
-            raise CommandFailed(f"its datasystem does not fit the ranks' Python, and {path} is not on this machine")
+            raise CommandFailed(
+                f"its datasystem is not compatible with the ranks' Python, and {path} is not on this machine"
+            )
     elif _keeps_copy(machine, found):
         return
     elif found.own_dscli:
@@ -52,6 +54,6 @@ def _keeps_copy(machine: StagedMachine, found: FoundDatasystems) -> bool:
 
 def _stage_wheel(machine: StagedMachine, found: FoundDatasystems) -> None:
     if found.python is None:
-        raise CommandFailed(f"no datasystem can be copied: {found.problem}; correct that, or install one beside vLLM")
+        raise CommandFailed(f"cannot copy the datasystem: {found.problem}; correct that, or install one beside vLLM")
     platform = Platform(found.python.version, machine.platform.machine, found.python.glibc)
     machine.stage_bundle(machine.supplies.bundles.build_datasystem(platform), found.python.path, platform)

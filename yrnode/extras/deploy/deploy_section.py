@@ -107,7 +107,7 @@ def _explain_omissions(containers: Sequence[OldContainer]) -> dict[str, str]:
             reasons[option] = reason
         elif redact_option(option) != option:
             # Pasted into the file, the asterisks would become the secret.
-            reasons[option] = "it may have a secret"
+            reasons[option] = "it may contain a secret"
         elif len(nodes) < len(containers):
             reasons[option] = f"only on {', '.join(dict.fromkeys(nodes))}"
     return reasons

@@ -34,7 +34,7 @@ from yrnode.programs.base.preflight.finding import Finding, Severity
 
 _FLAGS_OF_GUIDE = {
     ("enable-auto-tool-choice", "tool-call-parser"): "requests with tools get status 400",
-    ("reasoning-parser",): "a model's reasoning stays in the text of its answer",
+    ("reasoning-parser",): "a model's reasoning stays in the text of its response",
     ("trust-remote-code",): "a model that needs its own Python code does not start; add it only if you trust that",
 }
 """Only the model's guide can name these. Each has the consequence of leaving it out."""
@@ -65,12 +65,14 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
     line_notes = [note for line in choices.lines for note in line.notes]
     if example:
         text = fill_example(example, nodes, surveys[machines[0].name], choices)
-        notes = [*line_notes, 'look through the values that are marked "change"']
+        notes = [*line_notes, 'review the values that are marked "change"']
         return Draft(text, notes, _find_blockers(machines, text))
     active = {name: survey for name, survey in surveys.items() if name not in choices.spares}
     needs_estimate = not all(line.tensor_parallel for line in choices.lines)
     if needs_estimate and all(survey.missing_weights for survey in active.values()):
-        advice = "the parallel sizes follow from the weights, so complete them, or pass --tensor-parallel"
+        advice = (
+            "the parallel sizes are calculated from the weights, so finish their download, or pass --tensor-parallel"
+        )
         raise HostsFailed((name, f"{survey.missing_weights}; {advice}") for name, survey in active.items())
     pools = form_pools(surveys, choices.lines, choices.prefill, choices.spares)
     write = partial(write_recommendation, nodes, surveys, choices, pools)
@@ -96,7 +98,7 @@ def _describe_sizes(pool: Pool, group: Group) -> str:
 
 def _advise_variables(pools: Sequence[Pool]) -> Iterator[str]:
     if bare := [pool.name for pool in pools if not pool.line.env]:
-        yield f"no variables for {' and '.join(bare)}: write those that the guide exports into env of the group"
+        yield f"no variables for {' and '.join(bare)}: add those that the guide exports to the group's env"
 
 
 def _choose_cache(machines: Sequence[StagedMachine], write: Callable[[str], str], notes: list[str]) -> Draft:
@@ -118,13 +120,16 @@ def _choose_cache(machines: Sequence[StagedMachine], write: Callable[[str], str]
 def advise_flags(args: Mapping[str, object]) -> Iterator[str]:
     """Describe what the group's flags of `vllm serve` leave open."""
     if "config" in args:
-        yield "see that the file of --config has max-model-len and the parsers of the model's guide"
+        yield "check that the --config file has max-model-len and the parsers of the model's guide"
         return
     if "max-model-len" not in args:
-        yield "this vLLM has no max-model-len: auto, so write a length, unless the NPUs hold the whole context"
+        yield "this vLLM does not support max-model-len: auto; set a length, unless the full context fits on the NPUs"
     elif args["max-model-len"] == "auto":
         yield "max-model-len is auto: vLLM takes the longest context that fits, and deploy prints it"
-    yield "the flags and variables of the model's guide belong after -- (its whole block will do), or in the file"
+    yield (
+        "pass the flags and variables of the model's guide after -- (you can paste the whole block), or add them "
+        "to the file"
+    )
     yield from _name_missing_flags(args)
 
 
@@ -150,7 +155,7 @@ def _parse_draft(text: str) -> Cluster:
         return parse_for_host(text, "draft")
     except UsageError as e:
         problem = re.sub(r"^draft:\d+: ", "", e.lines[0])
-        raise UsageError(f"the options and flags give no valid file: {problem}") from None
+        raise UsageError(f"the options and flags produce an invalid file: {problem}") from None
 
 
 def _find_blockers(machines: Sequence[StagedMachine], text: str) -> list[Finding]:

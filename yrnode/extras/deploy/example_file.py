@@ -24,17 +24,17 @@ def reject_misfits(example: Cluster, choices: Choices) -> None:
     (line,) = choices.lines
     router = example.router
     if choices.address and not (router and router.address):
-        raise UsageError("the example has no routers that share an address; remove --address")
+        raise UsageError("the example has no virtual IP; remove --address")
     if line.tls and not (router and router.relay):
-        raise UsageError("the example has no relay, which would take the certificate; remove --ssl-certfile")
+        raise UsageError("the example has no relay to use the certificate; remove --ssl-certfile")
     sizes = (line.tensor_parallel, line.data_parallel, line.ranks_per_host, line.hosts_per_replica)
     if any(sizes) or line.devices or line.args.keys() & PARALLEL_FLAGS:
-        raise UsageError("the example has its own parallel sizes and NPUs; leave them out, or leave out --example")
+        raise UsageError("the example has its own parallel sizes and NPUs; remove those options, or remove --example")
     for flag in (written.partition(".")[0] for written in line.args):
         # vLLM does not merge JSON, so the example's other keys would be lost.
         has_json = any(isinstance(group.args.get(flag), Mapping) for group in example.groups.values())
         if has_json or flag == KV_TRANSFER_KEY:
-            raise UsageError(f"--{flag} would replace all its keys in the example; leave it out, and edit the file")
+            raise UsageError(f"--{flag} would replace all its keys in the example; remove it, and edit the file")
 
 
 def fill_example(text: str, nodes: Mapping[str, Mapping[str, str]], survey: Survey, choices: Choices) -> str:
@@ -43,7 +43,7 @@ def fill_example(text: str, nodes: Mapping[str, Mapping[str, str]], survey: Surv
     hosts = (nodes[name] for name in example.nodes)
     text = re.sub(
         r"(?m)^# Adjust the values .*$",
-        '# Look through the values marked "change", and then run yrnode deploy.',
+        '# Review the values marked "change", and then run yrnode deploy.',
         text,
     )
     text = re.sub(r"(?m)^(nodes:(?: \{)?) +#.*$", r"\1", text)

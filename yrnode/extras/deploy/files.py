@@ -103,7 +103,7 @@ class Certificates:
         foreign = [content for content in contents[1:] if self._are_different_authorities(contents[0], content)]
         if foreign:
             usual = shorten_names([name for name, content in authorities.items() if content not in foreign])
-            problem = f"its certificates are of another CA than those of {usual}"
+            problem = f"its certificates were signed by a different CA than those of {usual}"
             advice = f"remove the wrong ones from {self.paths[0].parent}, and deploy with the directory ca"
             raise HostsFailed((name, f"{problem}; {advice}") for name in authorities if authorities[name] in foreign)
 

@@ -22,13 +22,14 @@ from yrnode.programs.vllm.preflight import ascend_versions, npus, yuanrong_backe
 MAX_DIFFERENCES = 5
 """Of one node. A wrong model has hundreds."""
 _SOURCES = {
-    "bin.etcd": "get 3.5.3 or later for {machine} from github.com/etcd-io/etcd, "
-    "and name it as deploy.programs.etcd, or with --program etcd=FILE",
-    "bin.vllm_router": "run {download}, "
-    "and name DIR as deploy.programs.vllm-router, or with --program vllm-router=DIR",
+    "bin.etcd": (
+        "get 3.5.3 or later for {machine} from github.com/etcd-io/etcd, and set deploy.programs.etcd or pass "
+        "--program etcd=FILE"
+    ),
+    "bin.vllm_router": "run {download}, and set deploy.programs.vllm-router to DIR or pass --program vllm-router=DIR",
     "bin.keepalived": "install the distribution's package keepalived on the host",
     "bin.nft": "install the distribution's package nftables on the host",
-    "bin.vllm": "install vllm-ascend, write its path as bin.vllm, or write deploy.image",
+    "bin.vllm": "install vllm-ascend, set bin.vllm to its path, or set deploy.image",
 }
 _OF_HARDWARE = (npus.NAME, npus.LINKS, npus.ADDRESSES, ascend_versions.CANN, ascend_versions.DRIVER)
 _OF_IMAGE = (yuanrong_backend.ASCEND, "transformers")
@@ -73,7 +74,7 @@ def _advise(finding: Finding, machine: StagedMachine) -> Finding:
         download = format_download_command("vllm-router", machine.platform)
         advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
     if subject in _OF_DATASYSTEM or (subject == "bin.dscli" and finding.was_searched):
-        advice = machine.datasystem_problem or "name a suitable wheel of the datasystem as deploy.programs.dscli"
+        advice = machine.datasystem_problem or "set deploy.programs.dscli to a compatible datasystem wheel"
     if machine.container and subject in _OF_IMAGE:
         advice = f"this cannot be mounted, so it needs an image of your own: {advice}"
     return replace(finding, message=finding.message.replace(f"{machine.stage}/files", ""), advice=advice)

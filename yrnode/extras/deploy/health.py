@@ -45,7 +45,7 @@ def list_fenced_groups(status: StatusJson) -> set[str]:
 def list_troubles(status: StatusJson | None) -> list[str]:
     """Why a node is not healthy. A spare is never ready."""
     if status is None:
-        return ["yrnode does not answer"]
+        return ["yrnode does not respond"]
     if blocker := status["config"]["blocker"]:
         return [blocker]
     if not status["components"]:

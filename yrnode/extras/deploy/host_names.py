@@ -9,7 +9,7 @@ from yrnode.config.cluster import SSH_PATTERN
 from yrnode.model.errors import UsageError
 
 MAX_HOSTS = 1000
-_ADVICE = "write names such as npu1,admin@npu2 or 'npu[1-8]'"
+_ADVICE = "use names such as npu1,admin@npu2 or 'npu[1-8]'"
 _NUMBERS = re.compile(r"\[(\d{1,6}(-\d{1,6})?(,\d{1,6}(-\d{1,6})?)*)\]", re.ASCII)
 _ADDRESS_RANGE = re.compile(r"(?P<user>.*@)?(?P<net>(?:\d+\.){3})(?P<first>\d+)-(?P=net)?(?P<last>\d+)")
 _WITH_PORT = re.compile(r"[^:/]+:\d{1,5}")
@@ -22,7 +22,7 @@ def expand_hosts(*words: str) -> list[str]:
     hosts: list[str] = []
     ahead = list(filter(None, re.split(r"[,\s]+(?![^\[]*\])", text)))
     if not ahead:
-        raise UsageError(f"{text!r} is no host; {_ADVICE}")
+        raise UsageError(f"{text!r} is not a valid host; {_ADVICE}")
     while ahead:
         word = ahead.pop(0)
         if found := _NUMBERS.search(word):
@@ -38,20 +38,20 @@ def expand_hosts(*words: str) -> list[str]:
 
 def _reject_mistakes(word: str) -> None:
     if found := find_misleading_character(word):
-        raise UsageError(f"{word!r} is no host: it has {describe_character(found[0])}")
+        raise UsageError(f"{word!r} is not a valid host: it contains {describe_character(found[0])}")
     if found := _ADDRESS_RANGE.fullmatch(word):
         spelling = found.expand(r"\g<user>\g<net>[\g<first>-\g<last>]")
-        raise UsageError(f"{word!r} is no host; for a range, write {spelling!r}")
+        raise UsageError(f"{word!r} is not a valid host; for a range, use {spelling!r}")
     # Any other file may be named after its host.
     if os.path.isfile(word) and _NAME_OF_LIST.search(word):
-        raise UsageError(f'{word!r} is a file; for the hosts in it write "$(cat {word})", for a host ssh://{word}')
+        raise UsageError(f'{word!r} is a file; for the hosts in it use "$(cat {word})", for a host ssh://{word}')
     if not re.fullmatch(SSH_PATTERN, word) or ".." in word or "/" in word.removeprefix("ssh://"):
-        raise UsageError(f"{word!r} is no host; {_ADVICE}")
+        raise UsageError(f"{word!r} is not a valid host; {_ADVICE}")
 
 
 def _expand_numbers(text: str) -> Iterator[str]:
     for part in text.split(","):
         first, _, last = part.partition("-")
         if not (numbers := range(int(first), int(last or first) + 1)):
-            raise UsageError(f"[{part}] has no host; write the lower number first")
+            raise UsageError(f"[{part}] is an empty range; put the lower number first")
         yield from (str(number).zfill(len(first)) for number in numbers)

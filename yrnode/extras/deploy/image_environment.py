@@ -54,8 +54,8 @@ def read_image_environment(runtime: Runtime, spec: ContainerSpec) -> ImageEnviro
         try:
             entered, in_shell = _read_variables(runtime, spec, image, "sh", "-c", _PRINT_WITH_BASHRC)
         except CommandFailed as e:
-            problem = f"the entry point of {spec.image} has failed to run a command ({e})"
-            warning = f"{problem}; name its scripts under env_from"
+            problem = f"the entry point of {spec.image} failed to run a command ({e})"
+            warning = f"{problem}; list its scripts under env_from"
         else:
             return _build_environment(plain, entered, in_shell, _warn_of_empty_variables(spec.image, plain, entered))
     plain, in_shell = _read_variables(runtime, spec, *without_entry_point, _PRINT_WITH_BASHRC)

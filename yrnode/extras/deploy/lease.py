@@ -22,7 +22,7 @@ def require_leases(nodes: Sequence[DeployedNode]) -> None:
     except HostsFailed as e:
         names, causes = zip(*e.problems, strict=True)
         cause, _, _advice = causes[0].partition(";")
-        problem = f"{shorten_names(names)}: the lease is lost ({cause}), so this run changes nothing more"
+        problem = f"{shorten_names(names)}: the lease was lost ({cause}), so this run makes no further changes"
         raise CommandFailed(f"{problem}; see yrnode status, and deploy again from any machine") from None
 
 

@@ -38,5 +38,5 @@ def format_lengths(lengths: Sequence[ContextLength]) -> Iterator[str]:
     for tokens, equal in group_pairs((length.fitting, length) for length in lengths).items():
         line = f"max-model-len: {tokens} tokens in {shorten_names([length.group for length in equal])}"
         if any(length.accepted > tokens for length in equal):
-            line += "; this vLLM accepts longer requests that it cannot serve, so write the number in place of auto"
+            line += "; this vLLM accepts longer requests that it cannot serve, so replace auto with this number"
         yield line

@@ -16,7 +16,7 @@ from yrnode.programs.base.spec.environment import ENGINE_PREFIXES
 from yrnode.programs.base.spec.inherited_variables import REPORTED_PREFIXES
 
 NAME = "rank variables"
-_ADVICE = "write those that the ranks need under env, or secrets in a script of env_from"
+_ADVICE = "add those that the ranks need to env, and put secrets in an env_from script"
 _OF_SESSION = re.compile(
     r"_.*|.*\W.*|SHLVL|(OLD)?PWD|HOSTNAME|HOME|USER|LOGNAME|SHELL|MAIL|LANG(UAGE)?|container|PS\d|PROMPT_COMMAND"
     r"|(COLOR)?TERM|TERMCAP|LINES|COLUMNS|DISPLAY|EDITOR|PAGER|LS_COLORS|MOTD_SHOWN|STY|WINDOW|TMOUT|which_declare"
@@ -39,8 +39,8 @@ def compare_variables(
     changed = {text for old, new in pairs for text in _list_changed(old.env, new)}
     unread = {text for new in planned for text in _list_missing(of_bashrc, new)} - missing
     differences = {
-        "yrnode's ranks would lack these variables of the running ranks": missing,
-        "yrnode's ranks would get other values than the running ranks": changed,
+        "yrnode's ranks would not get these variables of the running ranks": missing,
+        "yrnode's ranks would get different values than the running ranks": changed,
         "the ranks do not get these variables of the image's .bashrc": unread,
     }
     found = [

@@ -119,7 +119,9 @@ class DeployedNode:
         self.is_interrupted = bool(found.replaced)
         self.lacks_unit = self.has_systemd and bool(found.active) and not has_active_unit(self.container.runtime)
         if not (found.active or found.replaced) and self._call(agent.is_locked, self._own.state_dir / LOCK_FILE):
-            raise CommandFailed("yrnode runs there without a container; stop and disable it, or name no image")
+            raise CommandFailed(
+                "yrnode runs there without a container; stop and disable it, or deploy without an image"
+            )
         if self.container.is_outdated:
             self.successor = self.machine
             if found.active:
@@ -176,7 +178,7 @@ class DeployedNode:
     def _check_mounts(self) -> Iterator[Finding]:
         missing = self.inspection.missing_paths
         for path in self.machine.host.list_existing(*missing):
-            message = f"{missing[path]} names {path}, which the host has and the container lacks"
+            message = f"{missing[path]} refers to {path}, which exists on the host but not in the container"
             yield Finding.warning("mounts", message, "", "add it or its directory to deploy.mounts")
         if self.machine.container and not self.container.moves and (stale := self.describe_stale_mounts()):
             yield Finding.warning("mounts", stale)
@@ -199,7 +201,7 @@ class DeployedNode:
         except ProgramFailed as e:
             problems = [str(e)]
         subject = f"it starts with the running revision {revision.number}, which fails there"
-        advice = "first deploy a file that suits both containers, or stop the containers of all hosts"
+        advice = "first deploy a file that works in both containers, or stop the containers of all hosts"
         return [Finding.blocker("new container", f"{subject}: {problem}", "", advice) for problem in problems]
 
     def inspect_unchanged(self) -> Inspection | None:
@@ -379,4 +381,4 @@ class DeployedNode:
         log = "journalctl -u yrnode" if self.has_systemd else str(self._log)
         if found := self.machine.container:
             log = f"{found.runtime.name} logs {CURRENT}"
-        return f"yrnode does not answer; see {log} there"
+        return f"yrnode does not respond; see {log} there"

@@ -53,8 +53,8 @@ def compare_old_containers(cluster: Cluster, names: Sequence[str], supplies: Sup
     if not supplies.container.image:
         supplies = replace(supplies, container=deploy_section.build_section(containers))
     lost = deploy_section.list_lost_options(containers, supplies.container)
-    lines = format_by_node((node, f"yrnode's container would lack {options}") for node, options in lost)
-    findings += (Finding.warning(NAME, line, advice="write those that you need under deploy") for line in lines)
+    lines = format_by_node((node, f"yrnode's container would be missing {options}") for node, options in lost)
+    findings += (Finding.warning(NAME, line, advice="add those that you need under deploy") for line in lines)
     findings = findings or [Finding.ok(NAME, "yrnode's container gets the options and mounts of the section above")]
     return ContainerComparison(deploy_section.format_section(containers), findings, supplies)
 

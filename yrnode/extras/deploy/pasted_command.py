@@ -21,7 +21,7 @@ from yrnode.extras.importer.shell.wrappers import ASSIGNMENT, unwrap_command
 from yrnode.model.errors import UsageError
 
 QUOTED_COMMAND = re.compile(r"""vllm['"]?[\s\\]+serve(\s|$)|\s-m[\s\\]+vllm\.""")
-BLOCK_ADVICE = "put a whole block in quotes, or write -- - and pass it on stdin"
+BLOCK_ADVICE = "put a whole block in quotes, or use -- - and pass it on stdin"
 _NAME = "the block"
 _HANDLES_VARIABLES = re.compile(r"(?m)^\s*export\s|\$\{?[A-Za-z_(]")
 _OTHER_COMMAND = "if it is needed, run it on the hosts before yrnode starts"
@@ -127,4 +127,4 @@ def _describe_omissions(context: RunContext, process: StartedProcess) -> list[st
             omitted.add(doubt.source, doubt.text, _OTHER_COMMAND)
     for path in process.sourced:
         omitted.add(ALL_SCRIPTS, f"source {path}", "add it to env_from, unless the file or the image has it")
-    return format_notes("left out", omitted)
+    return format_notes("ignored", omitted)

@@ -40,8 +40,8 @@ def format_variables(process: StartedProcess, env: Mapping[str, str]) -> tuple[d
         is_reference = is_known(value) and REFERENCE.search(value)
         formatted |= {name: value} if is_reference else format_env(process, {name: value}, notes)
         for note in (*notes.unresolved, *notes.not_read):
-            raise UsageError(f"{note.source}: {note.text} is not known; write its value")
-    return formatted, format_notes("left out", notes.dropped)
+            raise UsageError(f"{note.source}: {note.text} is not known; replace it with its value")
+    return formatted, format_notes("ignored", notes.dropped)
 
 
 def describe_missing_variables(exported: Iterable[str], cluster: Cluster) -> list[str]:

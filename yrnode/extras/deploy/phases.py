@@ -26,8 +26,8 @@ class DeployPhase(NamedTuple):
 
 
 _REPLACING = (
-    "each host completes its running step; "
-    "a drained replica then starts again if its hosts have one image, and otherwise stays down"
+    "each host completes its current step; a drained replica then starts again if its hosts have the same image, "
+    "and otherwise stays down"
 )
 
 CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (
@@ -43,12 +43,12 @@ CHANGES = (
     DeployPhase(steps.start_members, "the nodes that have started keep running, and may wait for the others"),
     # An upgrade precedes new containers, so that a rollback needs no earlier yrnode. But it needs healthy nodes.
     DeployPhase(steps.resume_replacement, _REPLACING),
-    DeployPhase(steps.upgrade_nodes, "the ranks keep running; some nodes may still have the earlier yrnode"),
+    DeployPhase(steps.upgrade_nodes, "the ranks keep running; some nodes may still have the previous yrnode"),
     DeployPhase(steps.replace_containers, _REPLACING),
     DeployPhase(steps.apply_file, "the file may be the current revision, but its rollout has not begun"),
     DeployPhase(steps.start_new_nodes, "the started nodes keep running; no rollout has begun"),
     DeployPhase(steps.roll_out, "the file is applied; a restart that has begun continues, and the rest is pending"),
-    DeployPhase(steps.restart_daemons, "the file is rolled out; some daemons may still use their earlier ports"),
+    DeployPhase(steps.restart_daemons, "the file is rolled out; some daemons may still use their previous ports"),
     DeployPhase(steps.wait_until_serving, "all changes are made, and the components continue to start"),
     DeployPhase(steps.compare_mounts, "all changes are made, and the cluster serves"),
     DeployPhase(request_endpoints, "all changes are made, and the cluster serves"),

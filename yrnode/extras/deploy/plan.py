@@ -104,7 +104,7 @@ def _describe_reversal(site: ObservedSite, current: UsedRevision, *, is_unattend
     if equal := current.reversal.equal_revision:
         stale = f"{site.path} is stale: it is revision {equal}, and the cluster has revision {current.number}"
         if is_unattended:
-            raise CommandFailed(f"{stale}; {fetch}; to roll back, leave out --yes")
+            raise CommandFailed(f"{stale}; {fetch}; to roll back, run without --yes")
         return [stale, *lines]
     if lines:
         lines.append(f"if you have edited an outdated copy, {fetch}")
@@ -154,7 +154,10 @@ def _find_problems(site: ObservedSite) -> Iterator[tuple[str, str]]:
     for name, revision in revisions.items():
         other = first.setdefault(revision.number, name)
         if revision.number and revisions[other].text != revision.text:
-            yield name, f"its revision {revision.number} is not that of {other}, so they belong to two clusters"
+            yield (
+                name,
+                f"its revision {revision.number} differs from that of {other}, so they belong to different clusters",
+            )
 
 
 def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
@@ -179,11 +182,11 @@ def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
 
 
 def _list_warnings(site: ObservedSite) -> Iterator[str]:
-    yield from (f"{name} is left out, because {reason}" for name, reason in site.left_out.items())
+    yield from (f"{name} is skipped because {reason}" for name, reason in site.left_out.items())
     if site.new_ca_dir:
         yield f"the deployment creates a CA in {site.new_ca_dir}; keep a backup for new hosts and renewals"
     if site.unused_ca_dir:
-        yield f"the hosts keep their certificates, which are of another CA than {site.unused_ca_dir}"
+        yield f"the hosts keep their certificates, which were signed by a different CA than {site.unused_ca_dir}"
     if site.absent_packages:
         yield f"deploy.packages: {site.absent_packages} is not on this machine, so the default wheels are used"
     for name, path in site.kept_programs.items():
@@ -191,7 +194,10 @@ def _list_warnings(site: ObservedSite) -> Iterator[str]:
     if bare := [node.name for node in site.nodes if not (node.is_running or node.has_systemd or node.container)]:
         yield f"{shorten_names(bare)}: without systemd, yrnode does not start after a reboot; then deploy again"
     if old := [node.version for node in site.nodes if node.version and is_before(node.version, __version__)]:
-        yield f"the upgrade restarts no rank, but after the last node there is no way back to {old[-1]}"
+        yield (
+            "the upgrade does not restart ranks, but after the last node is upgraded you cannot downgrade to "
+            f"{old[-1]}"
+        )
     yield from site.container_warnings
     yield from format_by_node((n.name, line) for n in site.nodes if n.is_running for line in _warn_of_running_node(n))
 

@@ -70,7 +70,9 @@ def choose_addresses(surveys: Mapping[str, Survey], reached: Mapping[str, str], 
     if candidates:
         return max(candidates, key=lambda found: found == reached)
     if shared:
-        raise UsageError(f"--address {shared} is in no subnet that all hosts have; write an unused address of theirs")
+        raise UsageError(
+            f"--address {shared} is not in a subnet that all hosts share; choose an unused address in their subnet"
+        )
     own = {name: [str(interface.ip) for interface in survey.interfaces] for name, survey in surveys.items()}
     return {name: min(own[name], key=reached[name].__ne__, default="127.0.0.1") for name in surveys}
 
@@ -104,14 +106,14 @@ def write_recommendation(
         },
     }
     comments: dict[KeyPath, str] = {
-        ("deploy", "image"): "after a change, yrnode deploy replaces one replica at a time",
-        ("spares",): "each can take the roles of a lost node",
+        ("deploy", "image"): "after a change, yrnode deploy performs a rolling update",
+        ("spares",): "each can take over from a failed node",
         ("etcd", "nodes"): "one of three may fail" if len(active) >= 3 else "with three machines, name three",
         ("etcd", "tls"): "yrnode deploy creates the certificates",
         ("datasystem",): no_cache and f"no external KV cache, because of: {no_cache}",
         ("datasystem", "shared_memory"): "KV cache on each machine; above 20GB, add huge_pages: true",
         ("datasystem", "node_timeout"): "a lost machine then stalls the cache only briefly",
-        ("router", "address"): "for all clients; it moves to a router that works",
+        ("router", "address"): "virtual IP for all clients, with failover between the routers",
         ("router", "kind"): "requests wait through a fault, and streams continue",
         **{("groups", pool.first_group, "tensor_parallel"): pool.shape.note for pool in pools},
     }

@@ -69,7 +69,7 @@ class ContainerRollout:
             except CommandFailed as e:
                 # A lost host may have either image, so a rollback of the others could be what mixes them.
                 lease.require_leases(nodes)
-                self._report(f"{names}: failed, returning to the old container")
+                self._report(f"{names}: failed, rolling back to the old container")
                 raise SeveralFailures(*_list_lines(e), *self._return_to_old(planned, timeout_s)) from None
             run_on_all(nodes, self._finish)
         self._withdraw_images(self._members)
@@ -106,7 +106,7 @@ class ContainerRollout:
                 except UnplannedOutage:
                     waiting = {name for later in planned.batches[position:] for name in later}
                     if broken := self._list_broken([name for name in planned.nodes if name not in waiting]):
-                        raise CommandFailed(f"{broken[0]}: etcd or the router does not become ready") from None
+                        raise CommandFailed(f"{broken[0]}: etcd or the router did not become ready") from None
                     raise
             lease.require_leases(self._select(planned.nodes))
             run_on_all(nodes, self._exchange)
@@ -139,12 +139,12 @@ class ContainerRollout:
             self._wait_until_serving(planned, timeout_s)
         except CommandFailed as e:
             yield from _list_lines(e)
-            yield f"{names}: the return has failed too; see yrnode status, and deploy again"
+            yield f"{names}: the rollback also failed; see yrnode status, and deploy again"
         else:
-            yield f"{names}: returned to the old container, which serves; the cluster file was not applied"
+            yield f"{names}: rolled back to the old container, which is serving; the cluster file was not applied"
         rounds = self._scope.rounds
         if done := [name for earlier in rounds[: rounds.index(planned)] for name in earlier.nodes]:
-            yield f"{', '.join(done)}: the new container stays; to go back there too, deploy the earlier file"
+            yield f"{', '.join(done)}: the new container stays; to roll back there too, deploy the previous file"
 
     def _drain(self, node: DeployedNode) -> None:
         status = node.read_status()
@@ -200,7 +200,7 @@ class ContainerRollout:
             return list_unplanned_outages(planned, batches, self._read_health(), is_drained=is_drained)
 
         if outage := _wait(list_outages, DAEMON_TIMEOUT_S):
-            raise UnplannedOutage(f"stopped before an outage that the plan did not name: {outage}")
+            raise UnplannedOutage(f"stopped before an outage that the plan did not mention: {outage}")
 
     def _wait_until_serving(self, planned: Round, timeout_s: float) -> None:
         nodes = self._select(planned.nodes)

@@ -95,7 +95,7 @@ def list_awaited(status: StatusJson, groups: Collection[str], ignored: Collectio
         if component["state"] != "ready":
             yield f"{name} is {component['state']} ({component['reason']})"
         elif answers and _is_awaited(answers):
-            yield f"{name} has not passed the check of its answers"
+            yield f"{name} has not passed the check of its responses"
     for name, group in status["cluster_groups"].items():
         if name in groups and group["state"] != "ready":
             yield f"{name} is {group['state']}"

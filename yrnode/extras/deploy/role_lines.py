@@ -22,16 +22,18 @@ def read_role_lines(words: Sequence[str]) -> tuple[ServeLine, ServeLine]:
     commands = split_lines(words)
     if len(commands) != 2:
         form = "-- vllm serve … -- vllm serve …"
-        raise UsageError(f"--prefill needs two lines, one for each role, and got {len(commands)}; write {form}")
+        raise UsageError(f"--prefill needs two commands, one for each role, and got {len(commands)}; use {form}")
     lines = [_read_line(place, command) for place, command in zip(("first", "second"), commands, strict=True)]
     by_role = {line.role: line for line in lines}
     if len(by_role) == 1:
-        raise UsageError(f"both lines have the kv_role kv_{lines[0].role}; write one kv_producer and one kv_consumer")
+        raise UsageError(
+            f"both commands have the kv_role kv_{lines[0].role}; use one kv_producer and one kv_consumer"
+        )
     prefill, decode = by_role["producer"], by_role["consumer"]
     if prefill.args.get("served-model-name") != decode.args.get("served-model-name"):
-        raise UsageError("the two lines differ in --served-model-name; write the same in both")
+        raise UsageError("the two commands differ in --served-model-name; use the same name in both")
     if prefill.tls and decode.tls and prefill.tls != decode.tls:
-        raise UsageError("the two lines have different certificates; keep only the one for clients")
+        raise UsageError("the two commands have different certificates; keep only the one for clients")
     prefill, decode = _convert_pair(prefill, decode)
     for line in (prefill, decode):
         _reject_launcher_arguments(line)
@@ -70,10 +72,10 @@ def _convert_pair(prefill: ServeLine, decode: ServeLine) -> tuple[ServeLine, Ser
     difference = _describe_other_size(prefill, decode)
     converted_prefill, converted_decode = _convert_line(prefill), _convert_line(decode)
     if converted_prefill and converted_decode:
-        notes = [f"{difference}; the flags count, and Mooncake gets their sizes"] if difference else []
+        notes = [f"{difference}; the flags take precedence, and Mooncake gets their sizes"] if difference else []
         return replace(converted_prefill, notes=[*prefill.notes, *notes]), converted_decode
     if difference:
-        raise UsageError(f"{difference}; write the same sizes in the flags and in both connectors")
+        raise UsageError(f"{difference}; use the same sizes in the flags and in both connectors")
     return prefill, decode
 
 
@@ -109,5 +111,5 @@ def _reject_launcher_arguments(line: ServeLine) -> None:
     for name, value in values.items():
         if found := re.search(rf"""['"]({LAUNCHER_ARGUMENT.pattern})['"]""", repr(value)):
             raise UsageError(
-                f"{name} of {ROLE_NAMES[line.role]} has {found[1]}; write its value, or use yrnode import"
+                f"{name} of {ROLE_NAMES[line.role]} has {found[1]}; replace it with its value, or use yrnode import"
             )

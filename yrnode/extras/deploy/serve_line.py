@@ -37,7 +37,7 @@ from yrnode.model.errors import UsageError
 
 DECODE_CONTEXT_FLAG = "decode-context-parallel-size"
 ROLE_NAMES = {"both": "replica", "producer": "prefill", "consumer": "decode"}
-PAIR_ADVICE = "for prefill and decode, pass --prefill HOSTS and the lines of both roles"
+PAIR_ADVICE = "for prefill and decode, pass --prefill HOSTS and the commands of both roles"
 LAUNCHER_ARGUMENT = re.compile(r"\$(?:[1-9]|\{[1-9]\})")
 """The guides' lines for prefill and decode are templates, which get their ports and sizes from a launcher."""
 _WHOLE_LAUNCHER_ARGUMENT = re.compile(rf'(?<![^\s"=]){mark_unknown(PARAMETER, "([1-9])")}(?![^\s"])')
@@ -101,7 +101,7 @@ def split_lines(words: Sequence[str]) -> list[list[str]]:
 def _reject_unclear_end(word: str) -> None:
     """A variable of the next command looks like a value of the last flag."""
     if not QUOTED_COMMAND.search(word) and (word in LAUNCHERS or ASSIGNMENT.fullmatch(word)):
-        raise UsageError("it is not clear where the second vllm serve line begins; write -- between the lines")
+        raise UsageError("it is not clear where the second vllm serve command begins; put -- between the commands")
 
 
 def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLine:
@@ -118,10 +118,10 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
         raise UsageError(f"--{KV_TRANSFER_KEY} is for {ROLE_NAMES[role]} alone; {PAIR_ADVICE}")
     model = flags.pop_text("model")
     if model and not is_whole and "/" not in model:
-        raise UsageError(f"{format_unknown(model)!r} belongs to no option of init, and to no flag of vllm serve")
+        raise UsageError(f"{format_unknown(model)!r} does not belong to an option of init or a flag of vllm serve")
     devices = parse_devices(env)
     if env.pop(DEVICES, None) is not None and not devices:
-        raise UsageError(f"{DEVICES}: write the numbers of NPUs, such as 0,1")
+        raise UsageError(f"{DEVICES}: must be a list of NPU IDs, such as 0,1")
     is_sized = is_whole and any(name.endswith("-parallel-size") for name in flags)
     for name in flags.keys() & {*PARALLEL_FLAGS, DECODE_CONTEXT_FLAG}:
         flags[name] = str(_pop_count(flags, name))
@@ -154,14 +154,14 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
         notes=[*notes, *reserved, *omissions],
     )
     if path := next(filter(_RELATIVE_PATH.fullmatch, [*line.tls.values(), *list_flag_paths(line.args)]), None):
-        raise UsageError(f"{path} after -- is for vLLM; write the absolute path that it has on the hosts")
+        raise UsageError(f"{path} after -- is for vLLM; use its absolute path on the hosts")
     return line
 
 
 def reject_unknown(name: str, *values: str) -> None:
     """The message has no value, because that may be a part of a key."""
     if not all(map(is_known, values)):
-        raise UsageError(f"{name} after -- has a placeholder, or needs a shell; write its value")
+        raise UsageError(f"{name} after -- has a placeholder, or needs a shell; replace it with its value")
 
 
 def _restore_launcher_arguments(process: StartedProcess) -> StartedProcess:
@@ -183,20 +183,22 @@ def _parse_flags(argv: tuple[str, ...]) -> tuple[ParsedFlags, list[str]]:
     unclear = {note.text for note in notes.unresolved}
     for name, value in flags.items():
         if f"--{name}" in unclear:
-            raise UsageError(f"--{name} after -- is an abbreviation; write the whole flag")
+            raise UsageError(f"--{name} after -- is an abbreviation; use the full flag name")
         if isinstance(value, str) and is_known(value) and is_broken_json(value):
             raise UsageError(f"--{name}: its value is not valid JSON; correct it, and put it in single quotes")
-    lines = [f"{name} is given twice; as in vLLM, the last value counts" for name in flags.repeated]
+    lines = [f"{name} is given twice; as in vLLM, the last value is used" for name in flags.repeated]
     if "config" in flags and not notes.read:
         effect = "so its sizes, port and served name are overridden; repeat them after --"
-        lines.append(f"the file of --config is not on this machine, {effect}")
+        lines.append(f"the --config file is not on this machine, {effect}")
     return flags, lines
 
 
 def _complete_template(flags: ParsedFlags, role: str) -> list[str]:
     """Remove the ports that a launcher would fill in, take such sizes from the connector, and return notes."""
     if role == "both":
-        raise UsageError(f"it is for neither role; its --{KV_TRANSFER_KEY} needs kv_role kv_producer or kv_consumer")
+        raise UsageError(
+            f"it is neither prefill nor decode; its --{KV_TRANSFER_KEY} needs kv_role kv_producer or kv_consumer"
+        )
     for name in ("port", "data-parallel-rpc-port"):
         if _is_unfilled(flags.get(name)):
             del flags[name]
@@ -241,7 +243,9 @@ def _pop_count(flags: ParsedFlags, name: str, lowest: int = 1) -> int:
     value = flags.pop(name)
     number = parse_number(value)
     if number is None or not lowest <= number <= LAST_PORT:
-        raise UsageError(f"{format_unknown(format_flag(name, value))}: write one number from {lowest} to {LAST_PORT}")
+        raise UsageError(
+            f"{format_unknown(format_flag(name, value))}: must be an integer from {lowest} to {LAST_PORT}"
+        )
     return number
 
 
@@ -259,12 +263,12 @@ def _remove_placement(process: StartedProcess, model: str, flags: ParsedFlags, e
     notes = []
     if host := flags.pop_text("host"):
         effect = "all hosts of the network can reach the URL that deploy prints"
-        notes.append(f"--host {format_unknown(host)} is left out: {effect}")
+        notes.append(f"--host {format_unknown(host)} is ignored: {effect}")
     with_ray = [name for name in (EXECUTOR_FLAG, "data-parallel-backend") if flags.get(name) == "ray"]
     values = {f"--{name}": flags.pop(name) for name in (*_PLACEMENT_FLAGS, *with_ray) if name in flags}
     variables = list_placement_variables(process, [*filter(None, (model, host)), *values.values()])
     for name in variables:
         env.pop(name, None)
     if removed := [*values, *variables]:
-        notes.append(f"left out, because yrnode places the ranks itself: {', '.join(removed)}")
+        notes.append(f"ignored because yrnode places the ranks itself: {', '.join(removed)}")
     return notes

@@ -38,7 +38,7 @@ def choose_shape(surveys: Sequence[Survey], line: ServeLine) -> Shape:
         estimate = f"{weights / 2**30:.0f} GB of weights, {npu_bytes / 2**30:.0f} GB on each NPU"
         needed = _round_to_power(weights / (npu_bytes * WEIGHTS_SHARE))
     else:
-        estimate = "npu-smi has reported no NPU memory on a host"
+        estimate = "npu-smi reported no NPU memory on a host"
         needed = npus or 1
     # Experts are spread over all ranks of a replica, so no rank has to span hosts.
     spreads_experts = has_experts and needed > npus > 0
@@ -55,11 +55,11 @@ def choose_shape(surveys: Sequence[Survey], line: ServeLine) -> Shape:
     hosts = data // ranks * nodes_per_rank
     if hosts > len(surveys) and line.has_role:
         need = f"{ROLE_NAMES[line.role]} needs {hosts} hosts with {npus} NPUs (data-parallel size {data})"
-        advice = "change --hosts or --prefill, or write other parallel sizes into its line"
+        advice = "change --hosts or --prefill, or set different parallel sizes in its command"
         raise UsageError(f"{need}, and has {len(surveys)}; {advice}")
     if hosts > len(surveys):
         need = f"a replica needs {hosts} hosts with {npus} NPUs ({estimate})"
-        raise UsageError(f"{need}; name more hosts, or pass other parallel sizes, such as --tensor-parallel")
+        raise UsageError(f"{need}; add more hosts, or pass different parallel sizes, such as --tensor-parallel")
     note = "as given" if line.tensor_parallel else f"estimate: {estimate}"
     if weights > npu_bytes * width * (data if has_experts else 1) > 0:
         note = f"too few NPUs for {estimate}"

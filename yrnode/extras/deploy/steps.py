@@ -121,7 +121,7 @@ def upgrade_nodes(run: DeployRun) -> None:
         node.wait_for_status(
             lambda status: not list_troubles(status),
             timeout_s,
-            lambda: f"not healthy {moment} its upgrade, which stops here: {list_troubles(node.status)[0]}",
+            lambda: f"not healthy {moment} its upgrade, so the upgrade was stopped: {list_troubles(node.status)[0]}",
         )
 
     def upgrade(node: DeployedNode) -> None:
@@ -196,7 +196,7 @@ def roll_out(run: DeployRun) -> None:
     pending = list_pending_targets(status)
     rejections = _find_rejected_targets(site, status) if status else {}
     for name, rejection in rejections.items():
-        site.report(f"leaving out {name}: {rejection}; correct that, and deploy again")
+        site.report(f"skipping {name}: {rejection}; correct that, and deploy again")
     others = [name for name in pending if name not in rejections]
     if not others:
         return
@@ -208,7 +208,7 @@ def roll_out(run: DeployRun) -> None:
     status = node.read_status()
     for target in status["config"]["targets"] if status else ():
         if target["pending"] and target["returned"]:
-            raise CommandFailed(f"{target['name']} has failed with this file, and runs an earlier one; correct it")
+            raise CommandFailed(f"{target['name']} failed with this file, and runs a previous one; correct it")
 
 
 def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
@@ -291,7 +291,7 @@ def report_service(run: DeployRun) -> None:
     site = run.site
     site.report(run.status["service"]["headline"])
     if site.left_out:
-        site.report(f"left out: {', '.join(site.left_out)}")
+        site.report(f"skipped: {', '.join(site.left_out)}")
     run.max_model_len = report_lengths(site)
     for endpoint in run.status["traffic"]["endpoints"]:
         site.report(f"for clients: model {', '.join(endpoint['models'])} at {endpoint['url']}")

@@ -26,7 +26,7 @@ def wait_for_old_deployment(run: DeployRun) -> None:
     shown: list[str] = []
     while busy := _describe_busy_ports(nodes):
         if time.monotonic() > deadline:
-            problem = f"the old deployment has not stopped within {format_time_span(run.timeout_s)}"
+            problem = f"the old deployment did not stop within {format_time_span(run.timeout_s)}"
             raise SeveralFailures(*busy, f"deploy: {problem}, so nothing was started; run the same command again")
         if not shown:
             site.report("ready to switch: stop the old deployment now; yrnode starts when these ports are free")

@@ -133,7 +133,9 @@ def select_wheels(
         if name in found or not platform.matches(requirement.marker):
             continue
         if name not in available:
-            raise CommandFailed(f"{directory} lacks {'the locked' if pins else 'a'} wheel of {name} for {platform}")
+            raise CommandFailed(
+                f"{directory} is missing {'the locked' if pins else 'a'} wheel of {name} for {platform}"
+            )
         found[name] = available[name]
         ahead += read_requirements(available[name])
     return sorted(found.values())

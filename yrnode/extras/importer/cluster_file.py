@@ -79,7 +79,7 @@ def import_scripts(files: Sequence[str], deployment: str | None = None) -> Impor
                 )
             if (engine := os.path.basename(process.argv[0])) in ENGINES:
                 cause = f"{process.source}: {engine}: the command in the container is not known, or is not vLLM"
-                raise UsageError(f"{cause}; write vllm serve behind the image, or import the script that runs in it")
+                raise UsageError(f"{cause}; put vllm serve after the image, or import the script that runs in it")
         raise UsageError(f"{problem}; add the script with vllm serve, or run_dp_template.sh and its server.sh")
     data, comments = _build_sections(contents, notes)
     steps = [*list_next_steps(data["etcd"]), *list_router_steps(data.get("router", {}))]

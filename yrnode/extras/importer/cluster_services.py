@@ -87,7 +87,7 @@ class ServiceSections:
         section |= _port_entry("peer_port", first.peer_port, PEER_PORT)
         if first.data_dir and partial_values.is_known(first.data_dir):
             section["data_dir"] = first.data_dir
-            advice = "remove this line, or write a new directory"
+            advice = "remove this line, or set a new directory"
             self.comments["etcd", "data_dir"] = f"has the data of the old etcd; {advice}"
         return {**section, **({"args": first.args} if first.args else {})}
 

@@ -147,7 +147,7 @@ def parse_worker_command(process: StartedProcess, notes: ImportNotes) -> WorkerC
         elif any(fnmatchcase(f"--{name}", pattern) for pattern in coordinator.FLAGS):
             notes.dropped.add(source, format_flag(name, value), coordinator.REPLACED)
         elif not partial_values.is_known(text):
-            reason = "left out, because its value is not known; add it to datasystem.args"
+            reason = "omitted because its value is not known; add it to datasystem.args"
             notes.unresolved.add(source, format_flag(name, value), reason)
         else:
             _add_worker_flag(worker, name, text)

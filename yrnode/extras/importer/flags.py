@@ -16,7 +16,7 @@ HostPort: TypeAlias = tuple[str, int | None]
 
 _COLLECTING_FLAGS = ("--middleware", "--pd-kv-events")
 """With these, each value counts."""
-_UNKNOWN_WORDS = "its value is not known, so it is left out; write its flags into args"
+_UNKNOWN_WORDS = "its value is not known, so it is omitted; add its flags to args"
 _NEGATIVE_NUMBER = re.compile(r"-[0-9.]+")
 _OTHER_DASH = r"[\u2010-\u2015\u2212\ufe58\ufe63\uff0d]"
 _DISGUISED_FLAGS = (
@@ -73,7 +73,7 @@ class ParsedFlags(dict[str, FlagValue]):
             if name in _COLLECTING_FLAGS:
                 notes.not_read.add(source, name, "given twice, and the cluster file has only its last value")
             elif name[2:] in self:
-                notes.dropped.add(source, name, "given twice; as in the script, the last value counts")
+                notes.dropped.add(source, name, "given twice; as in the script, the last value is used")
 
     def pop_text(self, name: str) -> str:
         """Remove a flag and return its value, or an empty string if it does not have exactly one."""

@@ -44,7 +44,7 @@ def group_servers(servers: Sequence[ServeCommand], notes: ImportNotes) -> list[l
         if group is not None:
             group[position] = server
         elif twins and is_address(server.first_node_address):
-            reason = "left out, because another script starts the same rank of the same group"
+            reason = "omitted because another script starts the same rank of the same group"
             notes.not_read.add(server.source, f"rank {server.first_rank}", reason)
         else:
             twins.append({position: server})
@@ -146,9 +146,7 @@ class GroupEntry:
             reason = "was relative to where the script was run, and is now relative to the cluster file; check it"
             self._notes.unresolved.add(head.source, head.model, reason)
         elif not head.model or not partial_values.is_known(head.model):
-            self._notes.unresolved.add(
-                head.source, f"--model {head.model}", "not known; write it into the cluster file"
-            )
+            self._notes.unresolved.add(head.source, f"--model {head.model}", "not known; set it in the cluster file")
         return partial_values.format_unknown(head.model) or "unknown"
 
     def _list_devices(self) -> dict[str, list[int]]:
@@ -202,7 +200,7 @@ class GroupEntry:
             return value
         for word in get_flag_words(value):
             if not partial_values.is_known(word):
-                reason = "not known; write it into the cluster file"
+                reason = "not known; set it in the cluster file"
                 self._notes.unresolved.add(server.source, f"--{name} {word}", reason)
         return format_flag_value(value)
 

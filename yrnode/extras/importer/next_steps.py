@@ -7,7 +7,7 @@ from yrnode.config.etcd_access import DANGER
 from yrnode.extras.importer.groups import YamlTable
 
 CLUSTER_FILE = CERTS_DIR.with_name("cluster.yaml")
-SEVERAL_MEMBERS = "several members need another etcd than 3.5.0 to 3.5.2, which can lose data"
+SEVERAL_MEMBERS = "with several members, avoid etcd 3.5.0 to 3.5.2, which can lose data"
 
 
 def list_copy_steps(relative_scripts: Iterable[str]) -> list[str]:
@@ -19,15 +19,15 @@ def list_router_steps(router: YamlTable) -> list[str]:
     if "decode" not in router:
         return []
     if "relay" in router:
-        steps = ["a relay is now in front of the proxy; if the ranks have an API key, let all clients send it"]
+        steps = ["a relay is now in front of the proxy; if the ranks have an API key, all clients must send it"]
     else:
-        advice = "let it listen on another port of 127.0.0.1, and write that as router.relay: {router_port: N}"
+        advice = "make it listen on a different port of 127.0.0.1, and set router.relay: {router_port: N}"
         steps = [f"the proxy alone can give wrong responses; {advice}"]
     if router.get("kind") != "layerwise-proxy":
         unused = [key for key in ("script", "argv", "health", "relay", "args", "env") if key in router]
         steps.append(
-            "later, if decode pulls its KV blocks from prefill, let the relay replace the proxy: "
-            f"in router, write kind: relay, and remove {', '.join(unused)}"
+            "later, if decode pulls its KV blocks from prefill, let the relay replace the proxy: in router, "
+            f"set kind: relay, and remove {', '.join(unused)}"
         )
     return steps
 
@@ -38,7 +38,7 @@ def list_next_steps(etcd: YamlTable) -> list[str]:
     if len(members := etcd.get("nodes", ())) > 1:
         steps.append(f"install etcd on {', '.join(members)}; {SEVERAL_MEMBERS}")
     if "external" in etcd:
-        steps.append(f"let etcd require client certificates, and name them in etcd.tls; until then {DANGER}")
+        steps.append(f"configure etcd to require client certificates, and set them in etcd.tls; until then {DANGER}")
     steps += [
         "if the scripts run in a container, add the deploy section that this prints: "
         "yrnode check --all --trial --config cluster.yaml --container NAME",

@@ -119,11 +119,11 @@ def format_env(process: StartedProcess, env: Mapping[str, str], notes: ImportNot
             found[name] = _UNKNOWN_KEY
             continue
         if _REFERENCE.search(value):
-            reason = "left out, because the cluster file would replace its ${…}; export it in a script of env_from"
+            reason = "omitted because the cluster file would replace its ${…}; export it in a script of env_from"
             notes.not_read.add(source, text, reason)
             continue
         if not partial_values.has_only_variables(value):
-            notes.unresolved.add(source, text, "not known; write it into the cluster file")
+            notes.unresolved.add(source, text, "not known; set it in the cluster file")
         # The scripts of env_from export search paths, but may not export other variables.
         extended = [name] if name.endswith("PATH") or name.startswith(ENGINE_PREFIXES) else []
         for other in partial_values.list_unknown_variables(value):

@@ -37,7 +37,7 @@ def find_proxied_groups(
             at = started.get((host, port), started.get((own_node.address, port)) if is_loopback(host) else None)
             listed.append(at)
             if at is None and is_address(host) and proxy.kind != "command":
-                reason = "left out, because no script starts a server there"
+                reason = "omitted because no script starts a server there"
                 notes.unresolved.add(proxy.source, f"{key} server {host}:{port}", reason)
         # A server of the list that is not recognized may be any of its role.
         if None in listed or not any(proxy.backends.values()):
@@ -95,8 +95,8 @@ class RouterEntry:
     def _build_command(self, proxy: ProxyCommand) -> YamlTable:
         argv = format_command(proxy.process, self.notes)
         if is_python(argv[0]) and not os.path.isabs(argv[0]):
-            self.comments["router", "argv"] = "if yrnode has a Python of its own, write the path of vLLM's"
-        self.comments["router", "health"] = "change it if the proxy has another path"
+            self.comments["router", "argv"] = "if yrnode and vLLM use different Pythons, set the path of vLLM's"
+        self.comments["router", "health"] = "change it if the proxy has a different path"
         # The samples of vllm-ascend that take hosts and ports separately have /healthcheck.
         is_like_sample = any(word.startswith("--") and word.endswith("-hosts") for word in argv)
         return {"argv": argv, "health": "/healthcheck" if is_like_sample else "/health"}
@@ -106,9 +106,9 @@ class RouterEntry:
             return {}
         script = partial_values.format_unknown(make_absolute(proxy.script, proxy.process)) or SAMPLE_PROXY
         if not script.startswith("/"):
-            self.comments["router", "script"] = "relative to this file; or write an absolute path"
+            self.comments["router", "script"] = "relative to this file; or use an absolute path"
         if not partial_values.is_known(proxy.script):
-            reason = "the path of the proxy's script is not known; write it into the cluster file"
+            reason = "the path of the proxy's script is not known; set it in the cluster file"
             self.notes.unresolved.add(proxy.source, "router.script", reason)
         return {"script": script}
 

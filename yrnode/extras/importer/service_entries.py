@@ -34,10 +34,10 @@ def format_command(process: StartedProcess, notes: ImportNotes) -> list[str]:
     is_file = name.endswith(".py") or "/" in name
     path = make_absolute(name, process) if is_file else name
     if is_file and not path.startswith("/"):
-        notes.unresolved.add(process.source, name, "relative to where the script was run; write its absolute path")
+        notes.unresolved.add(process.source, name, "relative to where the script was run; use its absolute path")
     for word in process.argv:
         if not partial_values.is_known(word):
-            notes.unresolved.add(process.source, word, "not known; write it into the cluster file")
+            notes.unresolved.add(process.source, word, "not known; set it in the cluster file")
     return [partial_values.format_unknown(path if word == name else word) for word in process.argv]
 
 
@@ -51,7 +51,10 @@ class ServiceEntries:
 
     def add_service(self, process: StartedProcess) -> None:
         if not services.is_known_to_keep_running(process):
-            reason = "imported as a service, which restarts when it exits; remove it from services if it should end"
+            reason = (
+                "imported as a service, which restarts when it exits; remove it from services if it should run "
+                "only once"
+            )
             self.notes.unresolved.add(process.source, process.text, reason)
         node = self.nodes.assign_or_guess(process, "its nodes under services", self.notes)
         self._add(process, node, process.env, {"needed_by": self._list_dependent_groups(process)})

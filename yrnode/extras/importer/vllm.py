@@ -99,7 +99,7 @@ def parse_serve_command(process: StartedProcess, notes: ImportNotes) -> ServeCom
     server.args = {name: _parse_json(value) for name, value in flags.items()}
     for name, value in flags.items():
         if isinstance(value, str) and partial_values.is_known(value) and is_broken_json(value):
-            reason = "its value is no JSON after bash has removed the quotes; correct it in the cluster file"
+            reason = "its value is not valid JSON after bash has removed the quotes; correct it in the cluster file"
             notes.unresolved.add(server.source, f"--{name}", reason)
     server.role = kv_connectors.find_role(flags)
     if module := kv_connectors.pop_removed_module(server.transfer_config):
@@ -160,7 +160,7 @@ def _move_api_key(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) 
     """Move the key into the environment, because every user of the host can read a command line."""
     given = flags.get("api-key", server.env.get("VLLM_API_KEY"))
     if given is not None and not any(get_flag_words(given)):
-        reason = "is empty, so vLLM accepts every request; write a key, or remove it"
+        reason = "is empty, so vLLM accepts every request; set a key, or remove it"
         notes.unresolved.add(server.source, "--api-key" if "api-key" in flags else "VLLM_API_KEY", reason)
     if "api-key" not in flags:
         return

@@ -62,4 +62,4 @@ class WorkerHooks(LifecycleHooks):
     async def resume_after_outage(self, instance: Instance) -> None:
         watcher = instance.main_watcher
         if watcher is not None and (count := await asyncio.to_thread(end_stalled_connections, watcher.process)):
-            log.info("%s: ended %d connections that the outage had stalled; it connects again", self._name, count)
+            log.info("%s: closed %d connections that the outage had stalled; it reconnects", self._name, count)

@@ -143,7 +143,7 @@ class KvBenchmark:
         error = await helper.wait_until_loaded(SDK_LOAD_TIMEOUT_S)
         if error != "":
             raise BenchmarkError(
-                f"{self.python} cannot load the datasystem's SDK: {error or f'no answer; see {self.log}'}"
+                f"{self.python} cannot load the datasystem's SDK: {error or f'no response; see {self.log}'}"
             )
         answer = await self._call(helper, {"call": "connect"})
         if "error" in answer:
@@ -180,9 +180,9 @@ class KvBenchmark:
         try:
             answer = await run_with_timeout(helper.send_request(request), CALL_TIMEOUT_S)
         except asyncio.TimeoutError:
-            raise BenchmarkError(f"an SDK call has not returned within {CALL_TIMEOUT_S:.0f} s") from None
+            raise BenchmarkError(f"an SDK call did not return within {CALL_TIMEOUT_S:.0f} s") from None
         if answer is None:
-            raise BenchmarkError(f"the SDK helper has exited during a call; see {self.log}")
+            raise BenchmarkError(f"the SDK helper exited during a call; see {self.log}")
         return answer
 
     async def _clean_up(self) -> int:

@@ -56,7 +56,7 @@ class KvClients:
         stored = client.get([key])[0]
         client.delete([key])
         if stored is None or bytes(stored) != value:
-            raise RuntimeError("get returned another value than was set")
+            raise RuntimeError("get returned a different value than was set")
         return {}
 
     def set(self, key: str, size: int) -> dict[str, Any]:

@@ -60,7 +60,7 @@ def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, availab
         advice = f"lower {_SIZE_KEY}: only {max(0, available) // _MIB} MiB are left for more huge pages"
     if total >= pages:
         # They may be free again when the worker starts.
-        return Finding.warning(HUGE, message, needed, f"end what uses the others, or {advice}")
+        return Finding.warning(HUGE, message, needed, f"stop the processes that use the others, or {advice}")
     return Finding.start_blocker(HUGE, message, needed, advice)
 
 
@@ -72,7 +72,7 @@ def evaluate_plain_memory(size: int, status: MemoryStatus) -> Finding:
         return Finding.ok(PLAIN, message, needed)
     if status.total_bytes >= size:
         # It may be free again when the worker needs it.
-        return Finding.warning(PLAIN, message, needed, f"{advice}, or end what uses the memory")
+        return Finding.warning(PLAIN, message, needed, f"{advice}, or stop the processes that use the memory")
     return Finding.start_blocker(PLAIN, message, needed, f"{advice}, or give this host or container more")
 
 
@@ -80,5 +80,5 @@ def recommend_huge_pages(need: MemoryRequirement) -> list[Finding]:
     if need.huge_pages or need.size_bytes <= HUGE_PAGES_THRESHOLD:
         return []
     message = f"{need.size_bytes // _MIB} MiB of shared memory without huge pages"
-    advice = "reserve huge pages, and write huge_pages: true under datasystem"
+    advice = "reserve huge pages, and set huge_pages: true under datasystem"
     return [Finding.warning(HUGE, message, f"huge pages above {HUGE_PAGES_THRESHOLD // _MIB} MiB", advice)]

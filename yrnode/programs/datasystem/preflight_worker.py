@@ -40,7 +40,7 @@ def check_socket_access(context: PreflightContext) -> list[Finding]:
         return []
     keys = dict.fromkeys(accounts.get_user_key(rank) for rank in context.select_specs("rank") if rank.account)
     message = f"ranks cannot share memory with the worker: {run_dir} is on a file system without ACLs"
-    advice = f"use another run_dir, or remove {', '.join(keys)}"
+    advice = f"use a different run_dir, or remove {', '.join(keys)}"
     return [Finding.start_blocker(accounts.NAME, message, "a file system with POSIX ACLs", advice)]
 
 
@@ -110,7 +110,7 @@ def _check_worker_reconnect(context: PreflightContext) -> list[Finding]:
     )
     if not is_affected or can_end_connections(context.read_host_file("/proc/self/status")):
         return []
-    message = f"a cut of the network of more than {SLOW_RESUME_CUT_S:g} s can empty this node's cache"
-    needed = "Linux 5.6 and the capability SYS_PTRACE, to end the worker's stalled connections"
+    message = f"a network partition of more than {SLOW_RESUME_CUT_S:g} s can empty this node's cache"
+    needed = "Linux 5.6 and the capability SYS_PTRACE, to close the worker's stalled connections"
     advice = f"in a container add --cap-add=SYS_PTRACE, or set datasystem.node_dead_timeout: {SAFE_DEAD_TIMEOUT_S:g}s"
     return [Finding.warning(network.TIMEOUT, message, needed, advice)]

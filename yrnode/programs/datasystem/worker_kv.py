@@ -72,7 +72,7 @@ class SdkCheck(Check):
         """`suffix`: see `RingMember`. Without it, the key is one of this node's worker if possible."""
         answer = await helper.send_request({"call": "check", "key": key, "size": VALUE_BYTES, "suffix": suffix})
         if answer is None:
-            return unknown(f"no answer from the SDK helper; see {self.params['log']}", no_verdict=1)
+            return unknown(f"no response from the SDK helper; see {self.params['log']}", no_verdict=1)
         if answer.get("incompatible"):
             return untestable(f"this version of the SDK does not accept yrnode's call: {answer['error']}")
         return fail(f"KV: {answer['error']}") if "error" in answer else ok("KV: set and get of a key")

@@ -48,7 +48,7 @@ class WorkerPeersCheck(SdkCheck):
 
     async def _test_peer(self, helper: KvHelper, peer: str, key_suffix: str) -> CheckResult:
         node = self.params["nodes"][peer]
-        problem = f"keys that the worker on {node} ({peer}) owns fail"
+        problem = f"requests for keys on the worker on {node} ({peer}) fail"
         advice = f"check that worker and the network to {node}"
         if not key_suffix:
             registration = await self.context.store.get(self._keys.worker(peer))

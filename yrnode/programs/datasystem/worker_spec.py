@@ -223,7 +223,7 @@ def explain_exit(ended: UnexpectedExit) -> Cause:
         return create_exit_cause(ended, detail, reason)
     for text in ("need kill local worker", "ready for passive scaling down"):
         if line := find_log_line(ended.spec, text, ended.pid):
-            message = f"{ended.status}: it ended itself after the other workers had removed it from the ring"
+            message = f"{ended.status}: it exited after the other workers had removed it from the ring"
             return Cause(Reason.EXITED, message, line, WORKER_COMPONENT)
     # Without a free core, the worker loses its lease, considers itself failed and exits without a message.
     stalled = find_log_line(ended.spec, "Worker was hanged about", ended.pid) if ended.status.signal else ""

@@ -118,7 +118,7 @@ def _run_openssl(command: str, *args: object, cwd: str | None = None) -> bytes:
     except FileNotFoundError:
         raise UsageError("openssl is not in PATH; install the package openssl, and run this again") from None
     except subprocess.TimeoutExpired:
-        raise UsageError(f"openssl {command} did not end within {TIMEOUT_S:.0f} s; run this again") from None
+        raise UsageError(f"openssl {command} did not finish within {TIMEOUT_S:.0f} s; run this again") from None
     if result.returncode:
         errors = result.stderr.decode(errors="replace").removeprefix("Using configuration from config")
         reason = errors.strip().partition("\n")[0]

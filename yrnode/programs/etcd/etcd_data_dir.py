@@ -70,8 +70,8 @@ def find_shared_use(spec: ComponentSpec) -> str:
     if not others or directory.stat().st_uid == account.uid:
         return ""
     return (
-        f"{directory} would belong to {account.name}, but holds {', '.join(others[:3])}; "
-        "name a directory for etcd alone, or write etcd.user: root"
+        f"{directory} would belong to {account.name}, but holds {', '.join(others[:3])}; use a dedicated "
+        "directory for etcd, or set etcd.user: root"
     )
 
 
@@ -89,7 +89,7 @@ def find_lock_holder(data_dir: Path) -> str:
         with open_regular(data_dir / DATABASE) as f:
             fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        return f"etcd data in {data_dir} is locked by another etcd; end that one first"
+        return f"etcd data in {data_dir} is locked by another etcd; stop that one first"
     except OSError:
         return ""
     return ""

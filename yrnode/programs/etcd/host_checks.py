@@ -14,7 +14,7 @@ from yrnode.programs.etcd import etcd_data_dir, preflight_certificates, prefligh
 
 DATA = "etcd data"
 ACCESS = "etcd access"
-NEEDED_ACCESS = "client certificates, which also keep out a web page that is open in a browser in this network"
+NEEDED_ACCESS = "client certificates, which also block requests from web pages in browsers in this network"
 
 
 def list_checks(stage: Stage) -> Checks:
@@ -52,7 +52,7 @@ def _check_etcd_data_dir(context: PreflightContext) -> list[Finding]:
             continue
         if context.is_trial and etcd_data_dir.find_lock_holder(directory):
             message = f"etcd.data_dir: {directory} has the data of the running etcd, which yrnode will not use"
-            advice = "leave them there, and remove etcd.data_dir from the cluster file or write another directory"
+            advice = "leave it there, and remove etcd.data_dir from the cluster file or choose a different directory"
             found.append(Finding.start_blocker(DATA, message, "", advice))
             continue
         problem = (
@@ -81,10 +81,10 @@ def evaluate_etcd_settings(cluster: Cluster) -> Finding:
     if not endpoints:
         return Finding.ok(ACCESS, "from this host only, by all of its users; `yrnode certs` makes it private")
     if cluster.network.trusted:
-        return Finding.ok(ACCESS, "from every host in the network, which the file states to be trusted")
+        return Finding.ok(ACCESS, "from every host in the network, which the file declares as trusted")
     advice = "run `yrnode certs --shared`: it creates the certificates and prints where to copy them"
     if cluster.etcd.external:
-        advice = "configure this etcd to require client certificates, and name this node's in etcd.tls"
+        advice = "configure this etcd to require client certificates, and set this node's certificate in etcd.tls"
     effect = "only the passwords of its users protect it" if cluster.etcd.auth else DANGER
     message = f"{', '.join(endpoints)} accepts requests without a client certificate, so {effect}"
     return Finding.warning(ACCESS, message, NEEDED_ACCESS, f"{advice}; to accept the risk, {ACCEPTANCE}")

@@ -39,12 +39,12 @@ class EtcdReadCheck(Check):
             # etcd responds and rejects this client. A restart would not change that.
             return unknown(f"linearizable read: {e}")
         except (StoreError, asyncio.TimeoutError) as e:
-            detail = f"linearizable read: {str(e) or 'no answer in time'}"
+            detail = f"linearizable read: {str(e) or 'no response in time'}"
             client = self.context.member_client
             if url is not None and client is not None and await client.is_responding(url):
                 return unknown(f"no quorum or no leader, but this member responds; {detail}")
             return classify_request_error(e, detail)
-        return ok("linearizable read answered")
+        return ok("linearizable read succeeded")
 
 
 class EtcdQuorumCheck(Check):
@@ -104,10 +104,10 @@ class EtcdWriteCheck(Check):
             return classify_request_error(e, f"write and read: {e}")
         if rejection:
             # etcd still serves reads and keeps leases, and a restart does not clear the alarm.
-            return unknown(f"linearizable read answered, write rejected: {rejection}", passes_gate=True)
+            return unknown(f"linearizable read succeeded, write rejected: {rejection}", passes_gate=True)
         if stored is None or stored.value != value:
             return fail("a read after a write did not return the written value")
-        return ok("write and linearizable read answered")
+        return ok("write and linearizable read succeeded")
 
 
 class EtcdAlarmCheck(Check):

@@ -344,7 +344,7 @@ class EtcdMembership(LifecycleHooks):
                         await self._members.change_members(active, step)
                     self._emit_event(EVENTS[step.operation], step.cause)
                 except StoreError as e:
-                    log.info("etcd: %s has failed, retrying: %s", step.operation.value, e)
+                    log.info("etcd: %s failed, retrying: %s", step.operation.value, e)
 
     async def save_state(self) -> None:
         """Save the cluster of the ready member, once for each instance and whenever etcd's data are replaced."""

@@ -46,7 +46,7 @@ def check_certificates(context: PreflightContext) -> list[Finding]:
         try:
             found.append(evaluate_certificates(file, read_expiry(file), time.time(), advice))
         except (OSError, ValueError) as e:
-            found.append(Finding.warning(NAME, f"{file} cannot be read: {e}", "", "write the path of a PEM file"))
+            found.append(Finding.warning(NAME, f"{file} cannot be read: {e}", "", "specify the path of a PEM file"))
     found += find_foreign_certificates(cluster, node)
     return found or [Finding.not_applicable(NAME, "the cluster file has none")]
 

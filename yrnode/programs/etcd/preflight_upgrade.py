@@ -56,7 +56,7 @@ def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]
     if new_minor == own_minor:
         return []
     if new_minor < (major, minor):
-        advice = f"keep {major}.{minor}, or prepare the cluster first as etcd's guide to downgrades describes"
+        advice = f"keep {major}.{minor}, or prepare the cluster first as etcd's downgrade guide describes"
         return [Finding.blocker(DOWNGRADE, message, "an etcd that accepts the data", advice)]
     if new_minor > (major, minor + 1):
         advice = f"roll out {major}.{minor + 1} on all members first"
@@ -65,7 +65,7 @@ def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]
         return []
     if (patch := REQUIRED_PATCH.get((major, minor))) is None:
         reason = f"not tested, because yrnode does not know which patch of {major}.{minor} this step needs"
-        return [Finding.warning(NAME, f"{message}; {reason}", "", "see etcd's guide to the upgrade")]
+        return [Finding.warning(NAME, f"{message}; {reason}", "", "see etcd's upgrade guide")]
     if running_key[0][2] < patch:
         required = f"{major}.{minor}.{patch} or later"
         return [Finding.blocker(NAME, message, f"{required} before this step", f"roll out {required} first")]
@@ -87,7 +87,7 @@ def _check_stopped_member(spec: ComponentSpec) -> list[Finding]:
     if not data_version or can_open_data(version := _read_new_version(spec), data_version):
         return []
     minor = data_version.removesuffix(".0")
-    message = f"bin.etcd is {version}, and the data in {spec.data_dir} are those of {minor}"
+    message = f"bin.etcd is {version}, and the data in {spec.data_dir} was written by {minor}"
     advice = f"install the latest etcd {minor}; only if the node has left etcd.nodes since, move these data away"
     return [Finding.blocker(NAME, message, "an etcd that accepts the data", advice)]
 

@@ -41,6 +41,6 @@ def evaluate_etcd_version(result: CommandResult, members: int) -> Finding:
     needed = f"any but {FIRST_LOSSY} to {LAST_LOSSY}"
     if can_lose_data(version):
         message = f"{version}, which can lose committed data"
-        advice = "install a later etcd 3.5, or name it as bin.etcd"
+        advice = "install a later etcd 3.5, or set bin.etcd to one"
         return (Finding.blocker if members > 1 else Finding.warning)(NAME, message, needed, advice)
     return Finding.ok(NAME, version, needed)

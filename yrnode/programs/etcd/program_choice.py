@@ -82,7 +82,7 @@ def check_data(program: str, env: Mapping[str, str], data_dir: Path) -> Cause | 
         return None
     minor = data_version.removesuffix(".0")
     message = f"has data of etcd {minor}, which {program} ({version}) cannot open"
-    advice = f"name the latest etcd {minor} as bin.etcd, or install it at that path and run: yrnode restart etcd"
+    advice = f"set bin.etcd to the latest etcd {minor}, or install it at that path and run: yrnode restart etcd"
     return Cause(Reason.CONFIGURATION, message, advice, ETCD_COMPONENT)
 
 

@@ -46,5 +46,5 @@ def check_script(context: PreflightContext) -> list[Finding]:
     source = read_text(router.script)
     if router.kind == "ascend-proxy" and "/v1/metaserver" in source and "/instances/add" not in source:
         message = f"router.script: {router.script} is a layerwise proxy, which cannot add or remove backends"
-        return [Finding.blocker(programs.NAME, message, "", "write kind: layerwise-proxy")]
+        return [Finding.blocker(programs.NAME, message, "", "set kind: layerwise-proxy")]
     return []

@@ -35,5 +35,8 @@ def _check_config_files(context: PreflightContext) -> Iterator[Finding]:
     for name in list_router_groups(cluster):
         group = cluster.groups[name]
         if find_file_args(merge_rank_args(group, get_head_node(group), 0)) is None:
-            message = f"this host cannot read the config file of {name}, so its relay cannot demand a key from it"
+            message = (
+                f"this host cannot read the config file of {name}, so its relay cannot authenticate requests with "
+                "its API key"
+            )
             yield Finding.warning(NAME, message, advice="if that file has a key, copy it to this host")

@@ -56,5 +56,5 @@ def _evaluate_test(error: str, log: str) -> Finding:
         return Finding.blocker(NAME, message, "all keywords of its configuration", "install 2.1.5 or later")
     if error:
         reason = log.strip().partition("\n")[0] or error
-        return Finding.not_applicable(NAME, f"not tested, because its --config-test has failed: {reason}")
+        return Finding.not_applicable(NAME, f"not tested, because its --config-test failed: {reason}")
     return Finding.ok(NAME, "it accepts its configuration")

@@ -45,11 +45,11 @@ def check_router_imports(context: PreflightContext) -> list[Finding]:
     try:
         error = run_query(replace(QUERY, must_avoid_npus=context.is_trial), python, spec, script=script)
     except NoResult as e:
-        message = f"the imports of {script} could not be tried: {e}"
+        message = f"the imports of {script} could not be tested: {e}"
         return [Finding.warning(IMPORTS, message, "", f"see {key}").as_unchecked()]
     if not error:
         return [Finding.ok(IMPORTS, f"{shlex.join(python)} has the packages of {script}")]
-    advice = f"install what is missing for that Python, or name another program as {key}"
+    advice = f"install what is missing for that Python, or set a different program in {key}"
     return [Finding.blocker(IMPORTS, f"{shlex.join(python)} cannot run {script}: {error}", "", advice)]
 
 
@@ -89,7 +89,7 @@ def _compare_flags(spec: ComponentSpec, known: set[str]) -> Iterator[Finding]:
         yield Finding.warning(FLAGS, message, "", "correct router.args, or install a router that has it")
     if spec.env.get(_VALIDATION_VARIABLE) and "--api-key-validation-urls" not in known:
         message = f"the installed router ignores {_VALIDATION_VARIABLE}, and accepts requests without a key"
-        yield Finding.warning(FLAGS, message, "", "name the program that cargo builds as bin.vllm_router")
+        yield Finding.warning(FLAGS, message, "", "set bin.vllm_router to the binary that cargo builds")
 
 
 def _compare_engines(cluster: Cluster, router: Router) -> Iterator[Finding]:

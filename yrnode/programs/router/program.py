@@ -50,15 +50,17 @@ CHECKS = (
     CheckDescription(
         name="completion",
         create=RouterCompletionCheck,
-        passes_if="a request through the router gets a valid answer. If not: "
-        "[escalation](../explanation/restarts.md#escalation)",
+        passes_if=(
+            "a request through the router gets a valid response. If not: "
+            "[escalation](../explanation/restarts.md#escalation)"
+        ),
         sends_requests=True,
         configure=lambda check, _: schedule_prompts(check, PROBE_TIMEOUT_S),
     ),
     CheckDescription(
         name="models",
         create=OtherModelsCheck,
-        passes_if="a request for each [further model](../guides/replicas.md#several-models) gets a valid answer",
+        passes_if="a request for each [further model](../guides/replicas.md#several-models) gets a valid response",
         added_in=SECOND_VERSION,
         sends_requests=True,
         off_with="completion",

@@ -51,7 +51,7 @@ async def request_router(http: aiohttp.ClientSession, method: str, url: str, tim
     try:
         status, body = await send_request(http, method, url, allow_redirects=False, timeout=timeout, **options)
     except asyncio.TimeoutError:
-        raise RouterError(f"{url}: no answer within {timeout_s:g} s") from None
+        raise RouterError(f"{url}: no response within {timeout_s:g} s") from None
     except aiohttp.ClientError as e:
         refused = isinstance(getattr(e, "os_error", None), ConnectionRefusedError)
         raise (RouterUnreachable if refused else RouterError)(f"{url}: {describe_request_error(e)}") from None

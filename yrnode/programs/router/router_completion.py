@@ -69,7 +69,7 @@ class RouterCompletionCheck(Check):
 
     def _reset(self) -> None:
         self._withdraw_request()
-        self._last = unknown("no answer yet")
+        self._last = unknown("no response yet")
         self._direct: CheckResult | None = None
         self._failures = 0
         self._working_since: float | None = None
@@ -145,12 +145,16 @@ class RouterCompletionCheck(Check):
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
         busy = await self._find_busy_rank(route) if result.status is CheckStatus.FAIL else None
         if busy and route.is_overloaded and "unavailable" in result.measurements:
-            return not_tested(f"the ranks are overloaded; the test got no place ({result.detail})", queued=1)
+            return not_tested(
+                f"the ranks are overloaded; the test request was not admitted ({result.detail})", queued=1
+            )
         if await self._works_for_clients(busy):
-            return self._excuse(f"the test got no place ({result.detail})")
+            return self._excuse(f"the test request was not admitted ({result.detail})")
         self._working_since = None
         if busy and "unavailable" in result.measurements and await self._may_hide_queue(busy):
-            detail = f"the test got no place ({result.detail}), and {busy.url} has requests, but no metrics"
+            detail = (
+                f"the test request was not admitted ({result.detail}), and {busy.url} has requests, but no metrics"
+            )
             return unknown(detail, no_verdict=1)
         return result
 
@@ -158,7 +162,7 @@ class RouterCompletionCheck(Check):
         """The work must last for the timeout, because other checks also make a rank generate for a moment."""
         self._working_since = self._working_since or self.get_time()
         is_lasting = self.get_time() - self._working_since >= self.params["answer_s"]
-        return not_tested(f"the ranks work for clients; {detail}", queued=1) if is_lasting else None
+        return not_tested(f"the ranks are serving clients; {detail}", queued=1) if is_lasting else None
 
     async def _evaluate_wait(self, route: RequestRoute) -> CheckResult | None:
         """None while the wait shows nothing new."""
@@ -173,7 +177,7 @@ class RouterCompletionCheck(Check):
         if self._silent_s >= timeout_s:
             self._withdraw_request()
             self._working_since = None
-            return fail(f"completion: no answer within {timeout_s:g} s, and no rank has the request")
+            return fail(f"completion: no response within {timeout_s:g} s, and no rank has the request")
         if waited_s >= MAX_WAIT_S:
             self._withdraw_request()
         if route.is_relay_busy:
@@ -258,7 +262,7 @@ class RouterCompletionCheck(Check):
         pairs = zip(route.answering, results, strict=True)
         # A replica that answers must keep running. The checks of another one see what this test has seen.
         if answered := [name for name, result in pairs if result.status is CheckStatus.OK]:
-            return ok(f"without the router, {', '.join(answered)} answered", ranks_answer=1)
+            return ok(f"without the router, {', '.join(answered)} responded", ranks_answer=1)
         if any("unavailable" in result.measurements for result in results):
             # The checks of the ranks know whether their queues move.
             return unknown(f"without the router, {found}", unavailable=1)
@@ -276,7 +280,7 @@ class RouterCompletionCheck(Check):
         try:
             return await run_with_timeout(request, PROBE_TIMEOUT_S - DIRECT_TIMEOUT_S)
         except asyncio.TimeoutError:
-            return fail("no answer", unavailable=1)
+            return fail("no response", unavailable=1)
         except aiohttp.ClientError as e:
             return classify_request_error(e, describe_request_error(e))
 

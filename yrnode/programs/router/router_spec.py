@@ -108,7 +108,7 @@ def build_spec(host: Host, router: Router) -> ComponentSpec:
     cluster = host.cluster
     key, command = find_program(host, router)
     if not command:
-        raise UsageError(f"{key}: it is missing; write the router's command")
+        raise UsageError(f"{key}: it is missing; set the router's command")
     program = environment.find_program(command, host.engine_env)
     account = find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir)
     login = build_login_variables(account, host.get_working_dir(NAME))

@@ -57,7 +57,7 @@ class ForwardedCommand:
         except EOFError:
             if self._ending_signal:
                 return 128 + self._ending_signal
-            outcome = "the command is not repeated, and may have had its effect: see yrnode status"
+            outcome = "the command was not retried, but may have taken effect: see yrnode status"
             raise CommandFailed(f"connection to {self._place} lost; {outcome}") from None
 
     def _follow(self) -> int:

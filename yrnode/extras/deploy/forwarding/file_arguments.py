@@ -98,15 +98,15 @@ class FileArguments:
         is_inside = not os.path.isabs(name) and ".." not in Path(name).parts
         is_archive = "/" not in name and name.endswith(_ARCHIVE_SUFFIX)
         if not (self.destination and (is_archive if self.argv[0] == "collect" else is_inside)):
-            raise CommandFailed(f"the node has sent the unexpected file {name!a}, which was not saved")
+            raise CommandFailed(f"the node sent the unexpected file {name!a}, which was not saved")
         path = self.destination / name
         try:
             if not os.path.lexists(path):
                 _create_file(path, mode, content)
             elif path.read_bytes() != content.read():
-                raise UsageError(f"{path} exists with other content; move it, or name another place")
+                raise UsageError(f"{path} exists with different content; move it, or choose a different path")
         except OSError as e:
-            raise CommandFailed(f"{path} cannot be written: {e.strerror}; name another place") from None
+            raise CommandFailed(f"{path} cannot be written: {e.strerror}; choose a different path") from None
 
     def _replace_positional(self) -> None:
         verb = self.argv[0]
@@ -121,7 +121,7 @@ class FileArguments:
         try:
             mode = os.stat(given).st_mode
             if not stat.S_ISREG(mode):
-                raise UsageError(f"{given}: no regular file; name the cluster file")
+                raise UsageError(f"{given}: not a regular file; specify the cluster file")
             with open(given, "rb") as file:
                 content = file.read(MAX_SENT_BYTES)
         except OSError as e:
@@ -140,14 +140,16 @@ class FileArguments:
         if name and not name.endswith(_ARCHIVE_SUFFIX):
             raise UsageError(f"collect: {given} is not a directory, and does not end in {_ARCHIVE_SUFFIX}")
         if name and os.path.lexists(path):
-            raise UsageError(f"{path} exists already; name another file")
+            raise UsageError(f"{path} already exists; choose a different file")
         if not os.access(directory, os.W_OK | os.X_OK):
-            raise UsageError(f"{path} cannot be written: its directory is missing or read-only; name another place")
+            raise UsageError(
+                f"{path} cannot be written: its directory is missing or read-only; choose a different path"
+            )
         return self._expect_directory(str(directory)) + name
 
     def _expect_directory(self, given: str) -> str:
         if os.path.exists(given) and not os.path.isdir(given):
-            raise UsageError(f"{given} is no directory; name another one")
+            raise UsageError(f"{given} is not a directory; choose a different path")
         self.destination = Path(given)
         return self._map_folder(OUTPUT_DIR, os.path.join(self.destination, "") if self.destination.parts else "")
 

@@ -37,7 +37,7 @@ class SshNode:
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.name = name
-        self.problem = "no answer in time"
+        self.problem = "no response in time"
         """Why another node is preferred. Empty if there is no reason."""
         self.status: StatusJson | None = None
         self.is_usable = False
@@ -79,15 +79,15 @@ class SshNode:
         call = self._connection.call
         program = next((path for name in _PROGRAMS if (path := call(agent.which, name))), None)
         if not program:
-            raise CommandFailed("it has no command yrnode; run yrnode deploy")
+            raise CommandFailed("yrnode is not installed; run yrnode deploy")
         # With the variable, the command never runs as another node, and is not forwarded again.
         self._program = ["env", f"YRNODE_NODE={self.name}", program]
         status = self._read_status()
         advice = f"correct nodes.{self.name}"
         if status and (status["cluster"], status["node"]) != (self._cluster.cluster, self.name):
-            raise CommandFailed(f"ssh leads to node {status['node']} of cluster {status['cluster']}; {advice}")
+            raise CommandFailed(f"ssh connects to node {status['node']} of cluster {status['cluster']}; {advice}")
         if not status and not call(agent.has_address, self._address):
-            raise CommandFailed(f"ssh leads to a host without the address {self._address}; {advice}")
+            raise CommandFailed(f"ssh connects to a host without the address {self._address}; {advice}")
         self.status = status
         self.problem = _find_problem(status)
         self.is_usable = True
@@ -104,9 +104,9 @@ class SshNode:
 
 def _find_problem(status: StatusJson | None) -> str:
     if status is None:
-        return "its yrnode does not answer"
+        return "its yrnode does not respond"
     if not status["etcd"]["available"]:
-        return "it does not reach etcd"
+        return "it cannot reach etcd"
     # It may be about to reboot, and the start of a group there would end its drain.
     request = status["operator_requests"].get(status["node"])
     if status["shutting_down"] or (request and not request["should_run"]):

@@ -59,7 +59,7 @@ def open_stage(path: str, lease_s: float) -> str:
     Return a path there that is locked during this lease, and never during another one.
     """
     stage = Path(path)
-    end = f"if that has lost its connection, its lease ends within {lease_s:.0f} s, or after its running step"
+    end = f"if that run lost its connection, its lease expires within {lease_s:.0f} s, or after its current step"
     _lock(str(stage.parents[1]), f"another yrnode init, deploy or check --all is using this host; {end}")
     shutil.rmtree(stage, ignore_errors=True)
     _at_exit.callback(_remove_stage, stage)
@@ -226,7 +226,7 @@ def run(argv: list[str], timeout_s: float, is_followed: bool) -> tuple[int, str,
         if err is not None:
             return process.returncode, text, err.decode(errors="replace")
     os.killpg(process.pid, signal.SIGTERM)
-    raise TimeoutError(f"{argv[0]} did not end within {timeout_s:.0f} s")
+    raise TimeoutError(f"{argv[0]} did not finish within {timeout_s:.0f} s")
 
 
 def run_step(argv: list[str], timeout_s: float) -> tuple[int, str, str]:
@@ -256,7 +256,7 @@ def start_daemon(argv: list[str], env: dict[str, str], working_dir: str, log: st
             os.kill(pid, signal.SIGUSR1)
             if is_below_init and parent == 1:
                 return
-            _wait(lambda: not is_locked(lock), EXIT_TIMEOUT_S, f"the daemon with pid {pid} does not end")
+            _wait(lambda: not is_locked(lock), EXIT_TIMEOUT_S, f"the daemon with pid {pid} did not exit")
         process = subprocess.Popen(
             argv, env=env, cwd=working_dir, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
         )

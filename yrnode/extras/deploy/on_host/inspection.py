@@ -114,7 +114,7 @@ def read_daemon_command(request: Path) -> list[str]:
 def reject_other_host(cluster: Cluster, node: str) -> None:
     address = cluster.nodes[node].address
     if find_interface(address) is None:
-        raise UsageError(f"ssh leads to a host without the address {address}; correct nodes.{node}")
+        raise UsageError(f"ssh connects to a host without the address {address}; correct nodes.{node}")
 
 
 def inspect_node(request: InspectionRequest) -> Inspection:
@@ -196,7 +196,7 @@ def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path
     if name is not None and str(name) != cluster.cluster:
         raise UsageError(f"it belongs to cluster {name}; {release}")
     if saved.node not in ("", request.node):
-        raise UsageError(f"it has run as node {saved.node}; write that name, or {release}")
+        raise UsageError(f"it previously ran as node {saved.node}; use that name, or {release}")
     if file != DEFAULT_FILE:
         raise UsageError(f"its yrnode uses {file}; move that to {DEFAULT_FILE}, and restart yrnode with it")
     if current is not None:

@@ -65,7 +65,7 @@ def survey_host(request: SurveyRequest) -> Survey:
     model = request.model
     if not (config := model_files.load_model_config(model)):
         snapshot = min(model.glob("snapshots/*/config.json"), default=None)
-        advice = f"write --model {snapshot.parent}" if snapshot else "correct the model's files there, or --model"
+        advice = f"pass --model {snapshot.parent}" if snapshot else "correct the model's files there, or --model"
         raise UsageError(f"{model_files.describe_unreadable_config(model)}; {advice}")
     env = read_environment(None, request.is_in_image)
     driver = npus.Driver(env, request.driver)
@@ -100,7 +100,7 @@ def _read_devices(driver: npus.Driver) -> dict[int, NpuDevice]:
     printed = "" if has_table else " ".join(f"{result.output} {result.stderr}".split())
     message = shorten_text(printed or result.error or "no output", _MAX_MESSAGE_LENGTH)
     advice = "if another container has the NPUs, stop it; otherwise check the driver"
-    raise UsageError(f"{npus.TOOL} info fails: {message}; {advice}")
+    raise UsageError(f"{npus.TOOL} info failed: {message}; {advice}")
 
 
 def _has_auto_length(program: str, env: Mapping[str, str]) -> bool:

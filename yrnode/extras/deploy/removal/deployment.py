@@ -53,13 +53,13 @@ def find_deployment(machine: StagedMachine, file: ClusterFile) -> HostDeployment
     host = machine.host
     address = file.cluster.nodes[name].address
     if not machine.connection.call(agent.has_address, address):
-        raise CommandFailed(f"ssh leads to a host without the address {address}; correct nodes.{name}")
+        raise CommandFailed(f"ssh connects to a host without the address {address}; correct nodes.{name}")
     record = load_record(machine, file)
     if record is None:
         return None
     deployed = parse_stored_text(record.text)
     if deployed is None:
-        raise CommandFailed(f"this yrnode cannot read {RECORD_FILE}; use the version that has deployed the host")
+        raise CommandFailed(f"this yrnode cannot read {RECORD_FILE}; use the version that deployed the host")
     state_dir = get_node_directories(deployed, name).state_dir if name in deployed.nodes else deployed.state_dir
     clusters = [deployed, *_read_revisions(host, state_dir)]
     installed = parse_stored_text(read_file(host, CLUSTER_FILE).decode(errors="replace"))
@@ -68,7 +68,7 @@ def find_deployment(machine: StagedMachine, file: ClusterFile) -> HostDeployment
             raise CommandFailed(f"it belongs to cluster {cluster.cluster}; remove it with the file of that cluster")
     saved_name = read_file(host, state_dir / NAME_FILE).decode(errors="replace").strip()
     if name not in deployed.nodes or saved_name not in ("", name):
-        raise CommandFailed(f"it was deployed as {saved_name or 'another node'}; write that name in the file")
+        raise CommandFailed(f"it was deployed as {saved_name or 'another node'}; use that name in the file")
     is_local = find_interface(address) is not None
     if is_local and file.path.resolve().parent == CLUSTER_FILE.parent.resolve():
         # The operator works with these files now, and may have no other copy.

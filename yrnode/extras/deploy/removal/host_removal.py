@@ -46,11 +46,11 @@ class HostRemoval:
         for _, name in stopping.list_containers(self.deployment):
             yield f"remove the container {name}, with all changes that were made in it"
         yield from (f"remove the nftables table {table}" for table in self._list_tables())
-        yield from (f"restore the earlier {path}" for path in self._files.restored)
+        yield from (f"restore the previous {path}" for path in self._files.restored)
         record = [RECORD_FILE] if self._purge else []
         yield from (f"remove {text}" for text in format_paths({*self._files.removed, *self._files.emptied, *record}))
         if self.deployment.package and self.deployment.record.files:
-            yield "return to the yrnode of the installed package"
+            yield "switch back to the yrnode of the installed package"
         yield from (f"remove the user {user}" for user in self._list_users())
 
     def _list_kept(self) -> Iterator[str]:
@@ -64,7 +64,7 @@ class HostRemoval:
     def list_warnings(self) -> Iterator[str]:
         if self._peers:
             effect = "if it still has ranks, a router or etcd, that can cause an outage or a loss of the quorum"
-            yield f"{shorten_names(self._peers)} may go on running without it; {effect}"
+            yield f"{shorten_names(self._peers)} may keep running without it; {effect}"
         if self._purge and self.deployment.package:
             yield "--purge also removes the data that the package's yrnode has stored"
         if self.deployment.clusters[0].etcd.external:

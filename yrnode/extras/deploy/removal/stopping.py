@@ -53,7 +53,7 @@ def stop_node(deployment: HostDeployment, timeout_s: float) -> None:
         host.connection.call(agent.start_daemon, argv, {"PATH": SERVICE_PATH}, "/", log, _get_lock(deployment))
         _stop_daemon(deployment, timeout_s)
     if pids := _find_components(deployment):
-        raise CommandFailed(f"processes of its components still run (pid {shorten_names(pids)}); end them")
+        raise CommandFailed(f"processes of its components still run (pid {shorten_names(pids)}); stop them")
 
 
 def _stop_daemon(deployment: HostDeployment, timeout_s: float) -> None:

@@ -61,7 +61,7 @@ _PATH_SETTING = re.compile(r"(?i)((?<!module_)(?<!model_)path|[-_.](dir|folder|h
 """The guides export MODEL_PATH only for their own command, often with a name on a model hub."""
 _MODEL_SETTING = re.compile(r"--(.*\.)?(model|tokenizer)|--lora-modules")
 _BARE_PATH = re.compile(r"(?i)(?!(true|false|on|off|yes|no|none|null|auto|[0-9]+)$)[\w.][\w./+@-]*")
-_PATH_ADVICE = "each component runs in a directory of its own; write an absolute path"
+_PATH_ADVICE = "each component runs in its own directory; use an absolute path"
 
 
 @dataclass
@@ -80,7 +80,7 @@ class ImportProof:
             return "no process"
         count = f"{self.compared} process{'es' * (self.compared != 1)} of the scripts with the rendered file"
         if self.unintended:
-            return f"{count}; the notes above name what differs"
+            return f"{count}; the notes above list the differences"
         return f"{count}; all differences are intended, and -o json lists them"
 
 
@@ -218,7 +218,7 @@ class _Comparison:
         first = script.settings.get("PATH", "").partition(":")[0]
         is_searched = "/" not in program and not rendered.settings[PROGRAM].startswith(f"{first}/")
         if is_searched and _OWN_INSTALLATION.fullmatch(first):
-            reason = f"yrnode does not look for {program} in {first}; if it is there, write its path into the file"
+            reason = f"yrnode does not look for {program} in {first}; if it is there, set its path in the file"
             self._report_setting(script, "PATH", reason)
         config = script.settings.get("--config") if script.kind == VLLM else None
         if config and script.config is None:
@@ -231,9 +231,9 @@ class _Comparison:
         target = difference.rendered.started.text
         old = self._format_value(difference.name, difference.old)
         if difference.old and difference.new == format_unknown(difference.old):
-            return f"{old} is not known; write its value into the cluster file"
+            return f"{old} is not known; set its value in the cluster file"
         if difference.old and not is_known(difference.old) and has_only_variables(difference.old):
-            return f"{old} has a variable that {target} does not get; write its value into the cluster file"
+            return f"{old} has a variable that {target} does not get; set its value in the cluster file"
         new = self._format_value(difference.name, difference.new)
         return f"the script has {old}, but {target} gets {new}; correct the cluster file, or accept the change"
 

@@ -236,13 +236,13 @@ INTENDED = (
         (VLLM, COMMAND),
         ("ETCD_*", "ETCDCTL_*", "YRNODE_*"),
         lambda d, _: d.new is None,
-        "left out, because these names are reserved",
+        "omitted because these names are reserved",
     ),
     IntendedDifference(
         (VLLM,),
         ("--shutdown-timeout", "--enable-server-load-tracking", "--enable-mfu-metrics"),
         _is_added_as("10", "true"),
-        "added for an orderly stop, and for the checks",
+        "added for a graceful shutdown, and for the checks",
     ),
     IntendedDifference(
         (VLLM,),
@@ -306,7 +306,7 @@ INTENDED = (
         (VLLM,),
         ("--kv-transfer-config*.kv_connector_module_path",),
         lambda d, _: (d.old, d.new) == ("vllm_ascend.distributed.mooncake_connector", None),
-        "Mooncake's is left out: vllm-ascend no longer has that module, and vLLM 0.23 and later fail on it",
+        "Mooncake's is omitted: vllm-ascend no longer has that module, and vLLM 0.23 and later fail on it",
     ),
     IntendedDifference(
         (VLLM,),

@@ -144,7 +144,7 @@ def _declare(
     if "x" in options and "n" not in options:
         # The value may come from a sourced script, of which env_from takes only what it exports itself.
         if state.get(name).inherited and name not in SEARCH_PATHS:
-            doubt = Doubt(context.source, f"export {name}", "no given script sets its value; write it into env")
+            doubt = Doubt(context.source, f"export {name}", "no given script sets its value; set it in env")
             state.variables[name] = state.get(name)._replace(doubts=state.get(name).doubts | {doubt})
         state.export(name)
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from yrnode.extras.importer.shell.context import Findings, RunContext, ShellJump
 from yrnode.extras.importer.shell.state import EXPECTED, Doubts, ExitStatus, ShellState
 
-_CHECK = "a check that ends the script with an error; it is assumed to pass"
+_CHECK = "a check that exits the script with an error; it is assumed to pass"
 
 
 class _Branch(NamedTuple):

@@ -17,7 +17,7 @@ from yrnode.extras.importer.shell.state import EXPECTED, FAILURE, SUCCESS, ExitS
 from yrnode.extras.importer.shell.utilities import compute_output, format_echo, format_printf
 from yrnode.extras.importer.shell.word_parser import NAME
 
-_NOT_READ = "its input is not known before the script runs; write the value"
+_NOT_READ = "its input is not known before the script runs; replace it with the value"
 _NO_LINKS = "symbolic links on the node are not followed; check the path"
 _OWN_DIRECTORY = "each component has its own directory in state_dir"
 _WRITTEN_FILE = "yrnode does not write this file; if it is needed, write it on each node before yrnode starts"

@@ -37,7 +37,9 @@ _NOT_GIVEN = "this script is not among the files; import it too"
 _NOT_SOURCED = (
     "not followed; import it too, or add its absolute path to env_from, which needs export before each variable"
 )
-_STRAY_FLAG = "bash runs this as a command of its own; the line before it lacks a backslash, or is a comment or empty"
+_STRAY_FLAG = (
+    "bash runs this as a separate command; the line before it is missing a backslash, or is a comment or empty"
+)
 _SSH_OPTIONS_WITH_VALUE = re.compile(r"-[a-zA-Z]*[bcEeFiJlmOop]")
 
 
@@ -184,7 +186,7 @@ class CommandRunner:
         elif argv[1:2] and re.fullmatch(r"=[^= ]*", argv[1]):
             context.report_unread("bash runs this as a command; write NAME=value, without spaces around =")
         elif state.in_substitution and not state.in_background and find_serve_arguments(argv) is None:
-            context.report_unread("it is run for its output, which is not known; write the value")
+            context.report_unread("it is run for its output, which is not known; replace it with the value")
         else:
             own_variables = tuple(name for name in state.hidden[-1] if state.get(name).exported)
             add_process(context, argv, own_variables, command.comment)

@@ -8,13 +8,13 @@ from yrnode.extras.importer.shell.context import RunContext
 from yrnode.extras.importer.shell.state import Doubt, Doubts, ShellState, ShellVariable
 
 _NO_CONTAINER = (
-    "the container is not imported, and the file has the paths, ports and NPUs as they are inside; "
-    "write its image and mounts below deploy, or change the file for the host"
+    "the container is not imported, and the file has the paths, ports and NPUs as they are inside; set its image "
+    "and mounts under deploy, or change the file for the host"
 )
-_NOT_READ = "this file is not read; write its variables into env, with VLLM_API_KEY if it has one"
-_NOT_STARTED = "this script does not start the container, so its own variables are not known; write them into env"
+_NOT_READ = "this file is not read; add its variables to env, with VLLM_API_KEY if it has one"
+_NOT_STARTED = "this script does not start the container, so its own variables are not known; add them to env"
 _GUESSED = "the entry point of this image is not known, and is read as vllm serve; check it"
-_NOT_EXPORTED = "not exported, so the container does not get it; if it should, write it into env"
+_NOT_EXPORTED = "not exported, so the container does not get it; if it should, add it to env"
 
 
 def enter_container(context: RunContext, container: ContainerCommand) -> ShellState:

@@ -145,6 +145,6 @@ def _build_devices(script: _Settings, notes: ImportNotes) -> dict[str, str]:
         return {}
     if str(devices.count(",") + 1) == script.variables.get("TENSOR_PARALLEL_SIZE", "1"):
         return {"ASCEND_RT_VISIBLE_DEVICES": devices}
-    reason = "without effect: vllm_yuanrong_cli.sh misspells the variable, and it does not fit TENSOR_PARALLEL_SIZE"
+    reason = "has no effect: vllm_yuanrong_cli.sh misspells the variable, and it does not match TENSOR_PARALLEL_SIZE"
     notes.dropped.add(script.lines["VISIBLE_DEVICES"], f"VISIBLE_DEVICES={devices}", reason)
     return {}

@@ -16,8 +16,8 @@ from yrnode.extras.importer.shell.syntax import ParameterPart, Word
 from yrnode.extras.importer.shell.variables import DEFAULT_SEPARATORS, VariableAccess
 from yrnode.extras.importer.shell.word_parser import NAME
 
-_NO_OUTPUT = "the output of this command is not known; write the value"
-_NOT_COMPUTED = "its value cannot be computed from the scripts; write the value"
+_NO_OUTPUT = "the output of this command is not known; replace it with the value"
+_NOT_COMPUTED = "its value cannot be computed from the scripts; replace it with the value"
 _PATTERN = "bash replaces this pattern by the names of files; write them out, or quote it"
 _MAY_BE_EMPTY = "read as not empty, but the value is not known; check the result"
 _NO_ORDER = "the order of an associative array depends on the version of bash; check the result"

@@ -27,7 +27,7 @@ from yrnode.extras.importer.shell.word_parser import NAME, ScriptSyntaxError
 from yrnode.model.errors import UsageError
 
 GIVE_SCRIPTS = "give the shell scripts that start vLLM and its services"
-_UNPARSED = "this script is left out; if it starts or sets up a component, correct it and import again"
+_UNPARSED = "this script is skipped; if it starts or sets up a component, correct it and import again"
 _ASSIGNMENT = re.compile(rf"(?<![\w$-])({NAME})\+?=(?=([^\n;]{{0,200}}))")
 _EXPORT = re.compile(r"\bexport ([^\n;]*)")
 _START = re.compile(r"vllm\W{1,9}(serve|entrypoints)|launch_online_dp|dscli\s{1,9}start|\betcd\s{1,9}[-\\]")

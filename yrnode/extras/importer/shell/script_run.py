@@ -11,11 +11,13 @@ from yrnode.extras.importer.shell.script_files import GivenScripts
 from yrnode.extras.importer.shell.state import Doubt, ShellState
 from yrnode.model.secrets import REDACTED, is_secret_name
 
-_RESTART = "the same command again, after it has ended; yrnode restarts a component itself"
-_TWICE = "started several times with the same words, and read once; give each its own port"
-_IN_TURN = "without &, each run starts only after the previous one has ended; they are read as running together"
-_FAILS = "the script ends here with an error; if it needs arguments, import a script that calls it too"
-_CONTAINER_ADVICE = "if it only creates the container, leave it out, because the trial reads that with --container"
+_RESTART = "the same command again, after it exited; yrnode restarts a component itself"
+_TWICE = "started several times with the same arguments, and read once; give each its own port"
+_IN_TURN = "without &, each run starts only after the previous one has exited; they are read as running together"
+_FAILS = "the script exits here with an error; if it needs arguments, import a script that calls it too"
+_CONTAINER_ADVICE = (
+    "if it only creates the container, omit it, because yrnode check --trial reads that with --container"
+)
 _CONTAINER_RUN = re.compile(rf"\b({'|'.join(ENGINES)}) +(run|create)\b")
 NO_KEY = "as the script is read, vLLM gets no key and accepts every request; if it needs one, add VLLM_API_KEY to env"
 _API_KEY = re.compile(r"--api[-_]key|VLLM_API_KEY")

@@ -18,10 +18,10 @@ _FROM_HOST = re.compile(
     r"|BASH(OPTS|_VERSION|_VERSINFO|_COMMAND|_LINENO|_SUBSHELL|_ARG[CV]0?)?"
 )
 _INSTALLED_SCRIPT = re.compile(r"/Ascend/|/bin/activate$|/conda\.sh$|^/usr/local/[^/]+/set_env\.sh$")
-_NOT_KNOWN = "not known before the script runs; write the value"
+_NOT_KNOWN = "not known before the script runs; replace it with the value"
 _NOT_EXPORTED = "env_from takes only the variables that a script exports itself, without set -a; import it too"
-_OVERRIDDEN = "the sourced script may change these, but the file has their earlier values; import it too"
-_FROM_OUTSIDE = "read as not set; if it is set where the script runs, write its value into the cluster file"
+_OVERRIDDEN = "the sourced script may change these, but the file has their previous values; import it too"
+_FROM_OUTSIDE = "read as not set; if it is set where the script runs, set its value in the cluster file"
 _NO_ARGUMENTS = "read without arguments; to pass some, import a script that calls it too"
 
 

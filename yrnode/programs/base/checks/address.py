@@ -37,7 +37,7 @@ def check_address(cluster: Cluster, node: str) -> CheckResult:
     nic = find_interface(address)
     if nic is None:
         found = ", ".join(a for own in list_interfaces().values() for a in own if not IPv4Address(a).is_loopback)
-        advice = f"restore the address, correct nodes.{node}.address, or name another node with --node"
+        advice = f"restore the address, correct nodes.{node}.address, or select a different node with --node"
         return fail(f"this machine does not have {address}, the address of {node}, but {found or 'none'}; {advice}")
     for other in list_local_nodes(cluster):
         if other != node:

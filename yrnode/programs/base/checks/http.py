@@ -77,7 +77,7 @@ def describe_request_error(error: Exception) -> str:
     """The short reason of a failed request, such as "Connection refused"."""
     cause = getattr(error, "os_error", None) or error
     if isinstance(cause, asyncio.TimeoutError) and not str(cause):
-        return "no answer in time"
+        return "no response in time"
     text = getattr(cause, "strerror", None) or str(cause) or type(error).__name__
     # asyncio reports the address instead of the reason.
     if isinstance(cause, OSError) and cause.errno and text.startswith("Connect call failed"):

@@ -135,10 +135,10 @@ def evaluate_accounts(key: str, user: str, denied: DeniedPath) -> Finding:
     if denied.path.parent == DEVICES:
         advice = f"add {user} to the group of the NPU driver: usermod -aG HwHiAiUser {user}"
     elif denied.obstacle == denied.path:
-        advice = f"change its permissions (for a private key: chgrp {user} and chmod 640), or write {key}: root"
+        advice = f"change its permissions (for a private key: chgrp {user} and chmod 640), or set {key}: root"
     else:
         needed = f"permission to enter {denied.obstacle}"
-        advice = f"install or move it to a place that all users can read, such as /opt, or write {key}: root"
+        advice = f"install or move it to a place that all users can read, such as /opt, or set {key}: root"
     return Finding.start_blocker(key, f"user '{user}' cannot read {denied.path}", needed, advice)
 
 

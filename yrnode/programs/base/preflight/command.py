@@ -72,7 +72,7 @@ def run_command(argv: Sequence[str], env: Env = None, timeout_s: float = TIMEOUT
 
 
 def describe_timeout(timeout_s: float, stderr: str = "") -> CommandResult:
-    return CommandResult("", f"no answer within {timeout_s:g} s", stderr, timed_out=True)
+    return CommandResult("", f"no response within {timeout_s:g} s", stderr, timed_out=True)
 
 
 def describe_exit(code: int, output: str, stderr: str) -> CommandResult:

@@ -49,11 +49,11 @@ def check_socket_path(
 
 def evaluate_directory(path: Path, *, may_be_full: bool) -> tuple[str, str] | None:
     """Return what is wrong with the directory, or with the nearest one above it that exists, and what to do."""
-    elsewhere = "use another path"
+    elsewhere = "use a different path"
     try:
         path = find_existing_parent(path)
         if not path.is_dir():
-            return f"{path} is a file", "remove it or use another path"
+            return f"{path} is a file", "remove it or use a different path"
         disk = os.statvfs(path)
         # First, because another owner would not help.
         if disk.f_flag & os.ST_RDONLY:

@@ -9,5 +9,5 @@ def check_group_kill(context: PreflightContext) -> list[Finding]:
     """Only in a container does the topmost visible control group have this file."""
     if context.read_host_file("/sys/fs/cgroup/memory.oom.group").strip() != "1":
         return []
-    message = "a lack of memory kills all processes of this container, also yrnode"
+    message = "an out-of-memory kill affects all processes of this container, including yrnode"
     return [Finding.warning("OOM killer", message, "memory.oom.group 0", "set singleProcessOOMKill of the kubelet")]

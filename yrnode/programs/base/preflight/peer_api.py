@@ -28,7 +28,7 @@ def evaluate_peer_api(cluster: Cluster, node: str) -> list[Finding]:
     port = find_peer_port(cluster, node)
     if port is None:
         message = f"a component has port {get_api_settings(cluster, node).peer_port}, so {EFFECT}"
-        return [Finding.warning(NAME, message, "", "write another port as api.peer_port")]
+        return [Finding.warning(NAME, message, "", "set api.peer_port to a different port")]
     try:
         can_serve = address in read_verified_addresses(tls.ca, tls.cert, tls.key, as_server=True)
     except ssl.SSLCertVerificationError as e:

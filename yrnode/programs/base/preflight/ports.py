@@ -39,7 +39,7 @@ def check_ports(context: PreflightContext) -> list[Finding]:
                 found.append(replace(create(NAME, message, "", advice), component=spec.name))
             elif conflict.error.errno == errno.EADDRNOTAVAIL:
                 message = f"nodes.{host.node}.address: this host has no address {port.host}"
-                advice = "correct it, or name the node with --node"
+                advice = "correct it, or select the node with --node"
                 found.append(Finding.start_blocker(NAME, message, "", advice))
             else:
                 blocker = Finding.start_blocker(NAME, message, "", f"change {port.purpose}")
@@ -81,7 +81,7 @@ def check_port_range(context: PreflightContext) -> list[Finding]:
     chooses_port = any(RPC_PORT_PLACEHOLDER in word for spec in context.specs for word in spec.argv)
     if chooses_port and low <= ports.CHOSEN_PORTS[0] and ports.CHOSEN_PORTS[-1] <= high:
         message = f"rpc ports are chosen inside {low}-{high}, where a client may take one during a start"
-        advice = "narrow net.ipv4.ip_local_port_range, or write rpc_port and add it to ip_local_reserved_ports"
+        advice = "narrow net.ipv4.ip_local_port_range, or set rpc_port and add it to ip_local_reserved_ports"
         found.append(Finding.warning(RANGE, message, "", advice))
     return found
 
@@ -99,8 +99,10 @@ def evaluate_port_range(usages: Iterable[PortUsage], low: int, high: int, reserv
     message = ", ".join(dict.fromkeys(f"{format_port_spans(ports)} ({what})" for ports, what in unsafe))
     spans = format_port_spans(sorted({port for ports, _ in unsafe for port in ports}))
     reserve = ",".join(filter(None, (reserved.strip(), spans)))
-    advice = f"sysctl -w net.ipv4.ip_local_reserved_ports={reserve}, or write other ports"
-    return Finding.warning(RANGE, f"in {low}-{high}: {message}", "ports that the kernel gives to no client", advice)
+    advice = f"sysctl -w net.ipv4.ip_local_reserved_ports={reserve}, or use different ports"
+    return Finding.warning(
+        RANGE, f"in {low}-{high}: {message}", "ports outside the ephemeral range, or reserved ports", advice
+    )
 
 
 def parse_port_spans(reserved: str) -> set[int]:

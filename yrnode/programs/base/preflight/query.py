@@ -64,7 +64,7 @@ def run_query(query: Query, python: Sequence[str], spec: ComponentSpec, **argume
         return json.loads(output.splitlines()[-1])
     except (IndexError, ValueError):
         message = errors.decode("utf-8", "replace").strip().rpartition("\n")[2]
-        raise NoResult(shorten_text(message, MAX_ERROR_LENGTH) or "Python ended without a message") from None
+        raise NoResult(shorten_text(message, MAX_ERROR_LENGTH) or "Python exited without a message") from None
 
 
 def run_as_component(

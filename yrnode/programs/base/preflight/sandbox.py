@@ -86,7 +86,7 @@ def run_program(settings: dict[str, Any]) -> None:
     for npu in visible_npus:
         if os.access(npu, os.R_OK) or os.access(npu, os.W_OK):
             problem = f"user {os.geteuid()} can open {npu}, and the kernel has no Landlock to prevent it"
-            sys.exit(f"{problem}, so this check is left out in a trial, or if an NPU may be in use")
+            sys.exit(f"{problem}, so this check is skipped with --trial, or if an NPU may be in use")
     os.execve(settings["argv"][0], settings["argv"], settings["env"])  # noqa: S606
 
 

@@ -24,7 +24,7 @@ def describe_dropped_variables(host: Host, specs: Collection[ComponentSpec]) -> 
     """Only their names: a value may be a secret."""
     used = {name for spec in specs for name in spec.env}
     dropped = sorted(name for name in host.caller_env if name.startswith(REPORTED_PREFIXES) and name not in used)
-    advice = "write what a rank needs into env or env_from"
+    advice = "add the variables that a rank needs to env or env_from"
     return [f"variables of yrnode's own environment are dropped: {', '.join(dropped)}; {advice}"] if dropped else []
 
 
@@ -41,5 +41,5 @@ def describe_unexported_variables(host: Host) -> list[str]:
         if re.search(r"\b(?:export|if|case)\s|\bset -", text):
             names = [name for name in names if name.startswith(REPORTED_PREFIXES) or is_secret_name(name)]
         if names:
-            lines.append(f"env_from: {script}: no component gets {', '.join(names)}; write export before each")
+            lines.append(f"env_from: {script}: no component gets {', '.join(names)}; add export before each")
     return lines

@@ -75,7 +75,7 @@ class AnswersCheck(ProbingCheck):
                 )
             is_done = self._is_answering or self._broken
             self._first_rounds_left = 0 if is_done else max(0, self._first_rounds_left - 1)
-            self.save_result(unknown("a probe got no answer") if self._first_rounds_left else self._build_result())
+            self.save_result(unknown("a probe got no response") if self._first_rounds_left else self._build_result())
             if not self.shared.is_on_trial(self.params["group"]):
                 self._records.save_good(self.params["group"], model=self._model)
         if self._first_rounds_left and self.get_activity(subject).is_asleep:

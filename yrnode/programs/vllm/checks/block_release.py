@@ -34,9 +34,9 @@ class BlockReleaseCheck(RankCheck):
             try:
                 status = await self._request_status(self.params["url"] + handoffs.SCHEDULER_PATH)
             except (aiohttp.ClientError, asyncio.TimeoutError) as e:
-                return not_tested(f"its server does not answer: {describe_request_error(e)}")
+                return not_tested(f"its server does not respond: {describe_request_error(e)}")
             if status != 200:
-                return fail(f"its engine lacks the plug-in {PACKAGE} (see VLLM_PLUGINS), {_COST}")
+                return fail(f"its engine is missing the plug-in {PACKAGE} (see VLLM_PLUGINS), {_COST}")
             self._has_plugin = True
         peers = self.shared.list_handoff_peers(self.params["group"]) if self.params["is_prefill"] else ()
         errors = await asyncio.gather(*(self._reach(peer.url) for peer in peers if peer.url not in self._reached))

@@ -168,7 +168,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
 
     async def _send_longer_prompt(self, activity: EngineActivity, prompt: Prompt, words: int) -> CheckResult:
         """It has nothing to load, so it is no test of the link, and no fault of the rank if it takes long."""
-        result = unknown("no answer")
+        result = unknown("no response")
         is_late = False
         try:
             timeout_s = LONGER_TIMEOUT_FACTOR * self.params["answer_s"]

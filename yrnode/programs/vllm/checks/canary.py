@@ -235,7 +235,7 @@ class DecodeCanaryCheck(CanaryCheck):
         if "unavailable" in error.result.measurements and activity.client_requests and is_stalled:
             # A decode rank that hangs fills the cache of prefill, which must not hide the hang.
             activity.missed_canaries += 1
-            detail = f"canary: this rank's requests do not move, which may have filled the cache of {error}"
+            detail = f"canary: this rank's requests make no progress, which may have filled the cache of {error}"
             return fail(detail, missed=activity.missed_canaries)
         # The earlier canaries may have waited for a prefill rank that has failed.
         activity.missed_canaries = 0

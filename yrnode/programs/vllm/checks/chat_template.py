@@ -36,14 +36,16 @@ class ChatTemplateCheck(PromptCheck):
         try:
             tokens = await run_with_timeout(self._tokenize_chat(), self.params["answer_s"])
         except (aiohttp.ClientError, asyncio.TimeoutError):
-            return unknown("no answer from /tokenize")
+            return unknown("no response from /tokenize")
         if tokens is None:
             return not_tested("the server does not tokenize chats")
         digest = hashlib.sha256(repr(tokens).encode()).hexdigest()[:16]
         if not was_on_trial:
             records.save_good(group, template=digest)
         elif records.get_good(group).template not in ("", digest):
-            return fail("a test chat has other tokens than with the good revision: template or tokenizer has changed")
+            return fail(
+                "a test chat has different tokens than with the good revision: template or tokenizer has changed"
+            )
         return ok(f"a test chat has {len(tokens)} tokens")
 
     async def _tokenize_chat(self) -> list[int] | None:

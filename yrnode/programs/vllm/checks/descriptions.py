@@ -143,7 +143,7 @@ CHECKS = (
         name="resume",
         added_in=THIRD_VERSION,
         create=ResumeCheck,
-        passes_if="behind a [relay](../explanation/relay.md): a cut test stream continues",
+        passes_if="behind a [relay](../explanation/relay.md): an interrupted test stream resumes",
     ),
     _describe_prompts(
         name="template",

@@ -134,7 +134,7 @@ class EngineProgressCheck(RankCheck):
             return
         if isinstance(load, BaseException):
             raise load
-        self._record_missing_metrics(activities, "no answer in time")
+        self._record_missing_metrics(activities, "no response in time")
         self._record_demand(activities, load if self.params["load"] else None, None)
 
     async def _read(self, subject: CheckSubject, activities: list[EngineActivity]) -> None:
@@ -181,7 +181,7 @@ class EngineProgressCheck(RankCheck):
         for activity, reading in zip(activities, readings, strict=True):
             activity.record_reading(reading, self.get_time())
         is_as_expected = self.params.get("without_stats") or all(reading.has_metrics for reading in readings)
-        self._metrics_error = "" if is_as_expected else f"{UNREADABLE}: the page has none of the engine"
+        self._metrics_error = "" if is_as_expected else f"{UNREADABLE}: the page has no engine metrics"
         return page, readings
 
     def _record_missing_metrics(self, activities: list[EngineActivity], reason: str) -> None:
@@ -233,7 +233,9 @@ class EngineProgressCheck(RankCheck):
             facts["stalled_s"] = stalled_s
             if activity.may_hide_queue and stalled_s < limit_s:
                 facts["queued"] = 1
-                return unknown(f"{no_metrics}; restart after {limit_s:.0f} s without an answered test", **facts)
+                return unknown(
+                    f"{no_metrics}; restart after {limit_s:.0f} s without a successful test request", **facts
+                )
             # A short test that slips through a full KV cache ends the stall, but not the wait of the clients.
             if stuck_s - stalled_s >= threshold_s:
                 facts |= Measurements(requests_stalled_s=stuck_s, backlog_s=activity.get_backlog_s(now))

@@ -113,7 +113,7 @@ class HandoffCheck(PromptCheck):
         if completion.evaluate_completion(response.status, response.body).status is CheckStatus.OK:
             return ok(f"a prompt was handed {pair}")
         if response.status in (429, 503) and response.interruption != Interruption.NO_HANDOFF.value:
-            return not_tested(f"the test got no place ({response.describe_error()})")
+            return not_tested(f"the test request was not admitted ({response.describe_error()})")
         return fail(f"{pair}: {response.describe_error()}")
 
     async def _works_without_hook(self, pair: StagePair) -> bool:

@@ -49,7 +49,7 @@ class ResumeCheck(PromptCheck):
                 detail += "; a preemption by the recompute scheduler can now give a wrong response"
             return fail(detail) if subject.is_ready else unknown(detail, passes_gate=True)
         if self.params["is_prefill"] or self.params["is_encoder"]:
-            return not_tested("it gives no streams")
+            return not_tested("it does not support streaming")
         if self._attempts < ATTEMPTS and self._may_send(subject):
             await self.lane.run(write_rank_file, directory / PROVING_FILE)
             self._result = await self._attempt_proof(subject, directory)
@@ -75,7 +75,7 @@ class ResumeCheck(PromptCheck):
             self._attempts = ATTEMPTS
         except (handshake.NotTested, PrefillError, asyncio.TimeoutError) as e:
             result = unknown(
-                f"{NOT_TESTED}the test stream got no answer: {describe_request_error(e)}", passes_gate=True
+                f"{NOT_TESTED}the test stream got no response: {describe_request_error(e)}", passes_gate=True
             )
         except (_NoProof, aiohttp.ClientError) as e:
             result = unknown(describe_request_error(e))
@@ -129,13 +129,13 @@ class ResumeCheck(PromptCheck):
         found = _find_marks(str(body))
         steps = _take_first_half(found)
         if marks.END not in found:
-            raise _NoProof(f"the test stream lacks its marks ({self._describe_answer(status, body)})")
+            raise _NoProof(f"the test stream is missing its markers ({self._describe_answer(status, body)})")
         if not steps:
             return not_tested("the test stream has a single event")
         status, body = await self._request_stream(subject, text, steps)
         if marks.END not in _find_marks(str(body)):
             raise _NoProof(f"the test stream did not continue ({self._describe_answer(status, body)})")
-        return ok("a cut test stream has continued")
+        return ok("an interrupted test stream was resumed")
 
     def _describe_answer(self, status: int, body: Any) -> str:
         """It is redacted here, because it may be saved as the reason for serving without resumption."""

@@ -63,7 +63,7 @@ class SpeedCheck(ProbingCheck):
             replica = await self._measure(subject, secrets.choice(servers)) if servers else None
             if replica is None or not speed.is_as_slow(replica, timing):
                 detail += f", and {replica.seconds:.2f} s on a replica" if replica else ""
-                return fail(f"answers {timing.seconds / usual_s:.0f} times slower than usual: {detail}")
+                return fail(f"responds {timing.seconds / usual_s:.0f} times slower than usual: {detail}")
             detail += "; a replica is as slow"
         else:
             self._is_hurried = usual_s is None

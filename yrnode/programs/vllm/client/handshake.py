@@ -107,14 +107,14 @@ async def prefill_prompt(
             completion.request_completion(http, server, first, 1, chat=chat), timeout_s
         )
     except asyncio.TimeoutError:
-        raise NotTested(f"{rank}: no answer within {timeout_s:g} s", is_unavailable=True) from None
+        raise NotTested(f"{rank}: no response within {timeout_s:g} s", is_unavailable=True) from None
     except aiohttp.ClientError as e:
         raise NotTested(f"{rank}: {describe_request_error(e)}") from None
     if status != 200:
         raise NotTested(f"{rank}: HTTP {status}: {completion.describe_error(body)}", is_unavailable=status == 503)
     place = body.get(TRANSFER) if isinstance(body, dict) else None
     if not isinstance(place, dict) or not _is_complete(place):
-        raise NoBlocks(f"{rank}: its answer has no complete {TRANSFER}")
+        raise NoBlocks(f"{rank}: its response has no complete {TRANSFER}")
     return Prompt(prompt.text, {**prompt.fields, TRANSFER: place})
 
 

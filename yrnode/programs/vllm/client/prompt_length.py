@@ -92,7 +92,7 @@ class PromptLength:
         """An error or a timeout ends the search, unless the engines are known to answer such prompts."""
         if words > FIRST_WORDS and not self.is_proven:
             self._too_long = words
-            reason = f"a prompt of {words} words {'took too long' if is_late else 'got no answer'}"
+            reason = f"a prompt of {words} words {'took too long' if is_late else 'got no response'}"
             self._end_search(f"{reason}, and shorter ones had no hit", RETRY_S if is_late else RETRY_AFTER_ERROR_S)
 
     def record_start(self) -> None:

@@ -45,7 +45,7 @@ class StageResponse:
 
     def describe_error(self) -> str:
         answer = completion.describe_response(self.status, self.body or self.interruption)
-        return f"{self.stage.value} answers with {answer}"
+        return f"{self.stage.value} responds with {answer}"
 
 
 async def send_through_stages(pair: StagePair, path: str, request: Mapping[str, Any]) -> StageResponse:

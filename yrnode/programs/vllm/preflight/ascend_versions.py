@@ -42,7 +42,7 @@ def check_cann_environment(context: PreflightContext) -> list[Finding]:
     if not ranks or not npus.has_npus(context):
         return [Finding.not_applicable(CANN_ENVIRONMENT, "no rank with NPUs")]
     variable = HOME_VARIABLES[0]
-    advice = f"write env_from: [{', '.join(CANN_SCRIPTS)}]"
+    advice = f"set env_from: [{', '.join(CANN_SCRIPTS)}]"
     if not all(rank.env.get(variable) for rank in ranks):
         needed = f"the variables of set_env.sh ({UNVERIFIED_ON_HARDWARE})"
         return [Finding.warning(CANN_ENVIRONMENT, f"the ranks get no {variable}", needed, advice)]

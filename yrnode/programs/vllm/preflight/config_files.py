@@ -45,7 +45,7 @@ def check_config_files(context: PreflightContext) -> list[Finding]:
             message = f"{key}.args.config: cannot read {path}: {e.strerror or e}"
             # With any other error, the rank itself may be able to read it.
             create = Finding.start_blocker if isinstance(e, FileNotFoundError) else Finding.warning
-            found.append(create(NAME, message, "", "write the absolute path of a file on this node"))
+            found.append(create(NAME, message, "", "use the absolute path of a file on this node"))
         except UsageError as e:
             found.append(Finding.warning(NAME, f"its values are not checked: {e}", "", f"move them to {key}.args"))
         else:
@@ -68,10 +68,10 @@ def list_conflicts(
         if is_needed and not is_unused and flag not in written and value != assumed:
             own = GROUP_KEYS.get(flag)
             setting = f"{flag}: {value}" if isinstance(value, str) else flag
-            advice = f"correct {key}.{own}" if own else f"write it in {key}.args too"
-            effect = "the cluster file overrides" if flag in derived else "the cluster file lacks"
+            advice = f"correct {key}.{own}" if own else f"set it in {key}.args too"
+            effect = "the cluster file overrides" if flag in derived else "the cluster file is missing"
             yield f"{setting}, which {effect}", f"{advice}, or remove it from that file"
     transfer = parse_flags(file_args).get(KV_TRANSFER_KEY)
     is_decode = isinstance(transfer, dict) and transfer.get("kv_role") == "kv_consumer"
     if is_decode and group.role != "consumer" and not args.get(KV_TRANSFER_KEY):
-        yield "the role kv_consumer, and a test prompt may crash such a rank", f"write role: consumer in {key}"
+        yield "the role kv_consumer, and a test prompt may crash such a rank", f"set role: consumer in {key}"

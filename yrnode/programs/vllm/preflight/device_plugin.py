@@ -20,7 +20,7 @@ from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, grou
 NAME = "datasystem's device plug-in"
 LIBRARY = "libacl_plugin.so"
 QUERY = Query(Path(__file__).with_name("packages_query.py"), "load_sdk_library")
-_ADVICE = "name CANN's set_env.sh under env_from, or use a datasystem that is built for this CANN"
+_ADVICE = "add CANN's set_env.sh to env_from, or use a datasystem that is built for this CANN"
 
 
 def check_device_plugin(context: PreflightContext) -> list[Finding]:

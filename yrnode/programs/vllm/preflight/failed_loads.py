@@ -85,7 +85,7 @@ def _check_reader(reader: _CacheReader) -> Iterator[Finding]:
     if reader.flags[KV_TRANSFER_KEY].get(FAILURE_POLICY) == "recompute":
         effect = "is not verified to give a correct response" if reader.is_async else "can give a wrong response"
         message = f"group {reader.group}: {FAILURE_POLICY} is recompute, which {effect} after a failed load"
-        yield Finding.warning(NAME, message, advice=f"write {FAILURE_POLICY}: fail; a relay then retries the request")
+        yield Finding.warning(NAME, message, advice=f"set {FAILURE_POLICY}: fail; a relay then retries the request")
     if not reader.store.uses_datasystem:
         return
     if reader.is_layerwise:

@@ -72,7 +72,7 @@ def evaluate_timeouts(group: str, args: Mapping[str, Any], recovery_s: float) ->
             FAULT_TOLERANCE,
             f"a rank of {group} may wait {peer_s:g} s for a failed peer",
             f"less than restarts.recovery_timeout, {recovery_s:g} s, after which the group restarts",
-            f"write {PEER_TIMEOUT}: {max(1, int(recovery_s / 3))} in groups.{group}.args",
+            f"set {PEER_TIMEOUT}: {max(1, int(recovery_s / 3))} in groups.{group}.args",
         )
     if engine_s <= recovery_s:
         yield Finding.warning(

@@ -35,7 +35,7 @@ RELEASE_NAMES = {
     ],
 }  # fmt: skip
 """The same for the release of blocks that decode does not fetch."""
-_USE_PROXY = "write router.kind: ascend-proxy with its script and relay: true, or install an earlier vLLM"
+_USE_PROXY = "set router.kind: ascend-proxy with its script and relay: true, or install an older vLLM"
 _COST = "so the blocks of cancelled requests wait for the connector's timeout"
 
 
@@ -66,7 +66,7 @@ def _check_installation(rank: ComponentSpec) -> Finding:
 
 
 def _describe_missing(missing: Collection[str]) -> Finding:
-    problem = f"the installed vLLM lacks {', '.join(missing)}"
+    problem = f"the installed vLLM is missing {', '.join(missing)}"
     if any(name in missing for names in HANDOFF_NAMES.values() for name in names):
         return Finding.blocker(NAME, f"{problem}, so the relay cannot connect prefill and decode", "", _USE_PROXY)
-    return Finding.warning(NAME, f"{problem}, {_COST}", advice="upgrade yrnode, or install an earlier vLLM")
+    return Finding.warning(NAME, f"{problem}, {_COST}", advice="upgrade yrnode, or install an older vLLM")

@@ -46,7 +46,7 @@ def _check_cache_client(rank: ComponentSpec) -> Iterator[Finding]:
         yield Finding.warning(CLIENT, message, advice="set one in env, or let yrnode run the datasystem")
     elif file and Path(file) not in rank.files and not os.path.isfile(rank.working_dir / file):
         message = f"group {rank.group}: {FILE_VARIABLE} names {file}, which was not found"
-        advice = "create it; or remove the variable, and write its settings in kv_connector.ascend_store.client"
+        advice = "create it; or remove the variable, and put its settings in kv_connector.ascend_store.client"
         yield Finding.warning(CLIENT, message, advice=advice)
 
 

@@ -235,7 +235,7 @@ def _check_length(title: str, config: Mapping[str, Any], args: Mapping[str, Any]
     maximum = get_max_context(config)
     if length is not None and maximum is not None and length > maximum:
         needed = f"at most {maximum}, the model's max_position_embeddings"
-        yield Finding.warning(title, f"max-model-len is {length}", needed, f"write max-model-len: {maximum} or less")
+        yield Finding.warning(title, f"max-model-len is {length}", needed, f"set max-model-len: {maximum} or less")
 
 
 def get_max_context(config: Mapping[str, Any]) -> int | None:

@@ -181,7 +181,7 @@ def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
         users = ", ".join(device.processes) or "an unknown process"
         message = f"device {device.number}: {device.used_mb} of {device.total_mb} MB used by {users}"
         needed = f"{share:.0%} of its memory free ({UNVERIFIED_ON_HARDWARE})"
-        advice = "end the process; yrnode clean shows leftovers of earlier starts"
+        advice = "stop the process; yrnode clean shows leftovers of previous starts"
         found.append(Finding.warning(NAME, message, needed, advice))
     return found
 

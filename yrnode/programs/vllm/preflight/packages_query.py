@@ -83,7 +83,7 @@ def load_sdk_library(name: str) -> str | None:
     package = find_package("yr.datasystem")
     library = next(package.rglob(name), None) if package else None
     if library is None:
-        return "this build of the datasystem lacks it"
+        return "this build of the datasystem does not include it"
     try:
         ctypes.CDLL(str(library), os.RTLD_NOW)
     except OSError as e:

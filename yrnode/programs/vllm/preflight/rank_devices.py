@@ -29,10 +29,10 @@ def _evaluate_group(name: str, group: Group) -> Iterator[Finding]:
         args = merge_rank_args(group, server.node, server.first_rank)
         if (nodes := str(args.get("nnodes"))).isdecimal() and int(nodes) > 1:
             message = f"{name} has nnodes: {nodes}, but each rank gets all its NPUs on one node and starts only there"
-            yield Finding.blocker(NAME, message, "", f"remove nnodes, and write nodes_per_rank in groups.{name}")
+            yield Finding.blocker(NAME, message, "", f"remove nnodes, and set nodes_per_rank in groups.{name}")
         elif (needed := layout.count_devices(group, args)) != given:
             is_own = not get_rank_settings(group, server.first_rank).args.keys().isdisjoint(layout.PARALLEL_FLAGS)
             table = f"per_rank.{server.first_rank}" if is_own else f"nodes.{server.node}"
             message = f"with groups.{name}.{table}.args a rank uses {needed} NPUs, and it gets {given}"
-            advice = f"write {' and '.join(layout.PARALLEL_FLAGS)} only in groups.{name}.args"
+            advice = f"set {' and '.join(layout.PARALLEL_FLAGS)} only in groups.{name}.args"
             yield (Finding.blocker if needed > given else Finding.warning)(NAME, message, "", advice)

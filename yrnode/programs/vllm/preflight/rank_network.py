@@ -66,10 +66,10 @@ def evaluate_hccl_ports(cluster: Cluster, node: str) -> list[Finding]:
     found = []
     for hccl, other, port in find_possible_overlaps(cluster, node):
         message = f"{hccl.what} and {other.what} ({format_key_path(other.path)}) may both take port {port}"
-        advice = f"write another port, or {BASE_PORT} under {format_key_path((*hccl.path, 'env'))}"
+        advice = f"set a different port, or {BASE_PORT} under {format_key_path((*hccl.path, 'env'))}"
         if other.hccl:
-            advice = f"write {BASE_PORT} of its own for each group"
-        found.append(Finding.warning(HCCL, message, f"ports of its own for each ({UNVERIFIED_ON_HARDWARE})", advice))
+            advice = f"set a separate {BASE_PORT} for each group"
+        found.append(Finding.warning(HCCL, message, f"separate ports for each ({UNVERIFIED_ON_HARDWARE})", advice))
     return found or [Finding.ok(HCCL, "no other component uses them")]
 
 
@@ -90,6 +90,6 @@ def _evaluate_mooncake_ports(usages: Iterable[PortUsage], highest_device: int) -
     if not inside:
         return Finding.ok(MOONCAKE, f"no port of the cluster file is in {span}")
     names = ", ".join(f"{usage.first} ({usage.what})" for usage in inside)
-    message = f"Mooncake takes random ports in {span} on this node, so a start can fail now and then: {names}"
+    message = f"Mooncake takes random ports in {span} on this node, so a start can fail intermittently: {names}"
     keys = ", ".join(dict.fromkeys(format_key_path(usage.path) for usage in inside))
-    return Finding.warning(MOONCAKE, message, "", f"write {taken.stop} or more as {keys}")
+    return Finding.warning(MOONCAKE, message, "", f"use {taken.stop} or higher for {keys}")

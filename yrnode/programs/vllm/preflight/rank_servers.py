@@ -93,11 +93,11 @@ def _find_socket_problems(cluster: Cluster, servers: list[Server]) -> Iterator[s
         key = f"groups.{server.group}.args.uds"
         working_dir = layout.get_node_directories(cluster, server.node).get_working_dir(server.name)
         if (owner := owners.setdefault(socket, server.name)) != server.name:
-            advice = "write a name without a directory, which each rank creates in its own working directory"
+            advice = "use a name without a directory, which each rank creates in its own working directory"
             yield f"{key}: {owner} and {server.name} would both listen on {socket}; {advice}"
         elif len(os.fsencode(socket)) > MAX_SOCKET_PATH_BYTES:
-            yield f"{key}: {socket} is too long for a socket; write a path of at most {MAX_SOCKET_PATH_BYTES} bytes"
+            yield f"{key}: {socket} is too long for a socket; use a path of at most {MAX_SOCKET_PATH_BYTES} bytes"
         elif socket.parent != working_dir and not os.path.isdir(socket.parent):
             yield f"{key}: the directory {socket.parent} does not exist; create it"
         elif os.path.exists(socket) and not socket.is_socket():
-            yield f"{key}: {socket} exists and is no socket; write another path"
+            yield f"{key}: {socket} exists and is not a socket; use a different path"

@@ -33,7 +33,7 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
     if VLLM_MODULE in modules:
         announce(
             f"waiting for vLLM to check {', '.join(first_ranks)}: about 30 s, at most {QUERY.timeout_s:g} s; "
-            "--quick leaves this out"
+            "--quick skips this"
         )
     found = []
     # The old deployment may start a rank at any moment.
@@ -55,7 +55,7 @@ def _evaluate_switches(name: str, args: Mapping[str, Any], check: CheckedRank) -
     for flag in sorted(check.switches_on):
         if args.get(flag) is False:
             message = f"{flag}: false gives no flag, so vLLM's default applies, which may be on"
-            yield Finding.warning(f"{flag} for {name}", message, "", f"write no-{flag}: true in groups.{name}.args")
+            yield Finding.warning(f"{flag} for {name}", message, "", f"set no-{flag}: true in groups.{name}.args")
 
 
 def evaluate_rank_check(name: str, group: Group, check: CheckedRank) -> Finding:
@@ -78,7 +78,7 @@ def evaluate_rank_check(name: str, group: Group, check: CheckedRank) -> Finding:
 def _advise(name: str, group: Group, check: CheckedRank) -> str:
     mooncake = group.kv_connector.mooncake
     if DENSE_MODEL_ERROR in check.detail:
-        return f"write mode: headless in groups.{name}, or one group with one rank for each replica"
+        return f"set mode: headless in groups.{name}, or one group with one rank for each replica"
     if mooncake is not None and mooncake.module_path and _names_module(check.detail, mooncake.module_path):
         return f"remove groups.{name}.kv_connector.mooncake.module_path: vllm-ascend registers its connectors itself"
     if "ModuleNotFoundError" in check.detail:

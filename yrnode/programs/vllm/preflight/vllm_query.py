@@ -68,7 +68,7 @@ def check_commands(module: str, commands: list[dict[str, Any]], uid: int) -> lis
 
 def check_in_fork(module: str, words: list[str], env: dict[str, str], uid: int) -> list[str]:
     file = Path("result.json").absolute()
-    file.write_text(json.dumps([NOT_CHECKED, FLAGS, "Python ended without a result"]))
+    file.write_text(json.dumps([NOT_CHECKED, FLAGS, "Python exited without a result"]))
     remaining_s, _ = signal.getitimer(signal.ITIMER_REAL)
     if pid := os.fork():
         os.waitpid(pid, 0)
@@ -170,7 +170,7 @@ def build_config(command: Any, args: Namespace) -> Any:
             raise Unavailable(f"{name} is not a directory on this node") from None
         raise
     if not configs:
-        raise Unavailable("vLLM ended without a configuration")
+        raise Unavailable("vLLM exited without a configuration")
     configs[0].scheduler_config.get_scheduler_cls()
     return configs[0]
 

@@ -105,7 +105,7 @@ def _evaluate_ascend(installed: InstalledBackend, has_npus: bool, has_plugin: bo
     if not installed.package:
         if not has_npus:
             return Finding.not_applicable(ASCEND, "no NPU and no vllm-ascend")
-        return Finding.warning(ASCEND, "not installed", ASCEND, "install it, or name the right program as bin.vllm")
+        return Finding.warning(ASCEND, "not installed", ASCEND, "install it, or set bin.vllm to the correct program")
     if not installed.file:
         advice = (
             f"install vllm-ascend 0.23 or later and run yrnode check again; or get {GUIDE_PATCHES} from "
@@ -121,7 +121,7 @@ def _evaluate_ascend(installed: InstalledBackend, has_npus: bool, has_plugin: bo
     error = f"{backend_source.BACKEND_CLASS}.__init__() got an unexpected keyword argument '{rejected[0]}'"
     message = f"{version}: every engine fails after it has loaded the weights: {error}"
     needed = "a yuanrong backend that takes the arguments of its caller"
-    advice = f"correct {installed.file}, or install another vllm-ascend" if unbridged else ADD_PLUGIN
+    advice = f"correct {installed.file}, or install a different vllm-ascend" if unbridged else ADD_PLUGIN
     return Finding.blocker(ASCEND, message, needed, advice)
 
 

@@ -62,7 +62,7 @@ def prepare_compile_dir(spec: ComponentSpec, recompile: bool = False) -> dict[st
     if spec.compile_dir is None:
         return {}
     creating = _LANES[spec.name, spec.compile_dir].submit(_create_directories, spec, spec.compile_dir, recompile)
-    problem = creating.exception() if wait([creating], TIMEOUT_S).done else f"no answer within {TIMEOUT_S:g} s"
+    problem = creating.exception() if wait([creating], TIMEOUT_S).done else f"no response within {TIMEOUT_S:g} s"
     if problem is None:
         return creating.result()
     log.warning("%s starts without %s and may compile again: %s", spec.name, KEY, problem)
@@ -90,7 +90,9 @@ def keep_compile_dir(spec: ComponentSpec) -> None:
     with contextlib.suppress(OSError), use_rights_of(spec.account):
         kept = _get_own_directories(spec, _name_directory(spec, spec.compile_dir)).keep_tried()
     if kept:
-        log.warning("%s keeps its compiled files in %s from now on: the earlier ones may be damaged", spec.name, kept)
+        log.warning(
+            "%s keeps its compiled files in %s from now on: the previous ones may be damaged", spec.name, kept
+        )
 
 
 def _name_directory(spec: ComponentSpec, top: Path) -> Path:

@@ -54,7 +54,7 @@ def read_file_args(path: str) -> dict[str, Any]:
         raise OSError("a rank looks for it in its own working directory")
     content = threads.call_with_timeout(partial(_read_file, path), READ_TIMEOUT_S)
     if content is None:
-        raise TimeoutError(f"no answer within {READ_TIMEOUT_S:g} s")
+        raise TimeoutError(f"no response within {READ_TIMEOUT_S:g} s")
     # vLLM ignores false and an empty list.
     values = parse_yaml(content, path).data.items()
     return {key.replace("_", "-"): _convert(value) for key, value in values if value is not False and value != []}
