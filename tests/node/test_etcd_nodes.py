@@ -121,7 +121,7 @@ def test_the_only_member_is_replaced_after_the_death_of_its_machine() -> None:
         assert "etcd works" in run_command(c["n1"], *RECOVER, code=1)
         run_command(c["n0"], "stop", "etcd")
         c.wait("the outage", lambda: not c["n1"].status()["etcd"]["available"])
-        assert "the machine of n0 answers" in run_command(c["n1"], *RECOVER, code=1)
+        assert "the machine of n0 responds" in run_command(c["n1"], *RECOVER, code=1)
         run_command(c["n0"], "start", "etcd")
         c.wait_for_config()
         c.run_steps(recover_on_another_node, heal_a_rank, return_old_member)

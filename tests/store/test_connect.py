@@ -73,11 +73,11 @@ TLS_PROBLEMS = {
     ),
     "a key that does not match": (
         "ca: {certs}/ca.pem, cert: {certs}/client.pem, key: {certs}/server.key",
-        "etcd.tls.cert: {certs}/client.pem and {certs}/server.key are not a certificate and its private key; write",
+        "etcd.tls.cert: {certs}/client.pem and {certs}/server.key are not a certificate and its private key; use",
     ),
     "a key with a passphrase": (
         "ca: {certs}/ca.pem, cert: {certs}/client.pem, key: {tmp}/locked",
-        "etcd.tls.cert: {certs}/client.pem and {tmp}/locked are not a certificate and its private key; write",
+        "etcd.tls.cert: {certs}/client.pem and {tmp}/locked are not a certificate and its private key; use",
     ),
 }
 

@@ -119,7 +119,7 @@ def check_results(results):
         "good      vLLM for decode: d0: vLLM accepts",
     )
     assert [line for line in lines if line not in blocked] == []
-    assert [advice for advice in ("end that process", "stop the process", "move it away") if advice in blocked] == []
+    assert [advice for advice in ("stop that process", "stop the process", "move it away") if advice in blocked] == []
     summary = corrected.splitlines()[-1]
     assert [text for text in ("not checked: ", "vLLM for prefill", "vLLM for decode") if text not in summary] == []
     rows = [line.split()[:3] for line in verified.splitlines() if line.startswith("rank/")]
