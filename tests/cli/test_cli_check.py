@@ -83,7 +83,7 @@ def test_a_program_that_hangs_does_not_delay_the_check(node: RunningNode) -> Non
     slow.chmod(0o755)
     change_file(node, {"bin.dscli": slow})
     checks = by_name(as_json(node, 0))
-    assert checks["dscli version"]["message"] == "no answer within 5 s"
+    assert checks["dscli version"]["message"] == "no response within 5 s"
     assert checks["yr.datasystem"]["severity"] == "good"
 
 
