@@ -99,13 +99,13 @@ start() {
   # Mount cgroup2 separately, so that the host's mounts do not matter.
   mount -t cgroup2 cgroup2 "$D/cg" 2>/dev/null || { rmdir "$D/t" "$D/cg"; unsupported "cgroup2 cannot be mounted"; }
   mount -t tmpfs tmpfs "$D/t"
-  boot "$D" unshare --net
+  boot "$D" unshare --ipc --net
   [ "${YRNODE_BOX_INIT:-}" != none ] || return 0
   c=$(in_box "$D" systemctl is-system-running --wait || true)
   case $c in running|degraded) echo "$c";; *) die "the boot has ended as $c";; esac
 }
 
-boot() {  # DIR, and the command that enters its network
+boot() {  # DIR, and the command that enters its network and IPC namespaces
   local D name=testbox-$$ n c
   D=$(cd "$1" && pwd); shift
   [ ! -e "$D/pid" ] || die "$D is running"
@@ -120,7 +120,7 @@ boot() {  # DIR, and the command that enters its network
     done
   fi
   ( for c in $(cat "$D/cgs"); do echo $BASHPID >"$c/cgroup.procs"; done
-    exec "$@" unshare --fork --pid --mount --cgroup --uts --ipc --kill-child=SIGKILL \
+    exec "$@" unshare --fork --pid --mount --cgroup --uts --kill-child=SIGKILL \
       bash "$0" stage2 "$D" ) >"$D/log" 2>&1 </dev/null &
   echo $! >"$D/pid"
   for n in $(seq 200); do
@@ -171,7 +171,7 @@ case ${1:-} in
   exec) shift; in_box "$@";;
   shutdown) shut_down "$2" 400 || die "the shutdown hangs"; cut_power "$2";;
   cut-power) cut_power "$2";;
-  boot) boot "$2" nsenter "--net=/proc/$3/ns/net";;
+  boot) boot "$2" nsenter "--net=/proc/$3/ns/net" unshare --ipc;;
   stop) stop "$2";;
   *) sed -n 2,16p "$0";;
 esac
