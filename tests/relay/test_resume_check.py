@@ -51,7 +51,7 @@ async def test_a_failed_api_is_turned_off_alone(tmp_path, monkeypatch, path, fau
 @pytest.mark.parametrize("status", [400, 500])
 async def test_an_error_has_the_words_of_the_rank(tmp_path, status):
     async def rank(_):
-        return web.json_response({"error": {"message": "does not support streaming"}}, status=status)
+        return web.json_response({"error": {"message": "no streams"}}, status=status)
 
     async with RawTestServer(rank) as server, aiohttp.ClientSession() as http:
         check = CheckWithoutNode(http, f"http://127.0.0.1:{server.port}", tmp_path)
