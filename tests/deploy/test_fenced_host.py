@@ -59,7 +59,7 @@ def test_a_flag_changes_on_the_others_and_the_host_gets_it_when_it_returns(site)
     client.assert_nothing_lost()
     print(f"{client.sent} requests, none lost")
     assert "npu3 is skipped because it is fenced: ssh: " in output
-    assert "skipping on-npu3: node npu3 is fenced" in output
+    assert "leaving out on-npu3: node npu3 is fenced" in output
     assert list_hosts_with_flag(site, 17) == ["npu1", "npu2"]
 
     switch_on(site)
