@@ -51,8 +51,8 @@ STATES = {
     ComponentState.CLEANING: "leftovers are removed. Then it may wait for dependencies, its group, or free memory",
     ComponentState.STARTING: "a process runs, but its startup checks have not passed yet",
     ComponentState.READY: "the startup checks have passed. Further checks run continually",
-    ComponentState.UNHEALTHY: "was ready, and a check has failed or it does not answer",
-    ComponentState.STOPPING: "its processes are being ended, until none is left",
+    ComponentState.UNHEALTHY: "was ready, but a check failed or it does not respond",
+    ComponentState.STOPPING: "its processes are being stopped, until none is left",
     ComponentState.BACKOFF: "waits before the next start",
     ComponentState.FAILED: "is not started again until an operator runs `yrnode restart NAME`",
 }

@@ -67,7 +67,7 @@ def measure_rollout(node: RunningNode, fault: str, file: ClusterFile, models: Pa
     node.config.write_text(str(file.changed({f"groups.serve.{key}": models / name})))
     node.cli("apply", "--yes").check_returncode()
     done = node.cli("rollout", "serve", "--yes", "--drain", "0s", timeout=2 * vllm.READY_S)
-    has_returned = done.returncode == 1 and "wrong answers" in done.stderr and "returns to revision" in done.stderr
+    has_returned = done.returncode == 1 and "wrong answers" in done.stderr and "rolls back to revision" in done.stderr
     node.wait("the good revision", lambda: node.status()["ready"] and "calibrated" in get_detail(node), vllm.READY_S)
     return f"{fault}: rollout exits with {done.returncode}; {done.stderr.strip()}", has_returned
 

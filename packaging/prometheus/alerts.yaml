@@ -13,10 +13,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'No answer from {{ $labels.node }}: its machine or its yrnode is down'
+          summary: 'No response from {{ $labels.node }}: its machine or its yrnode is down'
           description: >-
             {{ $labels.instance }} has not responded for a minute. Run yrnode status on another node: it shows whether
-            the machine answers, whether requests are served, and what to do.
+            the machine responds, whether requests are served, and what to do.
           runbook: docs/runbook.md#yrnodedown
 
       - alert: YrnodeNotScraped
@@ -79,9 +79,9 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A rank may give wrong answers
+          summary: A rank may give wrong responses
           description: >-
-            Clients may get wrong answers with status 200. Run yrnode status on any node: it shows the rank, the
+            Clients may get wrong responses with status 200. Run yrnode status on any node: it shows the rank, the
             evidence, and the group to restart.
           runbook: docs/runbook.md#yrnodewronganswers
 
@@ -296,7 +296,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: 'Check {{ $labels.check }} on {{ $labels.node }} fails: a disk is full, read-only or does not answer, or a log is not rotated'
+          summary: 'Check {{ $labels.check }} on {{ $labels.node }} fails: a disk is full, read-only or does not respond, or a log is not rotated'
           description: >-
             Starts on {{ $labels.node }} may wait until its directories can be written. yrnode status shows the
             directory, and its mount or the component that fills it.
@@ -354,7 +354,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.target }} has returned to its last good revision'
+          summary: '{{ $labels.target }} was rolled back to its last good revision'
           description: >-
             The new revision of {{ $labels.target }} has failed, and is not tried again by itself. yrnode status shows
             the cause. Apply a corrected file, or try again: yrnode rollout {{ $labels.target }}.
@@ -368,7 +368,7 @@ groups:
           summary: The rollout of {{ $labels.target }} has been pending for a day
           description: >-
             A change was applied, but {{ $labels.target }} does not run it. yrnode status shows the keys. Run yrnode
-            rollout {{ $labels.target }}, or apply the earlier revision again.
+            rollout {{ $labels.target }}, or apply the previous revision again.
           runbook: docs/runbook.md#yrnoderolloutpendingforlong
 
       - alert: YrnodeNoSpare

@@ -109,7 +109,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: yrnode, node: a, instance: 'a:8470'}
             exp_annotations:
-              summary: 'No answer from a: its machine or its yrnode is down'
+              summary: 'No response from a: its machine or its yrnode is down'
               description: >-
                 a:8470 has not responded for a minute. Run yrnode status on another node: it shows whether the machine
                 answers, whether requests are served, and what to do.

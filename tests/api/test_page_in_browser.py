@@ -351,7 +351,7 @@ async def test_a_return_is_shown_in_both_languages_until_the_group_runs_the_revi
     node.state = two.create_snapshot(time.monotonic())
     async with chromium() as tab:
         await tab.go(url)
-        await tab.until(has_text(".notice", "green has returned to revision 1"))
+        await tab.until(has_text(".notice", "green was rolled back to revision 1"))
         assert await list_texts(tab, ".notice code") == [
             "yrnode apply",
             "yrnode rollout green",

@@ -90,7 +90,7 @@ def test_replicas_share_blocks_and_answer_a_request_with_tools(lab, tmp_path):
             add_lab_host(site, lab)
         shutil.copy(find_executable(ETCD), site.dir / "etcd")
         output = site.run(init[0], *(f"--container-option={option}" for option in LIMITS), *init[1:])
-        assert "to correct first" not in output
+        assert "to fix first" not in output
         assert "no external KV cache" not in output
         assert output.endswith(f"next: yrnode {shlex.join(deploy)}\n")
         assert site.read_file()["groups"]["replica1"]["args"]["max-model-len"] == "auto"

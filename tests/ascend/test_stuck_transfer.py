@@ -38,7 +38,7 @@ def test_a_rollout_whose_transfers_hang_returns(lab, tmp_path):
         print(done.stdout, done.stderr, cluster["n1"].tail())
         assert done.returncode == 1
         assert "check canary keeps failing" in done.stderr
-        assert "returns to revision 1" in done.stderr
+        assert "rolls back to revision 1" in done.stderr
 
 
 def test_lost_transfers_are_repeated_until_their_blocks_fill_the_cache(lab, tmp_path):

@@ -30,7 +30,7 @@ async def test_the_totals_and_the_causes(node: FakeNodeHandle, file: Path) -> No
         [
             "cluster lab: 98.5 % available (98.995 % without planned outages) "
             "from 2025-03-01 03:50:00 to 2025-03-02 00:00:00",
-            "requests in flight on what was lost: 31, and an unknown number in 1 incident",
+            "requests in flight on failed components: 31, and an unknown number in 1 incident",
             "",
             "STATE | MINUTES | UNPLANNED | PLANNED",
             "not serving | 18.0 | 12.0 | 6.0",

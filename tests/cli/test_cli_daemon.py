@@ -100,7 +100,7 @@ async def test_a_daemon_that_hangs(file: Path, tmp_path: Path) -> None:
         s.bind(str(tmp_path / "run" / "yrnode.sock"))
         s.listen()
         code, out, _ = await run_command("probe", "live", "--config", file)
-        assert (code, "not answer in time" in out) == (1, True)
+        assert (code, "not respond in time" in out) == (1, True)
 
 
 async def test_status_watch_continues_until_ctrl_c(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
@@ -127,7 +127,7 @@ async def test_status_watch_in_a_pipe_prints_only_changes(file: Path, node: Fake
         assert (await read_line(process)).endswith(" n0: NOT READY")
         assert " worker: backoff: " in await read_line(process)
         await api.close()
-        assert " yrnode: no answer: " in await read_line(process)
+        assert " yrnode: no response: " in await read_line(process)
 
 
 async def test_events_as_text_and_json(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:

@@ -213,7 +213,7 @@ def test_a_login_that_hangs_is_passed_over(run_away, monkeypatch):
         ("apply /missing.yaml", {}, 2, "/missing.yaml: No such file"),
         ("collect missing/a.tar.gz", {}, 2, "cannot be written"),
         ("collect a.zip", {}, 2, "does not end in .tar.gz"),
-        ("drain a", {"a": DEAD}, 1, "drain has not run: a: no route"),
+        ("drain a", {"a": DEAD}, 1, "drain did not run: a: no route"),
         ("start a", {"a": DEAD}, 1, "pass --node with a running node"),
         ("drain a", {"a": {"node": "b"}}, 1, "ssh connects to node b of cluster lab"),
         ("clean --node a", {"a": WRONG_HOST}, 1, "without the address 192.0.2.1"),
@@ -228,7 +228,7 @@ def test_it_runs_nowhere(run_away, line, faults, code, message):
 def test_no_node_answers(run_away):
     done, begun = run_away("logs router", b=DEAD, c=DEAD)
     assert (done.returncode, begun) == (1, [])
-    assert done.stderr == "b, c: no route\nlogs has not run: no node answers over ssh\n"
+    assert done.stderr == "b, c: no route\nlogs did not run: no node responds over ssh\n"
 
 
 def test_a_command_that_has_begun_is_not_repeated(run_away):

@@ -270,7 +270,7 @@ async def test_a_port_in_use_is_a_gap_until_it_is_free(stopped, monkeypatch):
     with socket.create_server((ADDRESSES["n1"], stopped.peer_port)), monkeypatch.context() as patch:
         patch.setattr(peer_client, "CONNECT_TIMEOUT_S", 0.2)
         await stopped.start("n1")
-        with pytest.raises(PeerError, match=r"node n1: no answer from .* \(timed out\)"):
+        with pytest.raises(PeerError, match=r"node n1: no response from .* \(timed out\)"):
             await read_log(stopped.create_client())
     await until(lambda: events.last_seq == 2)
     assert [e.type for e in events.list_events_after(0)] == [EventType.API_PORT_IN_USE, EventType.API_LISTENING]

@@ -135,4 +135,4 @@ def test_a_daemon_that_hangs_does_not_delay_the_answer(tmp_path: Path, monkeypat
         silent.bind(str(tmp_path / "yrnode.sock"))
         silent.listen()
         code, line = run_probe("live")
-        assert (code, "not answer in time" in line) == (1, True)
+        assert (code, "not respond in time" in line) == (1, True)

@@ -130,9 +130,9 @@ def test_a_failing_check_of_a_ready_component(tmp_path):
 
 def test_without_an_answer_the_last_status_is_kept(tmp_path):
     assert remove_styles(draw(None)) == ["connecting to yrnode …"]
-    assert remove_styles(draw(None, outage="no answer for 5s: gone")) == ["no answer for 5s: gone", ""]
-    lines = remove_styles(draw(get_starting_status(tmp_path), outage="no answer for 5s: gone"))
-    assert lines[0] == "no answer for 5s: gone; last known status:"
+    assert remove_styles(draw(None, outage="no response for 5s: gone")) == ["no response for 5s: gone", ""]
+    lines = remove_styles(draw(get_starting_status(tmp_path), outage="no response for 5s: gone"))
+    assert lines[0] == "no response for 5s: gone; last known status:"
     assert any("cluster lab" in line for line in lines)
 
 
@@ -236,7 +236,7 @@ async def test_it_continues_while_the_daemon_restarts_and_ends_with_0(node, serv
     node.state = snapshot(view("worker", Tier.CACHE, ComponentState.BACKOFF, cause=KILLED))
     await t.until(r"worker +backoff")
     await api.close()
-    await t.until("no answer for ")
+    await t.until("no response for ")
     await t.until(r"last\s+known\s+status")
     node.state = snapshot()
     await serve()
@@ -249,7 +249,7 @@ async def test_it_continues_while_the_daemon_restarts_and_ends_with_0(node, serv
 
 async def test_it_waits_for_a_daemon_that_does_not_run_yet(serve, terminal):
     t = terminal()
-    await t.until("no answer for ")
+    await t.until("no response for ")
     await serve()
     await t.until("cluster lab: SERVING")
     assert (await t.end(signal.SIGTERM))[0] == 128 + signal.SIGTERM

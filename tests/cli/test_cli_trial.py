@@ -87,7 +87,7 @@ async def test_an_archive_has_both_ends_of_a_log_and_misses_no_daemon(node, tmp_
         ("verify --all --image x", "--image needs --all and --trial"),
         ("collect --trial --python python3", "--python needs --all and --trial"),
         ("collect --log /x.log", "--log needs --trial"),
-        ("collect --trial --log x.log", "write the absolute path"),
+        ("collect --trial --log x.log", "use the absolute path"),
         ("collect --all --trial x.tar", "does not end in .tar.gz"),
         ("verify --all --trial --packages /nowhere", "no such directory"),
     ],

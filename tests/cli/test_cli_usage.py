@@ -25,7 +25,7 @@ ONE_NODE = GOOD.replace(", n1: {address: 192.0.2.1}", "")
     [
         ((), "a command is missing"),
         (("explode",), '"explode"'),
-        (("--config", "x", "status"), "write the command first"),
+        (("--config", "x", "status"), "put the command first"),
         (("status", "--explode"), "unrecognized arguments: --explode"),
         (("status", "--wat"), "unrecognized arguments: --wat"),
         (("status", "-o", "xml"), "invalid choice: 'xml'"),
@@ -171,7 +171,7 @@ def test_a_pipe_is_not_accepted_as_cluster_file(run_main, tmp_path):
     os.mkfifo(tmp_path / "pipe")
     code, _, err = run_main("check", "--config", tmp_path / "pipe")
     assert code == 2
-    assert "no regular file" in err
+    assert "not a regular file" in err
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ ALONE = replace(NO_HITS, external_cache="not tested, because it is alone", has_m
     ("ranks", "router", "line"),
     [
         ((GOOD,), "ok", "passed"),
-        ((GOOD, DOWN), "ok", "FAILED: rank/a/1; the request through the router was answered"),
+        ((GOOD, DOWN), "ok", "FAILED: rank/a/1; the request through the router succeeded"),
         ((GOOD, DOWN), "HTTP 503", "FAILED: the router, rank/a/1"),
         ((GOOD, NO_HITS), NOT_CONFIGURED, "FAILED: the external cache had no hits for rank/a/2"),
         ((ALONE,), "ok", "passed"),

@@ -31,7 +31,7 @@ def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     for path, reason in ((tmp_path / "no.yaml", "No such file or directory"), (tmp_path, "Is a directory")):
         with pytest.raises(UsageError) as caught:
             load_cluster(path)
-        assert caught.value.lines == (f"{path}: {reason}; name the cluster file with --config or YRNODE_CONFIG",)
+        assert caught.value.lines == (f"{path}: {reason}; specify the cluster file with --config or YRNODE_CONFIG",)
 
 
 def test_the_line_of_any_key_is_known() -> None:
@@ -77,13 +77,13 @@ def test_the_demo_file_finds_its_node_on_any_host(monkeypatch: pytest.MonkeyPatc
             None,
             {},
             {"lo": ("127.0.0.1",)},
-            "this host has no address of a node; name one with --node or YRNODE_NODE: n0 (10.0.0.1), n1 (10.0.0.2)",
+            "this host has no address of a node; select one with --node or YRNODE_NODE: n0 (10.0.0.1), n1 (10.0.0.2)",
         ),
         (
             None,
             {},
             {"eth0": ("10.0.0.1", "10.0.0.2")},
-            "this host has the addresses of several nodes; name one with --node or YRNODE_NODE: "
+            "this host has the addresses of several nodes; select one with --node or YRNODE_NODE: "
             "n0 (10.0.0.1), n1 (10.0.0.2)",
         ),
     ],
@@ -141,11 +141,11 @@ def test_programs_are_searched_beside_the_interpreter_first(tmp_path: Path) -> N
 
 
 def test_a_missing_program_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"is neither in .* nor in PATH; install it, or name its path under bin:"):
+    with pytest.raises(UsageError, match=r"is neither in .* nor in PATH; install it, or set its path under bin:"):
         resolve_program(("no-such-tool",), str(tmp_path))
     (tmp_path / "data").write_text("x")
     for path in (tmp_path / "gone", tmp_path / "data", tmp_path):
-        with pytest.raises(UsageError, match="is no program; correct its path under bin:"):
+        with pytest.raises(UsageError, match="is not an executable; correct its path under bin:"):
             resolve_program((str(path),))
 
 

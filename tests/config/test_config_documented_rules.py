@@ -17,8 +17,8 @@ router: {node: n0, script: /proxy.py, prefill: [p, q], decode: d}
 """
 FILES = {
     "4: datasystem.remote_h2d: it needs huge pages": FILE + "datasystem: {remote_h2d: [0]}",
-    '4: env.HCCL_IF_BASE_PORT: "80" is no port that HCCL takes': FILE + "env: {HCCL_IF_BASE_PORT: 80}",
-    '6: env.HCCL_IF_BASE_PORT: "auto" is no port': HEAD + PAIR + "env: {HCCL_IF_BASE_PORT: auto}",
+    '4: env.HCCL_IF_BASE_PORT: "80" is not a valid HCCL port': FILE + "env: {HCCL_IF_BASE_PORT: 80}",
+    '6: env.HCCL_IF_BASE_PORT: "auto" is not a valid HCCL port': HEAD + PAIR + "env: {HCCL_IF_BASE_PORT: auto}",
     '4: env.DS_HOST_ACL_SIZE: "1G" is out': FILE + "env: {DS_D2H_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 1G}",
     "4: env.DS_HOST_ACL_SIZE: ffts stages": FILE + "env: {DS_D2H_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 0}",
     "5: groups.d.kv_connector.mooncake: groups.p.kv_connector has none": HEAD + PAIR.replace("mooncake: {}", "", 1),

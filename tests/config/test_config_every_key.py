@@ -196,7 +196,7 @@ def test_a_wrong_value_is_reported(key: Key) -> None:
 @pytest.mark.parametrize("key", KEYS, ids=ids)
 def test_a_missing_value_is_reported(key: Key) -> None:
     begin, lines = find_problems(document(key.path, None), key.path)
-    assert [line.startswith(f"{begin}: it has no value; write ") for line in lines] == [True], lines
+    assert [line.startswith(f"{begin}: it has no value; use ") for line in lines] == [True], lines
 
 
 @pytest.mark.parametrize("key", [key for key in KEYS if key.named], ids=ids)

@@ -35,19 +35,19 @@ def parse(notify, nodes=2):
 @pytest.mark.parametrize(
     ("notify", "problem"),
     [
-        (URL, "notify: this value is text; write a mapping"),
+        (URL, "notify: this value is text; use a mapping"),
         (f"{{url: '{URL}'}}", "notify.url: this key is unknown"),
         (f"{{receivers: {{ops: '{URL}'}}}}", "ops: this value is text"),
-        (f"{{receivers: {{ops: {{kind: '{URL}', url: '{URL}'}}}}}}", "kind: this value is not known; write one of"),
-        (f"{{receivers: {{ops: {{kind: json, url: '{URL} x'}}}}}}", "url: it is no URL"),
-        ("{receivers: {ops: {kind: json, url: 'http://[planted'}}}", "url: it is no URL"),
+        (f"{{receivers: {{ops: {{kind: '{URL}', url: '{URL}'}}}}}}", "kind: this value is unknown; use one of"),
+        (f"{{receivers: {{ops: {{kind: json, url: '{URL} x'}}}}}}", "url: invalid URL"),
+        ("{receivers: {ops: {kind: json, url: 'http://[planted'}}}", "url: invalid URL"),
         (f"{{receivers: {{ops: {{kind: json, url_file: '{URL}'}}}}}}", "url_file: it is a URL"),
         ("{receivers: {ops: {kind: json}}}", "it needs exactly one of url and url_file"),
         (f"{{{INLINE.replace('feishu', 'slack')}}}", "slack has no signature"),
         (f"{{{INLINE.replace('kind:', 'secret_file: x, kind:')}}}", "it has secret and secret_file"),
-        (f"{{{INLINE}, proxy: 'socks5://me:planted@p'}}", "proxy: it is no proxy"),
+        (f"{{{INLINE}, proxy: 'socks5://me:planted@p'}}", "proxy: invalid proxy"),
         (f"{{{INLINE}, nodes: [n0, n7]}}", "there is no node n7"),
-        (f"{{{INLINE}, nodes: [n0, n0]}}", "a node is named twice"),
+        (f"{{{INLINE}, nodes: [n0, n0]}}", "a node is listed twice"),
         (f"{{{INLINE}, port: 2379}}", "port 2379 of n0 is used by"),
     ],
 )
@@ -61,7 +61,7 @@ def test_an_error_is_one_line_without_a_secret_and_the_file_can_be_redacted(noti
 
 
 def test_a_url_in_place_of_a_name_is_not_shown():
-    with pytest.raises(UsageError, match=r"notify\.receivers\.\*\*\*: this value does not fit"):
+    with pytest.raises(UsageError, match=r"notify\.receivers\.\*\*\*: this value is invalid"):
         parse(f"{{receivers: {{'{URL}': {{kind: json}}}}}}")
 
 

@@ -50,7 +50,7 @@ def test_a_number_out_of_range_is_reported(side: str, name: str, tmp_path: Path)
     setting = f"DS_{side}_{name}"
     range_ = f"from {minimum} to {maximum}" if maximum is not None else f"of {minimum} or more"
     for value in (minimum - 1, "x", "", "1.5", "٣", *([maximum + 1] if maximum else [])):
-        expected = [f'{setting}: "{value}" is out of range; write a whole number {range_}']
+        expected = [f'{setting}: "{value}" is out of range; use an integer {range_}']
         assert env_faults(f"{setting}: '{value}'", tmp_path) == expected
     for value in (minimum, maximum or 10**9):
         assert env_faults(f"{setting}: {value}", tmp_path) == []
@@ -71,8 +71,8 @@ def test_a_number_out_of_range_is_reported(side: str, name: str, tmp_path: Path)
 def test_every_table_of_variables_is_checked(table: str, line: int, key: str, tmp_path: Path) -> None:
     text = "cluster: demo\n" + table.replace("{E}", "{DS_H2D_MEMCPY_POLICY: copy, DS_DEVICE_ACL_SIZE: 1G}")
     assert faults(text, tmp_path) == [
-        f'{line}: {key}.DS_DEVICE_ACL_SIZE: "1G" is out of range; write a whole number of 0 or more',
-        f'{line}: {key}.DS_H2D_MEMCPY_POLICY: "copy" is no way to copy; write direct or ffts',
+        f'{line}: {key}.DS_DEVICE_ACL_SIZE: "1G" is out of range; use an integer of 0 or more',
+        f'{line}: {key}.DS_H2D_MEMCPY_POLICY: "copy" is not a copy mode; use direct or ffts',
     ]
 
 
@@ -87,10 +87,10 @@ COMBINATIONS = {
     # Buffers
     "DS_H2D_MEMCPY_POLICY: direct, DS_DEVICE_ACL_SIZE: 0, DS_HOST_ACL_SIZE: 0": [],
     "DS_H2D_MEMCPY_POLICY: ffts, DS_DEVICE_ACL_SIZE: 0": [
-        "DS_DEVICE_ACL_SIZE: ffts stages twice its largest object there; write a size in bytes"
+        "DS_DEVICE_ACL_SIZE: ffts stages twice its largest object there; use a size in bytes"
     ],
     "DS_H2D_MEMCPY_POLICY: ffts, DS_D2H_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 0": [
-        "DS_HOST_ACL_SIZE: ffts stages what it copies there; write a size in bytes (huge_pages with ffts both ways "
+        "DS_HOST_ACL_SIZE: ffts stages what it copies there; use a size in bytes (huge_pages with ffts both ways "
         "needs none)"
     ],
     # Without a buffer, H2D copies directly.
@@ -99,22 +99,22 @@ COMBINATIONS = {
     "DS_D2H_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 100000000": [],
     "DS_D2H_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 1000": [
         "DS_HOST_ACL_SIZE: a request that goes parallel copies at least 50331648 bytes "
-        "(DS_D2H_FFTS_PARALLEL_MIN_BYTES), and DS_HOST_ACL_SIZE has 1000; write a larger pool or a smaller bound, or "
+        "(DS_D2H_FFTS_PARALLEL_MIN_BYTES), and DS_HOST_ACL_SIZE has 1000; use a larger pool or a smaller bound, or "
         "DS_D2H_FFTS_PARALLEL_WORKER_NUM: 1"
     ],
     "DS_D2H_MEMCPY_POLICY: ffts, DS_D2H_FFTS_PARALLEL_MIN_BYTES: 2684354561": [
         "DS_D2H_FFTS_PARALLEL_MIN_BYTES: a request that goes parallel copies at least 2684354561 bytes "
-        "(DS_D2H_FFTS_PARALLEL_MIN_BYTES), and DS_HOST_ACL_SIZE has 2684354560; write a larger pool or a smaller "
+        "(DS_D2H_FFTS_PARALLEL_MIN_BYTES), and DS_HOST_ACL_SIZE has 2684354560; use a larger pool or a smaller "
         "bound, or DS_D2H_FFTS_PARALLEL_WORKER_NUM: 1"
     ],
     "DS_D2H_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 1000, DS_D2H_FFTS_PARALLEL_MIN_BYTES: 1000": [],
     "DS_D2H_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 1000, DS_D2H_FFTS_PARALLEL_WORKER_NUM: 1": [],
     "DS_ENABLE_REMOTE_H2D: 0": [],
     "DS_ENABLE_REMOTE_H2D: 1": [
-        "DS_ENABLE_REMOTE_H2D: the workers have no device for it; write datasystem.remote_h2d, from which this "
-        "follows, or remove it"
+        "DS_ENABLE_REMOTE_H2D: the workers have no device for it; set datasystem.remote_h2d, from which this "
+        "is derived, or remove it"
     ],
-    "DS_ENABLE_REMOTE_H2D: true": ['DS_ENABLE_REMOTE_H2D: "true" is out of range; write a whole number from 0 to 1'],
+    "DS_ENABLE_REMOTE_H2D: true": ['DS_ENABLE_REMOTE_H2D: "true" is out of range; use an integer from 0 to 1'],
 }
 
 
@@ -130,7 +130,7 @@ def test_huge_pages_need_no_buffer_on_the_host(tmp_path: Path) -> None:
     huge = "datasystem: {huge_pages: true}\n"
     assert env_faults(BOTH, tmp_path, huge) == []
     assert env_faults(BOTH.replace("H2D_MEMCPY_POLICY: ffts", "H2D_MEMCPY_POLICY: direct"), tmp_path, huge) == [
-        "DS_HOST_ACL_SIZE: ffts stages what it copies there; write a size in bytes (only ffts both ways needs none)"
+        "DS_HOST_ACL_SIZE: ffts stages what it copies there; use a size in bytes (only ffts both ways needs none)"
     ]
     assert env_faults("DS_D2H_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 5", tmp_path, huge) == []
     assert env_faults("DS_ENABLE_REMOTE_H2D: 1", tmp_path, huge.replace("}", ", remote_h2d: [0]}")) == []
@@ -158,14 +158,14 @@ def env(text: str) -> dict[str, str]:
     ("variables", "huge", "name", "words"),
     [
         ("DS_D2H_PARALLEL_AGGREGATE_NUM: 4", False, "DS_D2H_PARALLEL_AGGREGATE_NUM", "without DS_D2H_PARALLEL_WORK"),
-        ("DS_D2H_PARALLEL_MIN_BYTES: 4", False, "DS_D2H_PARALLEL_MIN_BYTES", "it does nothing without"),
+        ("DS_D2H_PARALLEL_MIN_BYTES: 4", False, "DS_D2H_PARALLEL_MIN_BYTES", "it has no effect without"),
         (
             "DS_H2D_MEMCPY_POLICY: ffts, DS_H2D_PARALLEL_WORKER_NUM: 4",
-            *(False, "DS_H2D_PARALLEL_WORKER_NUM", "while DS_H2D_MEMCPY_POLICY is ffts; remove it, or write direct"),
+            *(False, "DS_H2D_PARALLEL_WORKER_NUM", "while DS_H2D_MEMCPY_POLICY is ffts; remove it, or use direct"),
         ),
         (
             "DS_D2H_MEMCPY_POLICY: direct, DS_D2H_FFTS_PARALLEL_MIN_BYTES: 4",
-            *(False, "DS_D2H_FFTS_PARALLEL_MIN_BYTES", "it does nothing while DS_D2H_MEMCPY_POLICY is direct"),
+            *(False, "DS_D2H_FFTS_PARALLEL_MIN_BYTES", "it has no effect while DS_D2H_MEMCPY_POLICY is direct"),
         ),
         ("DS_H2D_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 0", False, "DS_HOST_ACL_SIZE", "H2D copies directly"),
         ("DS_H2D_MEMCPY_POLICY: ffts, DS_HOST_ACL_SIZE: 0", True, "DS_HOST_ACL_SIZE", "H2D copies directly"),

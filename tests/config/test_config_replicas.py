@@ -56,7 +56,7 @@ def test_unsuitable_groups_are_rejected(group: str, router: str, message: str, t
     assert "secret" not in str(error.value)
 
 
-SLASH = "b and a serve two models, because vLLM keeps a last slash in the name; write both alike"
+SLASH = "b and a serve two models, because vLLM keeps a trailing slash in the name; use the same spelling"
 PROXY = "script: /p.py, groups: [a, b]"
 
 
@@ -75,7 +75,9 @@ router: {{node: n0, {router}}}
 def test_a_text_that_is_valid_only_in_an_earlier_reading_keeps_it(models: tuple[str, str]) -> None:
     found = read_models(*models, PROXY)
     assert (found.reading, build_router_layout(found.cluster).replicas) == (FIRST_VERSION, ("a", "b"))
-    assert ["keeps the reading of yrnode 0.1.0: its last slash" in line for line in found.warnings] == [True]
+    assert ["is still interpreted as in yrnode 0.1.0: its trailing slash" in line for line in found.warnings] == [
+        True
+    ]
 
 
 @pytest.mark.parametrize("models", [("org/m", "org/m/"), ("org/m/", "org/m")])
@@ -89,7 +91,7 @@ def test_the_sample_proxy_names_a_last_slash_as_the_difference(models: tuple[str
 def test_a_valid_file_with_that_difference_gets_a_warning(router: str) -> None:
     difference, change = read_models("/m", "/m/", router).warnings
     assert difference == f"c.yaml:5: groups.b.model: {SLASH}"
-    assert "yrnode 0.1.0 reads it otherwise" in change
+    assert "yrnode 0.1.0 interprets it differently" in change
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ def test_the_router_names_the_peers(load, groups, expected):
         (
             TWO_ONE | {"q": {"kv_connector": {"mooncake": {}}}},
             PROXY | PQ_D,
-            "write role: producer and role: consumer",
+            "set role: producer and role: consumer",
         ),
         (TWO_ONE | {"q": PREFILL | {"restart_with": ["p"]}}, PROXY | PQ_D, "q cannot serve while p restarts"),
         (TWO_ONE | {"q": PREFILL | {"args": {"api-key": "k"}}}, PROXY | PQ_D, "q and p differ in api-key"),

@@ -45,13 +45,13 @@ def place(number: int, edits: Edits, *pairs: str) -> Cluster:
     ("edits", "problem"),
     [
         ({"spares": ["x"]}, "there is no node x"),
-        ({"spares": ["d", "d"]}, "d is named twice"),
+        ({"spares": ["d", "d"]}, "d is listed twice"),
         ({"spares": {"nodes": ["b"]}}, "b is in groups.blue.ranks, and a spare has no role"),
         ({"router.node": "d"}, "d is in router"),
         ({"etcd.nodes": ["d"]}, "d is in etcd.nodes"),
         ({"services.s": {"argv": "x", "nodes": ["d"]}}, "d is in services.s.nodes"),
         ({"groups.blue.ranks": {"b": 1}, "router.node": "b", "spares": ["a"]}, "a runs etcd"),
-        ({"spares": {"nodes": ["d"], "after": "0s"}}, "write a longer duration"),
+        ({"spares": {"nodes": ["d"], "after": "0s"}}, "use a longer duration"),
     ],
 )
 def test_a_wrong_spare_is_one_line(edits: Edits, problem: str) -> None:

@@ -110,7 +110,7 @@ def test_an_ordinary_spelling_gives_the_clean_result(old: str, written: str, cle
     assert render(found) == render(read(old, clean))
     assert read(old, clean).warnings == ()
     has_run = (old, written, clean) in RUN_OTHERWISE_IN_THE_FIRST_READING
-    assert ["yrnode 0.1.0 reads it otherwise" in warning for warning in found.warnings] == [True] * has_run
+    assert ["yrnode 0.1.0 interprets it differently" in warning for warning in found.warnings] == [True] * has_run
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_the_first_reading_differs_and_has_a_warning(old: str, written: str, cle
     second = read(old, written)
     (warning,) = first.warnings
     assert warning.startswith(f"c.yaml:{find_line(old) + written.count(chr(10))}: ")
-    assert "keeps the reading of yrnode 0.1.0" in warning
+    assert "is still interpreted as in yrnode 0.1.0" in warning
     assert (first.reading, second.reading) == (FIRST_VERSION, SECOND_VERSION)
     assert render(first) != render(second)
     assert find_newer_settings(first.cluster, first.text, FIRST_VERSION, {}) == {}
@@ -166,7 +166,10 @@ def test_the_last_slash_of_a_model(reading: str, model: str) -> None:
 def test_a_last_slash_gets_a_warning_only_if_clients_see_it() -> None:
     assert read("/models/glm", "/models/glm/").warnings == ()
     (warning,) = read(f"/models/glm\n    args:\n      {NAME}", "/models/glm/\n    args:").warnings
-    assert "model: yrnode 0.1.0 reads it otherwise: its last slash is removed, also from the name in" in warning
+    assert (
+        "model: yrnode 0.1.0 interprets it differently: its trailing slash is removed, also from the name in"
+        in warning
+    )
 
 
 CACHING = "enable-prefix-caching"
@@ -217,20 +220,20 @@ def test_yes_and_no_in_json_are_booleans_unless_they_are_quoted() -> None:
         (FLAG, "speculative-config: {method=hush}", "a colon and a space instead of ="),
         (FLAG, "compilation-config: {sizes: 1,2,4}", "a value with commas in [ ]"),
         (FLAG, "speculative-config:\n        method:hush", "write a space after the colon"),
-        (FLAG, "additional-config: {a: None}", "write null"),
+        (FLAG, "additional-config: {a: None}", "use null"),
         (FLAG, "additional-config: {名称：hush}", "FULLWIDTH COLON"),
         (NAME, "served-model-name: [智谱，hush]", "FULLWIDTH COMMA"),
         (NAME, "served-model-name: 智谱、hush", "IDEOGRAPHIC COMMA"),
         (NAME, "served-model-name: [智谱, “hush”]", "QUOTATION MARK"),
-        *((NAME, f"served-model-name: {names}", "write a list") for names in ("a hush", "'a b'", "a,b", "[a b]")),
-        (FLAG, "api-key: hush hush2", "write a list"),
-        (FLAG, "cudagraph-capture-sizes: 1 2 4", "write a list"),
+        *((NAME, f"served-model-name: {names}", "use a list") for names in ("a hush", "'a b'", "a,b", "[a b]")),
+        (FLAG, "api-key: hush hush2", "use a list"),
+        (FLAG, "cudagraph-capture-sizes: 1 2 4", "use a list"),
         (FLAG, "dtype: bfloat16 --enforce-eager", "part of a command line"),
         (FLAG, "max-model-len: 4096 \\", "part of a command line"),
         (FLAG, "own-flag: no", "passed as text"),
         (FLAG, "api-key: $HUSH", "only env replaces"),
         ("/models/glm", "/models/${HUSH}", "only env replaces"),
-        *((VARIABLE, f"A: {value}", "write ${NAME}") for value in ("$HOME/hush", "$(hush)", "${B:-hush}", "$AB")),
+        *((VARIABLE, f"A: {value}", "use ${NAME}") for value in ("$HOME/hush", "$(hush)", "${B:-hush}", "$AB")),
         (LAST, f'{LAST}state_dir: "/srv/x\\nhush"', "line break"),
         ("/models/glm", ">\n      /models/hush", "line break"),
     ],
@@ -284,7 +287,7 @@ def test_a_clear_value_gets_no_warning(old: str, written: str) -> None:
         ("    port: 1025", "\tport: 1025", "a tab indents this line"),
         ("    port: 1025", "  \tport: 1025", "a tab indents this line"),
         ("port: 1025", "port:\t10:\t25", "a second ': '"),
-        (FLAG, "--seed: 1\n      seed: 2", "is no flag"),
+        (FLAG, "--seed: 1\n      seed: 2", "is not a flag"),
         (FLAG, "--seed:", "it has no value"),
         ("# 两台", "```yaml\n# 两台", "fence of a code block"),
         ("500GB", "500X", "is not a size"),

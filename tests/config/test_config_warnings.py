@@ -102,8 +102,11 @@ def test_a_clear_command_gets_none(command, written):
     ("text", "cause"),
     [
         (SERVICE % '["${HOME}/bin/prog"]', "argv[0]: it counts as relative to this file"),
-        (GROUPS + 'notify: {receivers: {a: {kind: json, url_file: /u, secret: "${A}"}}}', "name that in secret_file"),
-        (GROUPS + 'notify: {receivers: {a: {kind: json, url: "http://h/${A}"}}}', "name that in url_file"),
+        (
+            GROUPS + 'notify: {receivers: {a: {kind: json, url_file: /u, secret: "${A}"}}}',
+            "set its path in secret_file",
+        ),
+        (GROUPS + 'notify: {receivers: {a: {kind: json, url: "http://h/${A}"}}}', "set its path in url_file"),
         (GROUPS + 'notify: {receivers: {a: {kind: json, url_file: /u, secret: "a\\n"}}}', "line break"),
         (GROUPS.replace("/m", "/m, args: {seed: [1, --ids=0,1], cudagraph-capture-sizes: [1,2]}"), "seed: a comma"),
     ],
@@ -126,7 +129,7 @@ def list_word_lists(reading):
 def test_words_stay_as_they_are_written():
     found, lists = list_word_lists(THIRD_VERSION)
     assert (found.reading, lists) == (THIRD_VERSION, {"prog True FALSE true yes 1.10 010 0x1F 1e3"})
-    assert ["yrnode 0.2.0 reads it otherwise" in warning for warning in found.warnings] == [True] * 8
+    assert ["yrnode 0.2.0 interprets it differently" in warning for warning in found.warnings] == [True] * 8
     assert find_newer_settings(found.cluster, found.text, SECOND_VERSION, {}) == {
         f"a number or boolean without quotes in {key}": THIRD_VERSION for key in ("router.argv", "bin.vllm")
     }
@@ -135,7 +138,7 @@ def test_words_stay_as_they_are_written():
 def test_an_earlier_reading_has_lower_case_and_says_so():
     found, lists = list_word_lists(SECOND_VERSION)
     assert (found.reading, lists) == (FIRST_VERSION, {"prog true false true yes 1.10 010 0x1F 1e3"})
-    assert ["keeps the reading of yrnode 0.2.0" in warning for warning in found.warnings] == [True] * 8
+    assert ["is still interpreted as in yrnode 0.2.0" in warning for warning in found.warnings] == [True] * 8
 
 
 def read_group(keys):
@@ -146,14 +149,14 @@ def read_group(keys):
 @pytest.mark.parametrize(
     ("flag", "cause"),
     [
-        *((flag, "write nodes_per_rank") for flag in ("nnodes: 2", "--node_rank: 1", "nnode: 2")),
-        *((flag, "write tensor_parallel") for flag in ("tensor_parallel: 2", "tp: 2", "seed: [1, -tp, 2]")),
-        *((flag, "write ranks") for flag in ("dp: 4", "data-parallel-size-l: 2")),
-        *((f"data-parallel-{kind}-lb: true", "write mode") for kind in ("hybrid", "multi-port-external")),
-        ('device-ids: "2,3"', "write devices"),
+        *((flag, "set nodes_per_rank") for flag in ("nnodes: 2", "--node_rank: 1", "nnode: 2")),
+        *((flag, "set tensor_parallel") for flag in ("tensor_parallel: 2", "tp: 2", "seed: [1, -tp, 2]")),
+        *((flag, "set ranks") for flag in ("dp: 4", "data-parallel-size-l: 2")),
+        *((f"data-parallel-{kind}-lb: true", "set mode") for kind in ("hybrid", "multi-port-external")),
+        ('device-ids: "2,3"', "set devices"),
         ("data-parallel-backend: ray", "ray starts the other ranks"),
-        *((flag, "write pipeline-parallel-size in") for flag in ("pp: 2", "pipeline-parallel: 2")),
-        ("pipeline-parallel-size: [2]", "write a whole number"),
+        *((flag, "set pipeline-parallel-size in") for flag in ("pp: 2", "pipeline-parallel: 2")),
+        ("pipeline-parallel-size: [2]", "use an integer"),
         *((flag, "") for flag in ("nnodes: 1", "tensor-parallel-size: 1", "data-parallel-size: 2", "nnodes: false")),
         *((flag, "") for flag in ("pipeline-parallel-size: 1", "decode-context-parallel-size: 2")),
     ],
@@ -177,11 +180,11 @@ def test_all_ranks_get_the_same_number_of_npus(table, flag, own, needed):
         ("args: {port: 1}", "port of the group"),
         ("per_rank: {1: {args: {port: 1}}}", "per_rank.1.port"),
         ("nodes: {n1: {args: {port: 1}}}", "per_rank.RANK.port"),
-        ("per_rank: {1: {args: {model: a}}}", "model of the group, which counts for all its ranks"),
+        ("per_rank: {1: {args: {model: a}}}", "model of the group, which applies to all its ranks"),
     ],
 )
 def test_a_flag_with_its_own_key_names_the_nearest_one(keys, advice):
-    with pytest.raises(UsageError, match=f"write {advice}$"):
+    with pytest.raises(UsageError, match=f"set {advice}$"):
         read_group(keys)
 
 
@@ -197,7 +200,7 @@ def test_the_advice_for_hccl_names_its_variable():
     assert read_groups(142, {141: {"HCCL_IF_BASE_PORT": 50000}}).warnings == ()
     for port, warnings in {65505: 0, 65520: 0, 65535: 1, 70000: 1}.items():
         assert len(read_groups(2, {0: {"HCCL_IF_BASE_PORT": port}}).warnings) == warnings
-    with pytest.raises(UsageError, match=r"g1: port 61032 .* another port as HCCL_IF_BASE_PORT in its env$"):
+    with pytest.raises(UsageError, match=r"g1: port 61032 .* a different port as HCCL_IF_BASE_PORT in its env$"):
         read_groups(2, {0: {"HCCL_IF_BASE_PORT": 61020}})
 
 
@@ -217,17 +220,17 @@ PAIR = """groups:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        (GROUPS + "env: {ASCEND_RT_VISIBLE_DEVICES: 0}", "write devices"),
-        (GROUP % "per_rank: {1: {env: {ASCEND_RT_VISIBLE_DEVICES: 0}}}", "write devices"),
+        (GROUPS + "env: {ASCEND_RT_VISIBLE_DEVICES: 0}", "set the group's devices"),
+        (GROUP % "per_rank: {1: {env: {ASCEND_RT_VISIBLE_DEVICES: 0}}}", "set the group's devices"),
         (GROUP % "per_rank: {1: {args: {served-model-name: b}}}", "the group's name"),
         (GROUP % "args: {served-model-name: a}, nodes: {n1: {args: {served-model-name: b}}}", "the group's name"),
         (GROUP % "args: {served-model-name: a}, nodes: {n1: {args: {served-model-name: [a, b]}}}", ""),
         (GROUP % "nodes: {n0: {args: {served-model-name: b}}, n1: {args: {served-model-name: b}}}", ""),
-        (GROUP % "args: {additional-config: '{a:true}'}", "is no JSON"),
+        (GROUP % "args: {additional-config: '{a:true}'}", "is not valid JSON"),
         (GROUP % """args: {additional-config: '{"a":true}', chat-template: '{% if a %}'}""", ""),
         (PAIR % "", "its connector differs"),
         (PAIR % "connector: MooncakePullConnector", ""),
-        (SECRET % "/etc/yrnode/key", "write secret_file"),
+        (SECRET % "/etc/yrnode/key", "set secret_file"),
         (SECRET % "{{ vault_key }}", "fill in the template"),
         (SECRET % "/a9+Zb/c==", ""),
     ],

@@ -61,52 +61,52 @@ def test_chinese_text_and_a_byte_order_mark_are_fine() -> None:
 
 
 BROKEN = [
-    (b"", "c.yaml:1: the file is empty; write cluster, nodes and groups"),
-    (b"# only a note\n---\n", "c.yaml:1: the file is empty; write cluster, nodes and groups"),
-    (b"- a\n", "c.yaml:1: the file is no mapping; write keys such as cluster: demo"),
-    (b"\nword\n", "c.yaml:2: the file is no mapping; write keys such as cluster: demo"),
+    (b"", "c.yaml:1: the file is empty; set cluster, nodes and groups"),
+    (b"# only a note\n---\n", "c.yaml:1: the file is empty; set cluster, nodes and groups"),
+    (b"- a\n", "c.yaml:1: the file must be a mapping; use keys such as cluster: demo"),
+    (b"\nword\n", "c.yaml:2: the file must be a mapping; use keys such as cluster: demo"),
     (b"a: 1\nb: \xff\n", "c.yaml:2: the text is not UTF-8; save the file as UTF-8"),
     ("a: 1\nb: 集群\n".encode("gbk"), "c.yaml:2: the text is not UTF-8; save the file as UTF-8"),
     (b"a: 1\nb: \x07\n", "c.yaml:2: a control character is in the text; remove it"),
-    (b"a: 1\na: 2\n", "c.yaml:2: a is written twice, on lines 1 and 2; keep one"),
-    (b"a:\n  b: 1\n  c: 2\n  b: 3\n", "c.yaml:4: a.b is written twice, on lines 2 and 4; keep one"),
-    (b"a:\n\tb: 1\n", "c.yaml:2: broken YAML: a tab indents this line; use spaces"),
-    (b"#\r\r\rb: 1\r---\n", "c.yaml:5: broken YAML: a second document begins here; keep one document in the file"),
-    (b"a: 1\n---\nb: 1\n", "c.yaml:2: broken YAML: a second document begins here; keep one document in the file"),
-    (b"a: 'x\nb: 1\n", "c.yaml:3: broken YAML: a quote opened on line 1 is not closed; close it"),
+    (b"a: 1\na: 2\n", "c.yaml:2: a is set twice, on lines 1 and 2; keep one"),
+    (b"a:\n  b: 1\n  c: 2\n  b: 3\n", "c.yaml:4: a.b is set twice, on lines 2 and 4; keep one"),
+    (b"a:\n\tb: 1\n", "c.yaml:2: invalid YAML: a tab indents this line; use spaces"),
+    (b"#\r\r\rb: 1\r---\n", "c.yaml:5: invalid YAML: a second document begins here; keep one document in the file"),
+    (b"a: 1\n---\nb: 1\n", "c.yaml:2: invalid YAML: a second document begins here; keep one document in the file"),
+    (b"a: 'x\nb: 1\n", "c.yaml:3: invalid YAML: a quote opened on line 1 is not closed; close it"),
     (
         b"a: [1, 2\nb: 3\n",
-        "c.yaml:2: broken YAML: expected ',' or ']', but got ':'; "
+        "c.yaml:2: invalid YAML: expected ',' or ']', but got ':'; "
         "add the comma, or close the bracket opened on line 1",
     ),
     (
         b"a: b: c\n",
-        "c.yaml:1: broken YAML: a second ': ' on this line, or wrong indentation; "
+        "c.yaml:1: invalid YAML: a second ': ' on this line, or wrong indentation; "
         "put the value in quotes or fix the indentation",
     ),
     (
         b"a: *x\n",
-        "c.yaml:1: broken YAML: an alias is not defined; "
+        "c.yaml:1: invalid YAML: an alias is not defined; "
         "define it with & above this line, or quote a text that begins with *",
     ),
     (
         b"a: @x\n",
-        "c.yaml:1: broken YAML: found character '@' that cannot start any token; "
+        "c.yaml:1: invalid YAML: found character '@' that cannot start any token; "
         "check the indentation and the quotes of this line",
     ),
     (
         b"a: !!python/object/apply:os.system [id]\n",
-        "c.yaml:1: a tag is not allowed; write the plain value, or quote a text that begins with !",
+        "c.yaml:1: a tag is not allowed; use the plain value, or quote a text that begins with !",
     ),
     (
         b"a: 1\nb: !mine x\n",
-        "c.yaml:2: a tag is not allowed; write the plain value, or quote a text that begins with !",
+        "c.yaml:2: a tag is not allowed; use the plain value, or quote a text that begins with !",
     ),
-    (b"a: 1\n? [b]\n: 2\n", "c.yaml:2: a key is no text; write a name, then a colon"),
-    (b"a: 1\n: 2\n", "c.yaml:2: a key is no text; write a name, then a colon"),
-    (b"a:\n  <<: 5\n", "c.yaml:2: << takes a mapping; write << : *name of one"),
-    (b"a: &a [*a]\n", "c.yaml:1: the values are nested in more than 40 levels; write them flatter"),
-    (b"- " * 3000, "c.yaml:1: the values are nested in more than 40 levels; write them flatter"),
+    (b"a: 1\n? [b]\n: 2\n", "c.yaml:2: a key must be a string, followed by a colon"),
+    (b"a: 1\n: 2\n", "c.yaml:2: a key must be a string, followed by a colon"),
+    (b"a:\n  <<: 5\n", "c.yaml:2: << takes a mapping; use << : *name of one"),
+    (b"a: &a [*a]\n", "c.yaml:1: the values are nested in more than 40 levels; reduce the nesting"),
+    (b"- " * 3000, "c.yaml:1: the values are nested in more than 40 levels; reduce the nesting"),
     (
         b"a: " + b"x" * MAX_BYTES,
         "c.yaml: the file has more than 1 MB; is it a cluster file? Make it smaller",
@@ -200,7 +200,7 @@ def test_utf_8_stays_as_it_is_because_revisions_are_named_by_its_hash() -> None:
         # These bytes are also valid UTF-8.
         ("# 模型\nb: /目录\n".encode("gbk"), "f:2: the text is not UTF-8"),
         ("a: 1\n".encode("utf-16-le"), "f:1: the text looks like UTF-16"),
-        ("a: 1\n".encode("utf-16") + b"b: 2\n", "f: the file begins as UTF-16"),
+        ("a: 1\n".encode("utf-16") + b"b: 2\n", "f: the file starts as UTF-16"),
     ],
 )
 def test_the_encoding_of_a_value_is_not_guessed(content: bytes, start: str) -> None:

@@ -172,13 +172,13 @@ def test_engines_get_the_variables_of_the_image_and_its_entry_point():
 @pytest.mark.parametrize(
     ("keys", "problem"),
     [
-        ("image: '-x'", "no name of an image"),
-        ("container_options: [privileged]", "no option of docker run"),
-        ("container_options: ['--restart no']", "decides on --restart itself"),
+        ("image: '-x'", "not an image name"),
+        ("container_options: [privileged]", "not a docker run option"),
+        ("container_options: ['--restart no']", "sets --restart itself"),
         ("container_options: ['--privileged --ipc=host']", "several options"),
-        ("container_options: [-itd]", "decides on -itd itself"),
-        ("mounts: [templates]", "no mount"),
-        ("programs: {vllm: /x}", "is not copied"),
+        ("container_options: [-itd]", "sets -itd itself"),
+        ("mounts: [templates]", "not a mount"),
+        ("programs: {vllm: /x}", "cannot be copied"),
     ],
 )
 def test_wrong_keys(keys, problem):

@@ -69,7 +69,7 @@ def living(request, site):
     site.switch.cut("npu1")
     site.hosts["npu1"].close()
     wait_until(lambda: site.hosts["npu2"].status()["nodes"]["npu1"]["state"] == "absent", 60)
-    assert "drain has not run: npu1: ssh: " in site.operate("drain", "npu1", "--yes", code=1).stderr
+    assert "drain did not run: npu1: ssh: " in site.operate("drain", "npu1", "--yes", code=1).stderr
     assert "npu1" not in site.hosts["npu2"].status()["operator_requests"]
     return ["npu2", "npu3"]
 

@@ -127,7 +127,7 @@ def test_a_command_in_a_container_ends_with_the_lease(shell, tmp_path, is_killed
 
 def test_a_command_that_starts_after_its_lease_does_nothing(shell):
     os.rmdir(shell.connection.lease_path)
-    with pytest.raises(ProgramFailed, match="the lease of yrnode deploy has ended"):
+    with pytest.raises(ProgramFailed, match="the lease of yrnode deploy expired"):
         run_yrnode(shell, "version")
 
 

@@ -192,7 +192,7 @@ def test_a_file_that_fails_and_a_stopped_cluster(site):
     site.file.write_text(bad)
     site.change({"groups.on-npu1.args.fake-load-time": "later"})
     site.deploy(code=1)
-    assert "has left pending: on-npu1" in site.deploy(code=1)
+    assert "left pending: on-npu1" in site.deploy(code=1)
 
     host.systemctl("stop", "yrnode")
     site.file.write_text(good)

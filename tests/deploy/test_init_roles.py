@@ -211,7 +211,7 @@ BAD_INPUT = {
     "for prefill alone": f"--hosts a,b -- {P}",
     "needs --hosts": f"--prefill a -- {P} {D}",
     "has all hosts": f"{PAIR},b -- {P} {D}",
-    "--hosts lacks": f"{PAIR},c -- {P} {D}",
+    "is missing from --hosts": f"{PAIR},c -- {P} {D}",
     "a spare has no role": f"{PAIR} --spare a -- {P} {D}",
     "each role has its own": f"{PAIR} --tensor-parallel 2 -- {P} {D}",
     "prefill needs 2 hosts": f"{PAIR} -- {P} -dp 2 {D}",

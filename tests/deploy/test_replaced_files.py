@@ -49,7 +49,7 @@ def test_a_replaced_file_reaches_the_container_or_is_reported(site):
     first = host.sh(RENEW)
     options = (f"--container-option={option}" for option in (*LIMITS, "--device=/dev/davinci0"))
     output = site.run("init", "--hosts=npu1", f"--image={IMAGE}", *options, "--", LINE)
-    assert "to correct first" not in output
+    assert "to fix first" not in output
     site.change({"env_from": ["/opt/key.sh"], "env": {"MOONCAKE_CONFIG_PATH": "/opt/mooncake.json"}})
     output += site.deploy()
     assert re.findall(r"(\S+), which exists on the host but not in the container", output) == ["/opt/mooncake.json"]

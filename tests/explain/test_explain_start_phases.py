@@ -78,4 +78,4 @@ def test_the_summary_names_the_slowest_phase_and_those_that_grew() -> None:
 
 @pytest.mark.parametrize("fields", [{"command_digest": "other"}, {"outcome": StartOutcome.ABORTED}, {"phases": {}}])
 def test_only_complete_starts_with_the_same_command_line_are_compared(fields: dict[str, Any]) -> None:
-    assert summarize(create_start(5, **fields), create_start(20)).endswith("no earlier start with this command line")
+    assert summarize(create_start(5, **fields), create_start(20)).endswith("no previous start with this command line")

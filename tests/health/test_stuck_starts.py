@@ -77,7 +77,7 @@ def test_a_stuck_transfer_returns_with_the_error_of_the_peer_on_another_node(tmp
     with start_cluster(groups) as nodes:
         code, output = roll_out(nodes, "dec", tmp_path, watch)
         assert code == 1, output
-        assert re.search(r"check canary keeps failing .* on n0 logs: .*no route.* returns to revision 1", output)
+        assert re.search(r"check canary keeps failing .* on n0 logs: .*no route.* rolls back to revision 1", output)
         assert {("start-stuck", "n1"), ("logged-error", "n0"), ("slow-recovery", None)} <= seen
         nodes.wait("the end", lambda: nodes.is_serving("dec") and not nodes["n0"].status()["incidents"])
         (incident,) = json.loads(nodes["n0"].get("/incidents")[1])

@@ -49,7 +49,7 @@ def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
         wait_for_target(node, "serve", good=1)
         apply_changes(node, {"groups.serve.model": "copy", "groups.serve.args.fake-faults": bad})
         output = run_command(node, "rollout", "--drain", "0s", code=1)
-        assert "revision 2 has failed: rank/serve/0 on n0 gives wrong answers" in output
+        assert "revision 2 failed: rank/serve/0 on n0 gives wrong answers" in output
         wait_for_target(node, "serve", revision=1, progress="ready")
 
 

@@ -215,12 +215,14 @@ def test_a_node_that_is_cut_off_is_a_named_gap(machines, switch):
     assert following.stdout.readline()
     switch.cut("n2")
     verifying = first.start("yrnode verify --all", **pipes)
-    assert f"n2: NOT COLLECTED: no answer from 10.0.0.3:{PEER_PORT}" in first.run("yrnode collect --all a.tar.gz", 1)
+    assert f"n2: NOT COLLECTED: no response from 10.0.0.3:{PEER_PORT}" in first.run(
+        "yrnode collect --all a.tar.gz", 1
+    )
     with tarfile.open(first.directory / "a.tar.gz") as tar:
         files = {name: tar.extractfile(name).read().decode() for name in tar.getnames()}
     assert json.loads(files["a/n1/status.json"])["node"] == "n1"
     assert "a/n1/log/rank-serve-1.log" in files
     assert [name for name, text in files.items() if SECRET in text or "PRIVATE KEY" in text] == []
-    assert "node n2: no answer" in following.communicate(timeout=scale(300))[1]
-    assert "node n2 not reached: no answer" in verifying.communicate(timeout=scale(300))[0]
+    assert "node n2: no response" in following.communicate(timeout=scale(300))[1]
+    assert "node n2 not reached: no response" in verifying.communicate(timeout=scale(300))[0]
     assert (following.returncode, verifying.returncode) == (1, 1)

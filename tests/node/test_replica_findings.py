@@ -134,5 +134,7 @@ def test_a_lost_replica_is_one_incident_with_its_requests(nodes):
         (interval,) = [i for i in report["intervals"] if i["state"] != "serving" and not i["planned"]]
         apart = datetime.fromisoformat(interval["since"]) - datetime.fromisoformat(incident["began_at"])
         assert (interval["cause"]["incident"], abs(apart.total_seconds()) < 5) == (opened["name"], True)
-        assert re.search("^requests in flight on what was lost: [34]$", node.cli("availability").stdout, re.MULTILINE)
+        assert re.search(
+            "^requests in flight on failed components: [34]$", node.cli("availability").stdout, re.MULTILINE
+        )
     assert nodes["n0"].cli("incidents", "green/2").stdout.startswith(f"incident {opened['name']}: closed")

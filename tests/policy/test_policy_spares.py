@@ -164,7 +164,7 @@ def test_the_status_has_the_command_only_if_it_would_be_accepted() -> None:
     c = Spares()
     c.lose("b")
     (notice,) = (n for n in c.get_status()["notices"] if n["nodes"] == ["b"])
-    assert notice["text"].startswith("d replaces b by itself in 3 min 20 s")
+    assert notice["text"].startswith("d replaces b automatically in 3 min 20 s")
     assert notice["commands"] == ["yrnode replace b d"]
     c.request("all", paused=True)
     (notice,) = (n for n in c.get_status()["notices"] if n["nodes"] == ["b"])

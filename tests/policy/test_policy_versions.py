@@ -59,7 +59,7 @@ def test_versions_are_compared_by_their_numbers(earlier, later):
 def test_the_status_shows_mixed_versions_and_what_waits():
     assert list(describe_versions(build_versions(create(NEW, OLD, NEW)))) == [
         f"yrnode 0.1.0 on n8; yrnode 0.2.0 on {ME}, n9",
-        "the upgrade waits for n8; when no node runs 0.1.0 any more, none can return to it",
+        "the upgrade waits for n8; when no node runs 0.1.0 any more, a downgrade to it is no longer possible",
         "postponed: settings of the cluster file that are newer than 0.1.0",
         "postponed: the commands of 0.2.0 for the ranks of serve",
     ]
@@ -68,7 +68,7 @@ def test_the_status_shows_mixed_versions_and_what_waits():
 def test_an_upgrade_that_changes_no_command_postpones_only_settings():
     s = create(NEW, NEW, "0.2.1", own=NEW, started_as=NEW)
     assert list(describe_versions(build_versions(s)))[1:] == [
-        f"the upgrade waits for {ME}, n8; when no node runs 0.2.0 any more, none can return to it",
+        f"the upgrade waits for {ME}, n8; when no node runs 0.2.0 any more, a downgrade to it is no longer possible",
         "postponed: settings of the cluster file that are newer than 0.2.0",
     ]
 
@@ -76,7 +76,7 @@ def test_an_upgrade_that_changes_no_command_postpones_only_settings():
 def test_with_three_versions_the_way_back_ends_with_the_last_node_of_the_lowest():
     assert list(describe_versions(build_versions(create(NEXT, OLD, NEW))))[:3] == [
         f"yrnode 0.1.0 on n8; yrnode 0.2.0 on n9; yrnode 0.10.0 on {ME}",
-        "the upgrade waits for n8, n9; when no node runs 0.1.0 any more, none can return to it",
+        "the upgrade waits for n8, n9; when no node runs 0.1.0 any more, a downgrade to it is no longer possible",
         "postponed: settings of the cluster file that are newer than 0.1.0",
     ]
 

@@ -188,9 +188,9 @@ def test_further_keys_need_a_rollout_and_the_fourth_version(create_host: HostOf)
     ("keys", "advice"),
     [
         (POLICY, "it needs mooncake or ascend_store"),
-        (f"{MOONCAKE}, kv_load_failure_policy: recompute", "write extra: {kv_load_failure_policy: "),
-        (f"{MOONCAKE}, extra: {{kv_role: kv_both}}", "it follows from groups.p.role"),
-        (f"{MOONCAKE}, extra: {{engine_id: a}}", "it follows from groups.p.kv_connector.mooncake.engine_id"),
+        (f"{MOONCAKE}, kv_load_failure_policy: recompute", "set extra: {kv_load_failure_policy: "),
+        (f"{MOONCAKE}, extra: {{kv_role: kv_both}}", "it is derived from groups.p.role"),
+        (f"{MOONCAKE}, extra: {{engine_id: a}}", "it is derived from groups.p.kv_connector.mooncake.engine_id"),
         (f"{MOONCAKE}, extra: {{kv_connector_extra_config: {{a: 1}}}}", "in extra of mooncake or ascend_store"),
     ],
 )

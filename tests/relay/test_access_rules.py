@@ -249,7 +249,7 @@ def test_the_guard_needs_a_new_relay_and_further_paths_need_nothing():
     [
         ({"router.guard": True}, "add relay: true"),
         ({"router.paths": ["/metrics"]}, "add relay: true"),
-        *(({**RELAY, "router.paths": [path]}, "no plain path") for path in ("metrics", "/a/../b", "/a?b", "/a b")),
+        *(({**RELAY, "router.paths": [path]}, "not a plain path") for path in ("metrics", "/a/../b", "/a?b", "/a b")),
         ({**RELAY, "router.paths": ["/workers"]}, "only nodes"),
     ],
 )
@@ -269,7 +269,7 @@ def test_a_key_stands_on_no_command_line():
     ("edits", "text"),
     [
         (RELAY | {"groups.green.args.config": "/missing.yaml"}, "cannot read the config file of green"),
-        (NEW, "the entry is open"),
+        (NEW, "the endpoint is not authenticated"),
         (RELAY | in_both_groups("args.api-key", ["a", "b"]), "command line of rank/blue/0"),
         (RELAY | {"router.args.api-key": "a"}, "command line of router"),
     ],

@@ -86,7 +86,7 @@ def test_another_node_removes_its_rank_through_the_guard(tmp_path):
 
 def list_warning_commands(node):
     commands = (("status",), ("check", "--quick"))
-    return [words[0] for words in commands if "the entry is open" in node.cli(*words).stdout]
+    return [words[0] for words in commands if "the endpoint is not authenticated" in node.cli(*words).stdout]
 
 
 @pytest.mark.slow

@@ -36,11 +36,11 @@ def test_clients_keep_their_address(edits, host, router):
 @pytest.mark.parametrize(
     ("edits", "text"),
     [
-        ({"router.relay": "please"}, "write true, false, or a mapping"),
+        ({"router.relay": "please"}, "use true, false, or a mapping"),
         ({"router.relay.max_waitng": 1}, "max_waiting"),
         ({"router.relay.tls.cert": "/a.crt"}, "router.relay.tls.key"),
-        ({"router.tls.cert": "/a.crt"}, "write it below router.relay"),
-        ({"router.relay.guard": True}, "write it below router$"),
+        ({"router.tls.cert": "/a.crt"}, "move it under router.relay"),
+        ({"router.relay.guard": True}, "move it under router$"),
         ({"router.relay.max_body": "2GB"}, "larger than max_bytes"),
         ({"router.relay.router_port": 6600}, "port 6600"),
         ({**ON, **COMMAND}, "router_port"),

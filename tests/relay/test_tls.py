@@ -52,7 +52,7 @@ def fetch_certificate(url):
         ("cut.pem", "server.key", "no complete certificate chain"),
         ("server.pem", "server.pem", "no usable key"),
         ("server.pem", "locked.key", "without a passphrase"),
-        ("server.pem", "half.key", "its own key"),
+        ("server.pem", "half.key", "its matching key"),
         ("reversed.pem", "server.key", "the server's certificate first"),
         ("damaged.pem", "server.key", "cannot be used"),
     ],
@@ -150,8 +150,8 @@ async def test_a_node_serves_through_bad_and_renewed_files(certs, tmp_path):
         assert "completion through the router: ok" in node.cli("verify").stdout
 
         shutil.copy(certs.cert("half"), cert)
-        node.wait("the problem", lambda: "its own key" in node.component("router")["checks"]["relay"]["detail"])
-        assert "its own key" in node.cli("check").stdout
+        node.wait("the problem", lambda: "its matching key" in node.component("router")["checks"]["relay"]["detail"])
+        assert "its matching key" in node.cli("check").stdout
         killed = node.component("router")["pid"]
         os.kill(killed, signal.SIGKILL)
         node.wait("a new relay", lambda: node.component("router")["pid"] not in (None, killed))

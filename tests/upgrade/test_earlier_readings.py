@@ -62,7 +62,7 @@ files.save_text(revision)
 files.save_state(SavedRevisions(revision.id, file=str(file), node="a"))
 """
 OFF = "--no-enable-prefix-caching"
-KEPT = "args.enable-prefix-caching: this text keeps the reading of yrnode 0.1.0"
+KEPT = "args.enable-prefix-caching: this file is still interpreted as in yrnode 0.1.0"
 
 
 def run(*words):
@@ -140,7 +140,7 @@ def test_a_revision_of_the_second_version_keeps_its_id_and_its_words(flags, tmp_
 
     *words, warnings = render_words(BIN, file)
     assert tuple(words) == render_words(release, file)[:2]
-    assert warnings.count("keeps the reading of yrnode 0.2.0") == 2
+    assert warnings.count("is still interpreted as in yrnode 0.2.0") == 2
     assert "differs from the current" not in warnings
     local = find_local_config(str(file), "a")
     loaded = local.renderer.load_revision(local.current)
@@ -150,7 +150,7 @@ def test_a_revision_of_the_second_version_keeps_its_id_and_its_words(flags, tmp_
     # The other nodes of a stopped cluster may still have 0.2.0.
     file.write_text(f"{fresh.text}# edited\n")
     edited = run(BIN / "yrnode", "apply", "--local", "--dry-run", "--config", file)
-    assert edited.stderr.count("keeps the reading of yrnode 0.2.0") == 2
+    assert edited.stderr.count("is still interpreted as in yrnode 0.2.0") == 2
     # 0.2.0 uses a revision only if it computes the same ID.
     assert Revision(1, fresh.text, reading=THIRD_VERSION).id != later
 

@@ -58,7 +58,7 @@ class CommandStreams:
         try:
             await _copy_lines(child, response)
             if code := await asyncio.to_thread(child.wait):
-                error = json.dumps({"error": f"yrnode {self._name} ended with code {code}; run it on that node"})
+                error = json.dumps({"error": f"yrnode {self._name} exited with code {code}; run it on that node"})
                 await _send(response, f"\n{error}\n".encode())
             await asyncio.wait_for(response.write_eof(), SEND_TIMEOUT_S)
         except (asyncio.TimeoutError, ConnectionError):

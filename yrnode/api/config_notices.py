@@ -37,13 +37,13 @@ _REPLACE = "yrnode replace {nodes} {spare}"
 NOTICES = {
     "not-replaced": ("{nodes} is not replaced by itself", _REPLACE),
     "replacement-due": (
-        "{spare} replaces {nodes} by itself in {time}, unless it returns; or replace it now",
+        "{spare} replaces {nodes} automatically in {time}, unless it rejoins; or replace it now",
         _REPLACE,
     ),
     "rejected": ("revision {current} is rejected by {nodes}; correct that there, or apply a corrected file", _APPLY),
     "returned": (
-        "{target} has returned to revision {running}, because revision {failed} has failed; "
-        "apply a corrected file, or try again",
+        "{target} was rolled back to revision {running}, because revision {failed} failed; apply a corrected "
+        "file, or try again",
         _APPLY,
         _ROLLOUT,
     ),

@@ -94,7 +94,7 @@ class PeerRoutes:
     def _create_rank(self, request: web.Request) -> RankToVerify:
         spec = self._find_spec(request)
         if spec.kind != "rank":
-            raise UsageError(f"{spec.name} is no rank")
+            raise UsageError(f"{spec.name} is not a rank")
         return describe_rank(self._get_cluster(), spec)
 
     def _find_checked_rank(self, request: web.Request) -> RankToVerify:

@@ -321,7 +321,7 @@ async def _get_logs(request: web.Request) -> web.Response:
     try:
         paths = await _run_alone(request.app[_LOG_LISTING], LOG_LISTING_TIMEOUT_S, request.app[NODE].log_paths, name)
     except asyncio.TimeoutError:
-        raise RequestRejected("the directory of the logs does not answer; see yrnode status") from None
+        raise RequestRejected("the log directory does not respond; see yrnode status") from None
     answer: LogFilesJson = {"name": name, "paths": [str(path) for path in paths]}
     return web.json_response(answer)
 

@@ -175,7 +175,7 @@ def bind_port(host: str, port: int) -> socket.socket | None:
     try:
         is_ipv6 = ipaddress.ip_address(host).version == 6
     except ValueError:
-        raise UsageError(f"api.listen: {host} is not an IP address; write one such as 127.0.0.1") from None
+        raise UsageError(f"api.listen: {host} is not an IP address; use one such as 127.0.0.1") from None
     family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
     try:
         return socket.create_server((host, port), family=family, backlog=128, dualstack_ipv6=is_ipv6)

@@ -31,9 +31,7 @@ APPLY_TIMEOUT_S = 180.0
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", metavar="FILE", nargs="?", help="the new cluster file (default: that of --config)")
-    parser.add_argument(
-        "--revision", type=parse_revision, metavar="N", help="apply the text of an earlier revision again"
-    )
+    parser.add_argument("--revision", type=parse_revision, metavar="N", help="apply a previous revision again")
     parser.add_argument(
         "--dry-run", action="store_true", help="show the changes and their effects, but do not apply them"
     )
@@ -116,7 +114,7 @@ def _format_answers(result: AppliedFileJson, targets: list[TargetJson]) -> list[
     lines = [f"  rejected by {shorten_names(nodes)}: {problem}" for problem, nodes in by_problem.items()]
     if unanswered:
         lines.append(
-            f"  no answer from {shorten_names(unanswered)}: absent or still checking; a rollout there needs one"
+            f"no response from {shorten_names(unanswered)}: absent or still checking; a rollout there needs one"
         )
     if rejected:
         return [title, *lines, "Nothing was restarted. Correct that on the node, or apply a corrected file."]

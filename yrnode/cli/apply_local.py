@@ -78,7 +78,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
         print_progress(args, f"warning: {warning}")
     if needs_new_etcd := _needs_new_etcd(old, new, renderer.node):
         print_progress(
-            args, "etcd's members change: its data are set aside, and the nodes write theirs to a new etcd"
+            args, "etcd's members change: its data is moved aside, and the nodes write theirs to a new etcd"
         )
         if new.etcd.auth:
             print_progress(args, "  the new etcd is open until you create its users and enable authentication again")

@@ -37,10 +37,10 @@ def parse_moment(text: str) -> float:
             return max(0.0, datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp())
         return max(0.0, time.time() - parse_time_span(text))
     except (ValueError, OverflowError, OSError):
-        raise argparse.ArgumentTypeError(f"{text!r} is no time; write {MOMENT_HELP}") from None
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid time; use {MOMENT_HELP}") from None
 
 
 def parse_revision(text: str) -> int:
     if not text.isascii() or not text.isdigit() or not 0 < int(text) < 10**9:
-        raise argparse.ArgumentTypeError(f"{text!r} is not the number of a revision")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a revision number")
     return int(text)

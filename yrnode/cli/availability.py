@@ -20,9 +20,11 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    since = f"the beginning: {MOMENT_HELP} (default: 7d)"
+    since = f"start time: {MOMENT_HELP} (default: 7d)"
     parser.add_argument("--since", type=parse_moment, default="7d", metavar="TIME", help=since)
-    parser.add_argument("--until", type=parse_moment, metavar="TIME", help="the end, in the same form (default: now)")
+    parser.add_argument(
+        "--until", type=parse_moment, metavar="TIME", help="end time, in the same format (default: now)"
+    )
     parser.add_argument(
         "-n", type=parse_count, default=30, metavar="N", help="list the last N intervals (default: 30)"
     )
@@ -30,7 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     if args.until is not None and args.until <= args.since:
-        raise UsageError("yrnode availability: --until is not after --since; write an earlier --since")
+        raise UsageError("yrnode availability: --until is not after --since; use an earlier --since")
     report = read_availability(DaemonClient(locate_daemon(args)), args.since, args.until)
     if report is None:
         raise CommandFailed("availability: this node's daemon is still yrnode 0.1.0; restart yrnode to upgrade it")
@@ -82,7 +84,7 @@ def _describe_requests(report: AvailabilityJson) -> list[str]:
     parts = [str(count)] if count else []
     if unknown := report.get("incidents_without_count", 0):
         parts.append(f"an unknown number in {unknown} incident{'s' if unknown > 1 else ''}")
-    return [f"requests in flight on what was lost: {', and '.join(parts)}"] if parts else []
+    return [f"requests in flight on failed components: {', and '.join(parts)}"] if parts else []
 
 
 def _format_totals(report: AvailabilityJson) -> list[str]:

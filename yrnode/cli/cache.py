@@ -44,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Return 1 if a rank does not use its external cache, or if a node does not answer."""
     if not MIN_WINDOW_S <= args.window <= MAX_WINDOW_S:
-        raise UsageError("cache: --window: write a time from 10s to 15m")
+        raise UsageError("cache: --window: use a time from 10s to 15m")
     client = DaemonClient(locate_daemon(args))
     path = f"/cache?window={args.window:.0f}"
     answer = client.get_json(path)
@@ -147,8 +147,8 @@ def _query_node(node: str, api: str, address: str, path: str) -> dict[str, Any]:
         body = read_response(response)
         if answering_node != node:
             # By default each node's API listens on loopback only, where this node's own API answers.
-            owner = answering_node or "another program than yrnode"
-            return {"error": f"{owner} answers on {api}; {_OPEN_PORT}"}
+            owner = answering_node or "a program other than yrnode"
+            return {"error": f"{owner} responds on {api}; {_OPEN_PORT}"}
         data = json.loads(body)
         is_answer = response.status == 200 and isinstance(data, dict)
         return data if is_answer else {"error": f"{api}: HTTP {response.status}"}

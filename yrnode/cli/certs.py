@@ -24,7 +24,7 @@ from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, is_other_
 if TYPE_CHECKING:
     from yrnode.interface.commands import CertificatesJson
 
-CREATED = "Created a new CA: nodes with files of an earlier CA cannot connect until they have the new files."
+CREATED = "Created a new CA: nodes with files of a previous CA cannot connect until they have the new files."
 RENEWED = (
     "Renewed with the existing CA. Before the old files expire, copy these, and restart etcd and the worker on one "
     "node after another."
@@ -34,7 +34,7 @@ OTHER_CA = (
     "renew, copy nothing: put the original directory ca in place of {ca_dir}, and run this again."
 )
 BACKUP = "Keep a backup of {ca_dir} on another machine: without its {key}, no node can be added."
-ADDING = "To add a node: write it into the cluster file, run `yrnode certs` again, and copy the files to that node."
+ADDING = "To add a node: add it to the cluster file, run `yrnode certs` again, and copy the files to that node."
 OMITTED = "The running revision has nodes that this file lacks. If they stay, copy their files too."
 RESTART = """\
 If the cluster has run before, this interrupts the service. Run each command on all nodes before the next one:
@@ -88,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
         lines.append(OMITTED)
     lines += ["Copy the files to the nodes:", *(f"  {command}" for command in commands.values())]
     if cluster.etcd.tls is None:
-        lines += [f"Then write `tls: {destination}` below `etcd:` in the cluster file of every node."]
+        lines += [f"Then set `tls: {destination}` under `etcd:` in the cluster file of every node."]
     if running.etcd.tls is None:
         lines.append(RESTART)
     result: CertificatesJson = {"directory": str(ca_dir), "valid_until": valid_until, "copy": commands}

@@ -47,7 +47,9 @@ _WIDTH = max(map(len, _SEVERITIES))
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--schema", action="store_true", help="only print the JSON schema of the cluster file")
-    parser.add_argument("--quick", action="store_true", help="do not let vLLM check the groups, which takes 30 s")
+    parser.add_argument(
+        "--quick", action="store_true", help="skip vLLM's own validation of the groups, which takes 30 s"
+    )
     parser.add_argument(
         "--all",
         action="store_true",

@@ -122,7 +122,7 @@ def _record_event(summary: Iterable[str], scope: InventoryScope, args: argparse.
         if scope.daemon_running:
             DaemonClient(locate_daemon(args)).post("/control/cleaned", {"target": "yrnode", "reason": text})
         elif needs_migration(scope.owner.state_dir):
-            raise CommandFailed("they have an earlier format, until yrnode run has migrated them")
+            raise CommandFailed("they use an older format until yrnode run migrates them")
         elif scope.owner.state_dir.exists():
             user = asyncio.run(SocketPeer(os.getpid(), os.geteuid()).identify()).identity
             cause = Cause(Reason.OPERATOR, f"clean by {user}: {text}")

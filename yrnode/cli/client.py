@@ -210,7 +210,7 @@ class UnixConnection(http.client.HTTPConnection):
         search.start()
         search.join(self.timeout)
         if search.is_alive():
-            raise DaemonUnreachable(f"the mount of {self._path} does not answer; check its server or disk")
+            raise DaemonUnreachable(f"the mount of {self._path} does not respond; check its server or disk")
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(self.timeout)
         self.sock.connect(str(self._path))
@@ -241,7 +241,7 @@ class DaemonClient:
                 response = connection.getresponse()
                 return _check_status(response.status, _parse_json(response))
             except TimeoutError:
-                outcome = "did not answer in time; it may still carry out the request: see yrnode events"
+                outcome = "did not respond in time; it may still carry out the request: see yrnode events"
                 raise CommandFailed(f"yrnode on {self._location.node} {outcome}") from None
             except (OSError, http.client.HTTPException) as e:
                 outcome = f"connection to yrnode lost ({_describe_error(e)}); see yrnode events for the result"
@@ -287,7 +287,7 @@ class DaemonClient:
                 connection.sock.settimeout(STREAM_TIMEOUT_S)
             yield response
         except TimeoutError:
-            raise DaemonTimeout(f"{name} does not answer in time; see its log, or restart it") from None
+            raise DaemonTimeout(f"{name} does not respond in time; see its log, or restart it") from None
         except (ConnectionError, http.client.HTTPException) as e:
             raise DaemonUnreachable(f"connection to {name} lost ({_describe_error(e)}); see its log") from None
         finally:
@@ -315,10 +315,12 @@ class DaemonClient:
         node = response.headers.get("Yrnode-Node")
         if node is None:
             address = f"{self._location.host}:{self._location.port}"
-            raise DaemonUnreachable(f"another program than yrnode listens on {address}; see api.listen")
+            raise DaemonUnreachable(f"a program other than yrnode listens on {address}; see api.listen")
         if self._location.port and node != self._location.name:
             advice = "check --config and --node"
-            raise DaemonUnreachable(f"yrnode of {self._location.name} does not run: {node} answers instead; {advice}")
+            raise DaemonUnreachable(
+                f"yrnode of {self._location.name} is not running: {node} responds instead; {advice}"
+            )
 
     def _explain_outage(self) -> DaemonUnreachable:
         location = self._location
@@ -331,8 +333,9 @@ class DaemonClient:
                     "yrnode run unless a service manager starts it"
                 )
         return DaemonUnreachable(
-            f"yrnode does not run on {location.node or 'this node'}: no answer on {location.socket}; "
-            f"start it: systemctl start yrnode, or yrnode run --config {shlex.quote(str(location.file))}"
+            f"yrnode does not run on {location.node or 'this node'}: no response on {location.socket}; "
+            "start it: systemctl start yrnode, or yrnode run "
+            f"--config {shlex.quote(str(location.file))}"
         )
 
 
@@ -356,7 +359,9 @@ def _parse_json(response: http.client.HTTPResponse) -> Any:
     try:
         return json.loads(read_response(response))
     except ValueError:
-        raise CommandFailed("yrnode's response is not JSON; have command and daemon the same version?") from None
+        raise CommandFailed(
+            "yrnode's response is not JSON; check that the command and the daemon have the same version"
+        ) from None
 
 
 def _check_status(status: int, data: Any) -> Any:

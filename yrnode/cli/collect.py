@@ -60,9 +60,13 @@ MAX_LOG_BYTES = 64 * 1024**2
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("to", metavar="FILE", nargs="?", default=".", help="the archive (.tar.gz) or its directory")
-    parser.add_argument("--log-size", default="8MB", metavar="SIZE", help="of each log, the last SIZE (default: 8MB)")
+    parser.add_argument(
+        "--log-size", default="8MB", metavar="SIZE", help="include the last SIZE of each log (default: 8MB)"
+    )
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--all", action="store_true", help="of all nodes, each in a directory; needs certificates")
+    mode.add_argument(
+        "--all", action="store_true", help="collect from all nodes, one directory per node; needs certificates"
+    )
     mode.add_argument("--stream", action="store_true", help="print each file as a line of JSON, and write no archive")
     parser.add_argument(
         "--log",
@@ -174,13 +178,13 @@ def _parse_log_size(text: str) -> int:
     except ValueError as e:
         raise UsageError(f"collect: --log-size: {e}") from None
     if not MIN_LOG_BYTES <= size <= MAX_LOG_BYTES:
-        raise UsageError(f"collect: --log-size: write a size from {format_bytes(MIN_LOG_BYTES)} to 64 MB")
+        raise UsageError(f"collect: --log-size: use a size from {format_bytes(MIN_LOG_BYTES)} to 64 MB")
     return size
 
 
 def _parse_log_path(text: str) -> Path:
     if not os.path.isabs(text):
-        raise argparse.ArgumentTypeError("write the absolute path that it has on the hosts")
+        raise argparse.ArgumentTypeError("use the absolute path that it has on the hosts")
     return Path(os.path.normpath(text))
 
 

@@ -30,7 +30,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="history: who changed what, and when. show: the text. diff: the changed keys",
     )
     numbers = (
-        "for show one revision (default: the current one), for diff two (default: the previous and the current one)"
+        "one revision for show (default: the current one), two for diff (default: the previous and the current one)"
     )
     parser.add_argument("numbers", metavar="REV", nargs="*", type=parse_revision, help=numbers)
 

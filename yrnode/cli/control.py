@@ -42,15 +42,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         target = f"a component, a group, {node}all (the ranks of the whole cluster), or local (every component here)"
         parser.add_argument("target", metavar="TARGET", help=target)
     if verb == "restart":
-        add_time_option(parser, "--drain", "1m", "how long ranks may finish their requests; 0s restarts at once")
+        add_time_option(parser, "--drain", "1m", "how long to wait for in-flight requests; 0s restarts immediately")
     if verb == "stop":
-        text = "first let the ranks finish their requests, for at most this time (1m if none is given)"
+        text = "first wait for in-flight requests, for at most this time (1m if none is given)"
         parser.add_argument("--drain", type=parse_time, nargs="?", const="1m", metavar="TIME", help=text)
     add_request_options(parser)
 
 
 def add_request_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--reason", default="", metavar="TEXT", help="why, for the events")
+    parser.add_argument("--reason", default="", metavar="TEXT", help="the reason to record in the events")
     parser.add_argument("--dry-run", action="store_true", help="show what the request affects, but do not send it")
 
 
@@ -129,7 +129,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         limit = format_time_span(impact["drain_s"])
         notes.append(f"first waits up to {limit} for the unfinished requests of {', '.join(drained)}")
     elif count := impact.get("unfinished_requests"):
-        notes.append(f"may cut {describe_unfinished(count)}; --drain waits for them")
+        notes.append(f"may abort {describe_unfinished(count)}; --drain waits for them")
     elif verb in ("stop", "restart") and impact.get("router_hands_over") and not impact["ranks"]:
         notes.append("the router first finishes its requests, and another one gets the new ones")
     elif verb in ("stop", "restart") and (impact.get("ranks") or "router" in impact["components"]):

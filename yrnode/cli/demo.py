@@ -48,7 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     if not 1 <= args.nodes <= MAX_NODES:
-        raise UsageError(f"--nodes {args.nodes}: write a number from 1 to {MAX_NODES}")
+        raise UsageError(f"--nodes {args.nodes}: use a number from 1 to {MAX_NODES}")
     if args.model and args.nodes > 1:
         raise UsageError("--model runs on one node; remove --nodes")
     if args.relay and (args.model or args.once or args.nodes > 1):
@@ -132,7 +132,7 @@ def _format_result(result: DemoJson) -> list[str]:
 def _wait_until_ready(stack: DemoStack, deadline: float) -> dict[str, dict[str, Any]]:
     """Return each node's status once all are ready, at the deadline, or if a component has failed permanently."""
     clients = {location.node: DaemonClient(location) for location in _locate_daemons(stack)}
-    unknown: dict[str, Any] = {"ready": False, "reasons": ["the daemon did not answer"], "components": {}}
+    unknown: dict[str, Any] = {"ready": False, "reasons": ["the daemon did not respond"], "components": {}}
     statuses = dict.fromkeys(clients, unknown)
     while time.monotonic() < deadline:
         _check_daemons(stack)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", metavar="FILE", nargs="?", help="the cluster file (default: that of --config)")
     parser.add_argument(
-        "--dry-run", action="store_true", help="check the hosts and show the plan, but change nothing"
+        "--dry-run", action="store_true", help="check the hosts and show the plan, without changing anything"
     )
     parser.add_argument(
         "--allow-differences", action="store_true", help="only warn if hosts differ in versions or in a model's files"
@@ -142,7 +142,7 @@ def _format_plan(site: Site, plan: Plan) -> Iterator[str]:
     yield from (f"  {line}" for line in format_by_node((name, "; ".join(s)) for name, s in plan.steps.items() if s))
     yield from (f"  {line}" for line in format_rounds(plan.replacement.rounds))
     if plan.pending:
-        yield f"  roll out what an earlier apply has left pending: {', '.join(plan.pending)}"
+        yield f"  roll out what a previous apply left pending: {', '.join(plan.pending)}"
     if plan.replaced:
         yield f"  apply and roll out {site.file.path}, which differs from the running revision {plan.replaced}:"
         yield from (f"  {line}" for line in format_changes(plan.changes) or ["  no value has changed"])

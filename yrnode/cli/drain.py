@@ -131,7 +131,7 @@ def _wait_for_other_node(client: DaemonClient, args: argparse.Namespace) -> tupl
                 raise CommandFailed(_CANCELLED)
             finished = finished or time.monotonic() < limit - _POLL_PERIOD_S
             if all(phase in ("stopped", "failed") for phase in phases.values()):
-                return finished, "all requests finished" if finished else "time limit reached; requests may be cut"
+                return finished, "all requests finished" if finished else "timeout reached; requests may be aborted"
         elif any(status["cluster_groups"][name]["state"] not in ("draining", "stopped") for name in phases):
             raise CommandFailed(_CANCELLED)
         time.sleep(_POLL_PERIOD_S)

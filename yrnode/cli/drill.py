@@ -51,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Return 0 if the stack is ready again, and exactly the expected components were restarted."""
     if not args.timeout:
-        raise UsageError("drill: --timeout: write more than 0s")
+        raise UsageError("drill: --timeout: use more than 0s")
     client = DaemonClient(locate_daemon(args))
     components = _read_ready_status(client)["components"]
     target = args.target or _DEFAULT_TARGETS.get(args.drill, "")

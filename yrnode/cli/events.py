@@ -28,9 +28,9 @@ _MAX_SAVED_EVENTS = 2000
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    names = "only those of a component, a node, an incident, or a group with its members and incidents"
+    names = "show only the events of a component, a node, an incident, or a group with its members and incidents"
     parser.add_argument("name", nargs="?", metavar="NAME", help=names)
-    parser.add_argument("-f", dest="follow", action="store_true", help="continue with new events until Ctrl-C")
+    parser.add_argument("-f", dest="follow", action="store_true", help="follow new events until Ctrl-C")
     parser.add_argument("--since", type=parse_moment, metavar="TIME", help=f"show all events after {MOMENT_HELP}")
     parser.add_argument("--after", type=int, metavar="N", help="show all events after number N")
     parser.add_argument("-n", type=parse_count, metavar="N", help=f"the last N events (default: {_DEFAULT_EVENTS})")

@@ -18,7 +18,7 @@ SOURCES = ("config", "systemd", "packaging/prometheus", "packaging/grafana", "pa
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("directory", metavar="DIR", type=Path, help="where to write them; no file is overwritten")
+    parser.add_argument("directory", metavar="DIR", type=Path, help="the output directory; no file is overwritten")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -28,10 +28,10 @@ def run(args: argparse.Namespace) -> int:
         for file in sorted(find_shipped(source).glob("*.*"))
     }
     if args.directory.exists() and not args.directory.is_dir():
-        raise UsageError(f"{args.directory} is no directory; name another one")
+        raise UsageError(f"{args.directory} is not a directory; specify a different one")
     for path, content in files.items():
         if os.path.lexists(path) and not (path.is_file() and path.read_bytes() == content):
-            raise UsageError(f"{path} exists with other content; move it, or name another directory")
+            raise UsageError(f"{path} exists with other content; move it, or specify a different directory")
     for path, content in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)

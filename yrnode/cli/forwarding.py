@@ -119,7 +119,7 @@ def _explain_failure(args: argparse.Namespace, nodes: Sequence[SshNode]) -> Comm
     by_problem = group_pairs((node.problem, node.name) for node in nodes)
     lines = [sanitize_text(f"{shorten_names(names)}: {problem}") for problem, names in by_problem.items()]
     if len(nodes) > 1:
-        return SeveralFailures(*lines, f"{args.verb} has not run: no node answers over ssh")
+        return SeveralFailures(*lines, f"{args.verb} did not run: no node responds over ssh")
     is_target = args.verb in ("start", "stop") and args.target == nodes[0].name
     advice = "; to store the request anyway, pass --node with a running node" if is_target else ""
-    return CommandFailed(f"{args.verb} has not run: {lines[0]}{advice}")
+    return CommandFailed(f"{args.verb} did not run: {lines[0]}{advice}")

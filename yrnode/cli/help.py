@@ -21,7 +21,7 @@ TASKS = {
         "files": "./yrnode-files",
         "run": "--config cluster.yaml",
     },
-    "See what happens": {
+    "Monitor and troubleshoot": {
         "status": "--watch",
         "incidents": "serve/5",
         "logs": "rank/serve/0 -f",
@@ -46,7 +46,7 @@ TASKS = {
         "resume": "serve",
         "clean": "--dry-run",
     },
-    "After a machine has died": {
+    "Recover from a machine failure": {
         "replace": "npu3 npu9",
         "fence": "npu3 --confirm-off",
         "recover-etcd": "--confirm-off",

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def add_host_options(
-    parser: argparse.ArgumentParser, title: str = "what the hosts get (default: the keys under deploy)"
+    parser: argparse.ArgumentParser, title: str = "what to install on the hosts (default: the keys under deploy)"
 ) -> None:
     add = parser.add_argument_group(title).add_argument
     add("--packages", type=Path, metavar="DIR", help="wheels of yrnode's dependencies (default: download them here)")
@@ -33,14 +33,14 @@ def add_host_options(
         help=f"copy one of {', '.join(PROGRAMS)} from this machine: an executable, or a directory of wheels; "
         "for dscli, a wheel of the datasystem",
     )
-    add("--python", default="", metavar="PATH", help="the Python for yrnode on the hosts (default: search one)")
+    add("--python", default="", metavar="PATH", help="the Python for yrnode on the hosts (default: detect it)")
     add("--image", default="", help="run each node in a container of this image, which the hosts must have")
     add(
         "--container-option",
         action="append",
         default=[],
         metavar="OPTION",
-        help="a further option of docker run, as in --container-option=--privileged",
+        help="an additional docker run option, such as --container-option=--privileged",
     )
 
 
@@ -53,7 +53,7 @@ def add_trial_option(parser: argparse.ArgumentParser, effect: str) -> None:
 def _parse_program(text: str) -> tuple[str, Path]:
     name, _, path = text.partition("=")
     if name not in PROGRAMS or not path:
-        raise argparse.ArgumentTypeError(f"write NAME=PATH, where NAME is one of {', '.join(PROGRAMS)}")
+        raise argparse.ArgumentTypeError(f"use NAME=PATH, where NAME is one of {', '.join(PROGRAMS)}")
     return name, Path(os.path.expanduser(path))
 
 
@@ -75,9 +75,9 @@ def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Suppl
     if absent_packages and args.packages:
         raise UsageError(f"--packages {packages}: no such directory")
     if args.image and not IMAGE_NAME.fullmatch(args.image):
-        raise UsageError(f"--image {args.image!r} is no name of an image")
+        raise UsageError(f"--image {args.image!r} is not an image name")
     if args.python and not PYTHON_PATH.fullmatch(args.python):
-        raise UsageError(f"--python {args.python!r}: write a path without spaces or special characters")
+        raise UsageError(f"--python {args.python!r}: use a path without spaces or special characters")
     image = args.image or keys.image or ""
     # The nodes compare their images with that of the file.
     if keys.image and image != keys.image:

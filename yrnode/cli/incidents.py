@@ -40,7 +40,9 @@ _STEPS = {
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", metavar="NAME", help="one incident with its timeline, for example serve/5")
-    parser.add_argument("--since", type=parse_moment, metavar="TIME", help=f"all that ended after {MOMENT_HELP}")
+    parser.add_argument(
+        "--since", type=parse_moment, metavar="TIME", help=f"show all incidents that ended after {MOMENT_HELP}"
+    )
     parser.add_argument("-n", type=parse_count, metavar="N", help=f"the last N incidents (default: {_DEFAULT_COUNT})")
 
 

@@ -53,23 +53,23 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--hosts",
         nargs="+",
         action="extend",
-        help="names for ssh, such as 'npu[1-8]' or a,admin@b (default: this machine)",
+        help="SSH destinations, such as 'npu[1-8]' or a,admin@b (default: this machine)",
     )
-    add("--model", metavar="DIR", help="the directory of the weights on the hosts (default: that after --)")
+    add("--model", metavar="DIR", help="the model directory on the hosts (default: the one given after --)")
     add(
         "--address",
         type=ipaddress.IPv4Address,
         metavar="IP",
-        help="an unused address for clients, in the hosts' subnet",
+        help="a virtual IP for high availability: an unused address in the hosts' subnet",
     )
     add(
         "--prefill",
         nargs="+",
         action="extend",
         metavar="HOSTS",
-        help="hosts that prefill, while the others decode; give the vllm serve lines of both roles, each after --",
+        help="prefill hosts for PD disaggregation (the others decode); pass each role's vllm serve line after --",
     )
-    add("--spare", nargs="+", action="extend", metavar="HOSTS", help="hosts that only wait to replace a lost one")
+    add("--spare", nargs="+", action="extend", metavar="HOSTS", help="spare hosts, which replace a failed host")
     add(
         "--notify",
         nargs="+",
@@ -82,20 +82,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--tensor-parallel",
         type=parse_count,
         metavar="N",
-        help="NPUs of one rank (default: estimate from the weights)",
+        help="NPUs per rank (default: estimate from the weights)",
     )
     add(
-        "--data-parallel", type=parse_count, metavar="N", help="ranks of one replica (default: as many as fit a host)"
+        "--data-parallel", type=parse_count, metavar="N", help="ranks per replica (default: as many as fit on a host)"
     )
-    add("--name", help="of the cluster (default: that of the model's directory)")
-    add("--example", metavar="NAME", help=f"fill the hosts into an example: {', '.join(_list_examples())}")
+    add("--name", help="the cluster name (default: the name of the model directory)")
+    add("--example", metavar="NAME", help=f"generate the file from an example: {', '.join(_list_examples())}")
     add(
         "extra",
         nargs="*",
         metavar="-- FLAG",
         help="the flags of the model's guide, or its whole block in quotes; - reads the block from stdin",
     )
-    add_host_options(parser, "what the hosts get; the file has it under deploy")
+    add_host_options(parser, "what to install on the hosts; saved under deploy in the file")
     parser.set_defaults(image=None)
     parser.epilog = "It writes cluster.yaml in this directory, or the file of --config."
 
@@ -108,9 +108,9 @@ def _list_examples() -> list[str]:
 def run(args: argparse.Namespace) -> int:
     file = Path(args.config or "cluster.yaml")
     if os.path.lexists(file):
-        raise UsageError(f"{file} exists; remove it, or name another file with --config")
+        raise UsageError(f"{file} exists; remove it, or specify a different file with --config")
     if not os.access(file.parent, os.W_OK):
-        raise UsageError(f"{file} cannot be created; name another file with --config")
+        raise UsageError(f"{file} cannot be created; specify a different file with --config")
     if args.image == "":
         raise UsageError("--image is empty; name an image, or leave the option out")
     args.image = args.image or ""
@@ -121,7 +121,7 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("--spare has all hosts; leave at least one out")
     targets = list(dict.fromkeys(hosts + prefill + spares))
     if args.address and len(targets) == 1:
-        raise UsageError("--address moves between hosts, and there is only one; remove it")
+        raise UsageError("--address is a virtual IP and needs several hosts; remove it")
     active = [target for target in targets if target not in spares]
     example = _read_example(args.example, len(active)) if args.example else ""
     if example:
@@ -146,7 +146,7 @@ def run(args: argparse.Namespace) -> int:
         args,
         f"wrote {file}: cluster {cluster.cluster}, groups {shorten_names(list(cluster.groups))}{spare_nodes}",
         *(f"  {note}" for note in notes),
-        *(f"to correct first: {line}" for line in result["blockers"]),
+        *(f"to fix first: {line}" for line in result["blockers"]),
         f"next: {shlex.join(['yrnode', 'deploy', str(file)])}",
     )
     print_json(args, result)
@@ -159,7 +159,7 @@ def _draft_on_hosts(args: argparse.Namespace, nodes: dict[str, str], choices: Ch
     # This machine alone needs neither root nor a copy of yrnode.
     needs_copy = bool(any(nodes) or args.image or args.program)
     machines = [StagedMachine(name, target, supplies, as_root=needs_copy) for target, name in nodes.items()]
-    print_progress(args, f"looking at {shorten_names([machine.target or 'this machine' for machine in machines])}")
+    print_progress(args, f"inspecting {shorten_names([machine.target or 'this machine' for machine in machines])}")
     with tempfile.TemporaryDirectory() as scratch:
         if not needs_copy:
             machines[0].stage = Path(scratch, "yrnode/stage")
@@ -178,13 +178,15 @@ def _read_prefill_hosts(args: argparse.Namespace, hosts: Sequence[str], spares: 
     if args.hosts is None:
         raise UsageError("--prefill needs --hosts, with the hosts that decode")
     if args.tensor_parallel or args.data_parallel:
-        raise UsageError("with --prefill, each role has its own parallel sizes; write them into its vllm serve line")
+        raise UsageError("with --prefill, each role has its own parallel sizes; set them in its vllm serve line")
     prefill = list(dict.fromkeys(expand_hosts(*args.prefill)))
     if both := [host for host in prefill if host in spares]:
         raise UsageError(f"--prefill and --spare both have {shorten_names(both)}; a spare has no role")
     further = [host for host in prefill if host not in hosts]
     if further and further != prefill:
-        raise UsageError(f"--prefill has {shorten_names(further)}, which --hosts lacks; write the same names in both")
+        raise UsageError(
+            f"--prefill has {shorten_names(further)}, which is missing from --hosts; use the same names in both"
+        )
     return prefill
 
 
@@ -197,7 +199,7 @@ def _reject_shared_npus(prefill: ServeLine, decode: ServeLine) -> None:
 def _read_example(written: str, hosts: int) -> str:
     name = Path(written).name.removesuffix(".yaml")
     if name not in _list_examples():
-        raise UsageError(f"--example {written}: write one of {', '.join(_list_examples())}")
+        raise UsageError(f"--example {written}: use one of {', '.join(_list_examples())}")
     text = (find_shipped("config") / f"{name}.yaml").read_text()
     cluster = parse_for_host(text)
     if len(cluster.nodes) != hosts:
@@ -232,12 +234,12 @@ def _complete_line(args: argparse.Namespace, line: ServeLine) -> ServeLine:
     """Complete a line with the options."""
     # Both programs have --config.
     if options := [flag for flag in line.args if flag.replace("-", "_") in args and flag != "config"]:
-        raise UsageError(f"--{options[0]} is an option of init; write it before --")
+        raise UsageError(f"--{options[0]} is an option of init; put it before --")
     notes = list(line.notes)
     if args.model and line.model not in ("", args.model):
         notes.append(f"--model replaces {format_unknown(line.model)}")
     if (args.tensor_parallel and line.tensor_parallel) or (args.data_parallel and line.data_parallel):
-        notes.append("a parallel size is given twice, and the one after -- counts")
+        notes.append("a parallel size is given twice, and the one after -- is used")
     # That is vLLM's default, on which the command's other sizes rely.
     default_tensor = 1 if line.is_sized else 0
     return replace(
@@ -252,22 +254,24 @@ def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str], p
     lines = _read_lines(args)
     models = sorted({os.path.normpath(line.model) for line in lines if line.model})
     if len(models) > 1 and not args.model:
-        raise UsageError(f"the lines have the models {' and '.join(models)}; write the same in both, or pass --model")
+        raise UsageError(
+            f"the lines have the models {' and '.join(models)}; use the same value in both, or pass --model"
+        )
     model = args.model or next(iter(models), "")
     if not model:
-        raise UsageError("--model is missing; name the directory of the weights on the hosts")
+        raise UsageError("--model is missing; specify the model directory on the hosts")
     reject_unknown("the model", model)
     if args.hosts and not os.path.isabs(model):
-        raise UsageError(f"model {model}: write the absolute path that its directory has on the hosts")
+        raise UsageError(f"model {model}: use the absolute path that its directory has on the hosts")
     model = os.path.abspath(model)
     name = args.name or re.sub("[^a-z0-9.]+", "-", name_model(model).lower()).strip("-.")[:63] or "serving"
     if not re.fullmatch(NAME_PATTERN, name):
-        raise UsageError(f"--name {name!r}: write letters, digits, dots and dashes")
+        raise UsageError(f"--name {name!r}: use letters, digits, dots and dashes")
     receivers = {}
     for kind, _, path in (text.partition("=") for text in args.notify):
         if kind not in RECEIVERS or not os.path.isfile(path):
             raise UsageError(
-                f"--notify: write KIND=FILE, with one of {', '.join(RECEIVERS)} and a file that has the URL"
+                f"--notify: use KIND=FILE, with one of {', '.join(RECEIVERS)} and a file that has the URL"
             )
         relative = os.path.relpath(path, file.parent)
         receivers[kind] = os.path.abspath(path) if relative.startswith("..") else f"./{relative}"

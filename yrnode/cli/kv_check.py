@@ -106,11 +106,11 @@ def _create_benchmark(
     except ValueError as e:
         raise UsageError(f"kv-check: --sizes: {e}") from None
     if min(sizes) < 1 or len(set(sizes)) < len(sizes):
-        raise UsageError("kv-check: --sizes: write different sizes of at least 1B")
+        raise UsageError("kv-check: --sizes: use different sizes of at least 1B")
     if args.count < 1:
-        raise UsageError(f"kv-check: --count {args.count}: write 1 or more")
+        raise UsageError(f"kv-check: --count {args.count}: use 1 or more")
     if not 1 <= args.concurrency <= MAX_CONCURRENCY:
-        limit = f"write 1 to {MAX_CONCURRENCY}; each is a process"
+        limit = f"use 1 to {MAX_CONCURRENCY}; each is a process"
         raise UsageError(f"kv-check: --concurrency {args.concurrency}: {limit}")
     if error := explain_size_limit(sizes, args.count, cluster.datasystem.shared_memory):
         raise UsageError(f"kv-check: {error}")

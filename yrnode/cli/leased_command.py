@@ -18,7 +18,7 @@ def _run_command(lease_path: str, *argv: str) -> int:
     try:
         lease = os.open(lease_path, os.O_RDONLY)
     except FileNotFoundError:
-        sys.exit("the lease of yrnode deploy has ended")
+        sys.exit("the lease of yrnode deploy expired")
     threading.Thread(target=_exit_after_lease, args=[lease], daemon=True).start()
     return main(argv)
 

@@ -51,7 +51,7 @@ _PASSED_PROBE = re.compile(
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="a component, for example rank/serve/0")
-    parser.add_argument("-f", "--follow", action="store_true", help="continue with new lines until Ctrl-C")
+    parser.add_argument("-f", "--follow", action="store_true", help="follow new lines until Ctrl-C")
     parser.add_argument(
         "-n", type=parse_count, default=_DEFAULT_LINES, metavar="N", help="the last N lines (default: 50)"
     )

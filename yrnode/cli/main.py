@@ -21,8 +21,8 @@ from yrnode.model.text import sanitize_text
 COMMANDS = {
     "run": ("run", "run the yrnode daemon in the foreground"),
     "demo": ("demo", "run a complete stack in a temporary directory"),
-    "init": ("init", "look at hosts and a model, and write a cluster file for them"),
-    "deploy": ("deploy", "bring the hosts of a cluster file to serving over ssh; also add hosts and upgrade yrnode"),
+    "init": ("init", "inspect hosts and a model, and generate a cluster file for them"),
+    "deploy": ("deploy", "install and start a cluster over ssh; also add hosts and upgrade yrnode"),
     "files": ("files", "write out the systemd unit, example cluster files, alerts and the dashboard"),
     "check": ("check", "validate the cluster file, and check whether this host can run its part of it"),
     "certs": (
@@ -32,13 +32,13 @@ COMMANDS = {
     "render": ("render", "show the exact command lines, environments and files of all components"),
     "import": ("import_scripts", "create a cluster file from the vLLM-Ascend scripts, without running them"),
     "status": ("status", "show whether the cluster serves, what is wrong, and what to do"),
-    "incidents": ("incidents", "show past and open interruptions: cause, length, and where the time went"),
-    "availability": ("availability", "show for how long the cluster did not serve or was reduced, and why"),
-    "starts": ("starts", "show where the starts of the ranks spend their time, compared with earlier ones"),
+    "incidents": ("incidents", "show past and open incidents: root cause, duration, and time per phase"),
+    "availability": ("availability", "show downtime and reduced capacity, and their causes"),
+    "starts": ("starts", "show the startup time of the ranks by phase, compared with previous starts"),
     "events": ("events", "show what happened on this node, and why"),
     "logs": ("logs", "show the output of a component"),
     "apply": ("apply", "make a cluster file the current revision on all nodes; this restarts nothing"),
-    "rollout": ("rollout", "restart groups, cache, router or etcd with the current revision, one after another"),
+    "rollout": ("rollout", "run a rolling update of groups, cache, router or etcd to the current revision"),
     "config": ("config", "show the revisions of the cluster file: history, text and differences"),
     "start": ("control", "start a component, a group, a node, or all"),
     "stop": ("control", "stop a component, a group, a node, or all"),
@@ -49,7 +49,7 @@ COMMANDS = {
     "fence": ("control", "declare a node powered off, so that the others no longer wait for it"),
     "recover-etcd": ("recover_etcd", "start a new etcd on this node, if the machines of the old one are dead"),
     "notify": ("notify", "show whether notifications arrive, or send a test message"),
-    "replace": ("replace", "give all roles of a node to a spare; a node that runs is drained first"),
+    "replace": ("replace", "move all roles of a node to a spare; a running node is drained first"),
     "drill": ("drill", "inject one fault, and measure how fast it is detected and repaired"),
     "clean": ("clean", "show what dead components have left on this node, and remove it"),
     "collect": ("collect", "create a support archive: logs, states and versions, with secrets redacted"),
@@ -124,7 +124,7 @@ def _run_command(argv: list[str]) -> int:
         print(f"yrnode {__version__}")
         return 0
     if name not in COMMANDS and name not in HIDDEN_COMMANDS:
-        problem = "write the command first" if name.startswith("-") else f'there is no command "{name}"'
+        problem = "put the command first" if name.startswith("-") else f'there is no command "{name}"'
         raise UsageError(f"yrnode: {problem}: {', '.join(COMMANDS)}; see yrnode --help")
     try:
         args = parse_arguments(create_parser(name), argv[1:])

@@ -49,7 +49,7 @@ def _format_deliveries(answer: NotifyJson) -> list[str]:
 
 
 def _describe_senders(answer: NotifyJson) -> Iterator[str]:
-    marks = {answer["active"]: " (active)"} | dict.fromkeys(answer["silent"], " (no answer)")
+    marks = {answer["active"]: " (active)"} | dict.fromkeys(answer["silent"], " (no response)")
     yield f"senders: {', '.join(node + marks.get(node, '') for node in answer['senders'])}"
     if answer["node"] not in answer["senders"]:
-        yield f"{answer['node']} is no sender and has no record of the messages; run this command on a sender"
+        yield f"{answer['node']} is not a sender and has no record of the messages; run this command on a sender"

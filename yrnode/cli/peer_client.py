@@ -77,7 +77,7 @@ class PeerClient:
         host = self._cluster.nodes[node].address
         port = find_peer_port(self._cluster, node)
         if port is None:
-            raise PeerError(node, "a component there has the default of api.peer_port; write another port")
+            raise PeerError(node, "a component there uses the default api.peer_port; use a different port")
         connection = http.client.HTTPSConnection(host, port, timeout=CONNECT_TIMEOUT_S, context=self._context)
         with contextlib.closing(connection):
             try:
@@ -91,16 +91,16 @@ class PeerClient:
                     self._check_response(node, response)
                     yield response
             except TimeoutError:
-                raise PeerError(node, f"no answer for {timeout_s:g} s; see yrnode status {node}") from None
+                raise PeerError(node, f"no response for {timeout_s:g} s; see yrnode status {node}") from None
             except (OSError, http.client.HTTPException, ValueError) as e:
-                causes = "its yrnode has ended, or rejects this node's certificate"
+                causes = "its yrnode exited, or rejects this node's certificate"
                 raise PeerError(node, f"connection lost ({_describe_error(e)}): {causes}") from None
 
     def _check_response(self, node: str, response: http.client.HTTPResponse) -> None:
         # One certificate may be valid for all nodes.
         name = response.headers.get("Yrnode-Node")
         if name != f"{self._cluster.cluster}/{node}":
-            raise PeerError(node, f"{name or 'another program than yrnode'} answers on its api.peer_port")
+            raise PeerError(node, f"{name or 'another program than yrnode'} responds on its api.peer_port")
         if response.status == 404:
             raise PeerError(node, "its yrnode is too old for this request; run the command there")
         if response.status != 200:
@@ -128,7 +128,7 @@ def _explain_connect_error(error: OSError, address: str) -> str:
         return f"no TLS with {address} ({_describe_error(error)}): another program may use api.peer_port"
     if isinstance(error, ConnectionRefusedError):
         return f"{address} refuses the connection: its yrnode does not run, or is older than 0.2.0"
-    return f"no answer from {address} ({_describe_error(error)}): it is down, or a firewall blocks the port"
+    return f"no response from {address} ({_describe_error(error)}): it is down, or a firewall blocks the port"
 
 
 def _describe_error(error: Exception) -> str:

@@ -22,7 +22,7 @@ _PATH = "/control/recover-etcd"
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument(
-        "--confirm-off", action="store_true", help="confirm that the members that do not answer are powered off"
+        "--confirm-off", action="store_true", help="confirm that the members that do not respond are powered off"
     )
     choice.add_argument(
         "--follow", default="", metavar="NODE", help="without certificates: use the etcd that was recovered on NODE"

@@ -41,14 +41,14 @@ def add_received_files(node: str, files: Iterable[Mapping[str, str]], add_file: 
             data = file["text"].encode()
             total_bytes += len(data)
             if path.is_absolute() or ".." in path.parts or total_bytes > MAX_NODE_BYTES:
-                raise PeerError(node, f"its file {ascii(str(path))[:80]} is outside its directory, or too much")
+                raise PeerError(node, f"its file {ascii(str(path))[:80]} is outside its directory, or too large")
             add_file(str(path), data)
             if str(path) == MANIFEST:
                 entries = [Entry(e["name"], e["bytes"], e["error"]) for e in json.loads(data)["files"]]
     except (KeyError, TypeError, AttributeError, ValueError) as e:
-        raise PeerError(node, f"its answer is invalid: {e!r}") from None
+        raise PeerError(node, f"its response is invalid: {e!r}") from None
     if entries is None:
-        raise PeerError(node, "its collection has ended before it was complete; run yrnode collect there")
+        raise PeerError(node, "its collection stopped before it was complete; run yrnode collect there")
     return entries
 
 

@@ -64,7 +64,7 @@ def run_removal(args: argparse.Namespace) -> int:
     }
     print_json(args, result)
     if left_out:
-        raise HostsFailed((name, "nothing was removed there; run this again when it answers") for name in left_out)
+        raise HostsFailed((name, "nothing was removed there; run this again when it responds") for name in left_out)
     return 0
 
 
@@ -98,5 +98,5 @@ def _format_plan(file: ClusterFile, removals: Sequence[HostRemoval]) -> Iterator
     yield f"plan to remove cluster {file.cluster.cluster}:" if steps else "there is nothing to remove"
     yield from (f"  {line}" for line in steps)
     if kept := format_by_node((removal.name, text) for removal in removals for text in removal.kept):
-        yield "this stays, as do all weights and images:"
+        yield "not removed, in addition to all weights and images:"
         yield from (f"  {line}" for line in kept)

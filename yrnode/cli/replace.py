@@ -29,8 +29,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "new", metavar="NEW", nargs="?", default="", help="a spare (default: the first available one)"
     )
-    add_time_option(parser, "--drain", "5m", "if OLD runs: how long its ranks may finish their requests")
-    force = "also if NEW rejects the current revision, or if ranks run on OLD without their daemon"
+    add_time_option(parser, "--drain", "5m", "if OLD is running: how long to wait for its in-flight requests")
+    force = "continue even if NEW rejects the current revision, or if ranks run on OLD without their daemon"
     parser.add_argument("--force", action="store_true", help=force)
     add_request_options(parser)
 
@@ -86,6 +86,6 @@ def _format_plan(plan: ReplacementPlanJson, drain_s: float) -> list[str]:
     if plan["is_present"]:
         notes.append(f"{old} stops everything and becomes a spare, which is available after: yrnode start {old}")
     else:
-        notes.append(f"{old} is absent; if it returns, it stops what it still runs and becomes a spare")
+        notes.append(f"{old} is absent; if it rejoins, it stops what it still runs and becomes a spare")
     title = f"replace {old}: {new} gets {shorten_names(plan['components']) or 'its place'}"
     return [title, *(f"  {note}" for note in notes)]

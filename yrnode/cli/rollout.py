@@ -44,11 +44,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="a group, cache, router, etcd or service/NAME (default: all that are pending)",
     )
     add_time_option(
-        parser, "--drain", "1m", "how long ranks and routers may finish their requests; 0s restarts at once"
+        parser, "--drain", "1m", "how long ranks and routers wait for in-flight requests; 0s restarts immediately"
     )
     add_time_option(parser, "--timeout", "1h", "how long to wait for each target")
     parser.add_argument(
-        "--force", action="store_true", help="also if a node or vLLM's parser has rejected the revision"
+        "--force", action="store_true", help="continue even if a node or vLLM's parser rejected the revision"
     )
     add_request_options(parser)
 
@@ -179,7 +179,7 @@ class Rollout:
 
     def _wait_for_earlier_rollout(self) -> ConfigJson:
         busy: list[TargetStatus] = []
-        for status in self._poll_status("an earlier rollout"):
+        for status in self._poll_status("a previous rollout"):
             config = status["config"]
             on_trial = {target.label for target in busy if not target.has_returned}
             for target in config["targets"]:
@@ -203,7 +203,7 @@ class Rollout:
         returns = {target["name"]: found for target in config["targets"] if (found := target["returned"])}
         for name in order.returned:
             self._print(
-                f"skipping {name}: revision {returns[name]['from']} has failed: {returns[name]['reason']}",
+                f"skipping {name}: revision {returns[name]['from']} failed: {returns[name]['reason']}",
                 f"  to try again: yrnode rollout {name}",
             )
         self._print(*(f"skipping {name} too; to roll it out anyway: yrnode rollout {name}" for name in order.held))
@@ -299,15 +299,15 @@ class Rollout:
     def _raise_failure(self, target: TargetJson, status: StatusJson) -> None:
         name = _name_target(target)
         if returned := target["returned"]:
-            failure = f"revision {returned['from']} has failed: {returned['reason']}"
+            failure = f"revision {returned['from']} failed: {returned['reason']}"
             raise CommandFailed(
-                f"rollout {name}: {failure}; {name} returns to revision {target['revision']} by itself"
+                f"rollout {name}: {failure}; {name} rolls back to revision {target['revision']} automatically"
             )
         if target["progress"] == "failing":
             own = [i for i in status["incidents"] if any(a.split()[0] == target["name"] for a in i["affected"])]
             cause = f": {own[0]['cause']}" if own else ""
             raise CommandFailed(
-                f"rollout {name}: it has failed with revision {target['revision']}{cause}; see yrnode status"
+                f"rollout {name}: failed with revision {target['revision']}{cause}; see yrnode status"
             )
 
 
@@ -315,7 +315,7 @@ def _describe_left_out(status: TargetStatus) -> str:
     is_automatic = status.tier is not Tier.ETCD and (status.node or status.progress is not RolloutProgress.READY)
     outlook = "it takes the revision" if is_automatic else "roll it out"
     name = status.name if status.tier is Tier.ETCD else status.label
-    return f"leaving out {name}: node {status.fenced_nodes[0]} is fenced; {outlook} when the node has returned"
+    return f"leaving out {name}: node {status.fenced_nodes[0]} is fenced; {outlook} when the node rejoins"
 
 
 def _format_step(target: TargetJson, plan: RolloutPlanJson) -> Iterator[str]:
@@ -326,7 +326,7 @@ def _format_step(target: TargetJson, plan: RolloutPlanJson) -> Iterator[str]:
     if plan["drain_s"]:
         effects.append(f"unfinished requests get up to {format_time_span(plan['drain_s'])}")
     elif plan["interrupted"]:
-        effects.append("unfinished requests are cut")
+        effects.append("unfinished requests are aborted")
     if _parse_tier(target) is Tier.SERVICE:
         effects.append(f"it {'stops' if target['removed'] else 'restarts'}, and no group restarts")
     effect = "; ".join(effects) or "no request is affected"
@@ -338,9 +338,9 @@ def _format_step(target: TargetJson, plan: RolloutPlanJson) -> Iterator[str]:
     if target["removed"]:
         return
     if any(change["key"] == "router.node" for change in target["changes"]):
-        yield "    its node changes, so it cannot return by itself"
+        yield "    its node changes, so it cannot roll back automatically"
     elif target["good"] is None:
-        yield "    it has never been ready, so there is no revision to return to"
+        yield "    it has never been ready, so there is no revision to roll back to"
 
 
 def _explain_missing_request(target: TargetJson, plan: RolloutPlanJson, status: StatusJson) -> str:

@@ -80,7 +80,7 @@ def _compare_phases(start: StartJson, typical: TypicalStartJson | None) -> list[
         return ["phases unknown: yrnode was restarted meanwhile, or vLLM's log does not show them"]
     summary = f"slowest phase: {slowest} ({format_seconds(phases[slowest])})"
     if typical is None:
-        return [summary, "no earlier start with this command line"]
+        return [summary, "no previous start with this command line"]
     usual = dict.fromkeys(phases, 0.0) | typical["phases"]
     longer = [
         f"{phase} (+{format_seconds(seconds - usual[phase])})"

@@ -60,7 +60,7 @@ def describe_versions(versions: VersionsJson) -> Iterator[str]:
     if len(versions["nodes"]) > 1 or awaited or behind:
         yield "; ".join(f"yrnode {version} on {shorten_names(nodes)}" for version, nodes in versions["nodes"].items())
     if awaited:
-        ending = f"when no node runs {reached} any more, none can return to it"
+        ending = f"when no node runs {reached} any more, a downgrade to it is no longer possible"
         yield f"the upgrade waits for {shorten_names(awaited)}; {ending}"
     yield from (f"postponed: {work}" for work in versions["postponed"])
     if behind:

@@ -58,7 +58,7 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
         rows.append(("clients", *_format_figures({**traffic["total"], "errors_per_s": errors})))
     elif len(groups) > 1:
         rows.append(("all", *_format_figures(traffic["total"])))
-    columns = "req/s", "tokens/s", "errors/s", "running", "waiting", "first token", "per token", "KV cache"
+    columns = "req/s", "tokens/s", "errors/s", "running", "waiting", "TTFT", "TPOT", "KV cache"
     yield StatusTable(("last minute", *columns), rows)
     yield build_relay_table(traffic.get("relays", {}))
     by_reason = group_pairs((reason, node) for node, reason in traffic["missing_nodes"].items())

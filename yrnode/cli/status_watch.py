@@ -65,7 +65,7 @@ class StatusPoller:
     def outage(self) -> str:
         """Since when the daemon does not answer, and why. Empty while it does."""
         duration = format_time_span(time.monotonic() - self._answered_at)
-        return f"no answer for {duration}: {self.error}" if self.error else ""
+        return f"no response for {duration}: {self.error}" if self.error else ""
 
 
 def watch_status(location: DaemonLocation, output: str) -> int:
@@ -100,7 +100,7 @@ def _print_changes(poller: StatusPoller, output: str) -> None:
 def list_states(status: StatusJson | None, error: str = "") -> dict[str, str]:
     """What is reported when it changes. It has no numbers that change all the time, such as durations."""
     if error or status is None:
-        return {"yrnode": f"no answer: {error}"}
+        return {"yrnode": f"no response: {error}"}
     states = {
         f"cluster {status['cluster']}": status["service"]["state"].replace("-", " ").upper(),
         status["node"]: "ready" if status["ready"] else "NOT READY",

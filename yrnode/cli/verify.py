@@ -139,7 +139,7 @@ class RemoteRank:
         except PeerError as e:
             self.gaps[self.node] = e.reason
         except ValidationError:
-            self.gaps[self.node] = "its answer is invalid; it may run another version of yrnode"
+            self.gaps[self.node] = "its response is invalid; it may run a different version of yrnode"
         return None
 
 
@@ -216,4 +216,4 @@ def _describe_failure(report: VerificationReport) -> str:
     if rank := next((rank for rank in report.ranks if rank.logged_errors), None):
         problems.append(f"errors for the {' and the '.join(rank.logged_errors)}: see yrnode logs {rank.name}")
     problem = "; ".join(filter(None, problems))
-    return f"{problem}; the request through the router was answered" if report.router == "ok" else problem
+    return f"{problem}; the request through the router succeeded" if report.router == "ok" else problem

@@ -49,16 +49,16 @@ def read_relay_certificate(cert: Path, key: Path) -> str:
         raise ValueError(f"router.relay.tls: {problem}; yrnode's user needs it on each node of a router") from None
     certificates = _CERTIFICATE.findall(chain)
     if not certificates or len(certificates) != chain.count("-----BEGIN CERTIFICATE"):
-        raise ValueError(f"router.relay.tls.cert: {cert} has no complete certificate chain; write a PEM file")
+        raise ValueError(f"router.relay.tls.cert: {cert} has no complete certificate chain; use a PEM file")
     if private_key is None or "ENCRYPTED" in private_key[0]:
-        raise ValueError(f"router.relay.tls.key: {key} has no usable key; write a PEM file without a passphrase")
+        raise ValueError(f"router.relay.tls.key: {key} has no usable key; use a PEM file without a passphrase")
     pem = "\n".join((private_key[0], *certificates, ""))
     try:
         load_context(pem)
     except ssl.SSLError as e:
         problem = f"{cert} cannot be used with {key} ({e.reason or 'damaged'})"
         order = ", with the server's certificate first and its issuers after it" if len(certificates) > 1 else ""
-        raise ValueError(f"router.relay.tls: {problem}; write a certificate and its own key{order}") from None
+        raise ValueError(f"router.relay.tls: {problem}; use a certificate and its matching key{order}") from None
     return pem
 
 

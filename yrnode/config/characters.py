@@ -50,7 +50,7 @@ def describe_character(char: str) -> str:
     if char == "\r":
         return "CARRIAGE RETURN (U+000D); remove it, and save files with Unix line ends (dos2unix)"
     category = unicodedata.category(char)
-    advice = "remove it" if category in ("Cc", "Cf") else "write the ASCII character that it looks like"
+    advice = "remove it" if category in ("Cc", "Cf") else "use the ASCII character that it looks like"
     name = unicodedata.name(char, "control character")
     return f"{name} (U+{ord(char):04X}); {'write an ordinary space' if category == 'Zs' else advice}"
 

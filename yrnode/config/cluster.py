@@ -28,15 +28,15 @@ _CheckName = Annotated[str, Field(pattern=CHECK_PATTERN)]
 SSH_PATTERN = r"^[A-Za-z0-9_][A-Za-z0-9_.@:/-]*$"
 NIC_PATTERN = r"^[^\s/:]{1,15}$"
 _SshTarget = Annotated[
-    str, require(re.compile(SSH_PATTERN).fullmatch, '"{}" is no name for ssh; write one such as admin@npu1')
+    str, require(re.compile(SSH_PATTERN).fullmatch, '"{}" is not an SSH destination; use one such as admin@npu1')
 ]
-MaxDelay = Annotated[PositiveDuration, require(lambda s: s <= DAY_S, "it is longer than a day; write 24h or less")]
+MaxDelay = Annotated[PositiveDuration, require(lambda s: s <= DAY_S, "must be 24h or less")]
 
 
 def _check_listen(value: str) -> str:
     host, _, port = value.rpartition(":")
     if not host or "/" in value or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
-        raise ValueError(f'"{value}" is no address and port; write one such as 127.0.0.1:8470')
+        raise ValueError(f'"{value}" is not an address and port; use one such as 127.0.0.1:8470')
     return value
 
 
@@ -131,14 +131,14 @@ class Network(Model):
     """The network between the nodes."""
 
     timeout: PositiveDuration = Field(default="45s", validate_default=True)
-    """A node that does not answer for this time counts as lost, and its groups stop. A shorter interruption restarts
+    """A node that does not respond for this time counts as lost, and its groups stop. A shorter interruption restarts
     no rank, but with replicas it may restart the node's worker. Should be less than
     `datasystem.node_dead_timeout`."""
     check_addresses: bool = True
     """Look for other machines with this node's address, and for addresses of other nodes on this machine. Write false
     if nodes share a machine, or if the network answers ARP requests in their place."""
     trusted: Annotated[bool, AddedIn(SECOND_VERSION)] = False
-    """Write true to state that every host and user in the network may run programs as root on all nodes. It ends the
+    """Set to true to state that every host and user in the network may run programs as root on all nodes. It ends the
     warnings about an etcd without `tls`, and protects nothing."""
 
 

@@ -20,10 +20,10 @@ NodeList = Annotated[Text, Field(pattern=NODE_LIST_PATTERN)]
 
 
 WholeSeconds = Annotated[
-    Duration, require(lambda s: s >= 1 and s == int(s), "the worker takes whole seconds; write 1s or more")
+    Duration, require(lambda s: s >= 1 and s == int(s), "must be a whole number of seconds; use 1s or more")
 ]
 WholeMegabytes = Annotated[
-    Size, require(lambda size: size and not size % MB, "the worker takes whole MB; write one such as 512MB")
+    Size, require(lambda size: size and not size % MB, "must be a whole number of MB, such as 512MB")
 ]
 CallTimeout = Annotated[Duration, require(lambda s: 0.1 <= s <= 3600, "must be between 100ms and 1h")]
 
@@ -61,7 +61,7 @@ class CircuitBreaker(Model):
 
 
 class Datasystem(Model):
-    """The KV cache: one worker of the openYuanrong datasystem on every node that is no spare."""
+    """The KV cache: one worker of the openYuanrong datasystem on every node that is not a spare."""
 
     enabled: Annotated[bool, Effect.CLUSTER_STOP] = True
     """Whether the nodes run workers. `datasystem: false` is short for `datasystem: {enabled: false}`."""
@@ -73,7 +73,7 @@ class Datasystem(Model):
     """A worker without a heartbeat for this time counts as lost. Also the time to live of its lease in etcd. Whole
     seconds."""
     node_dead_timeout: WholeSeconds = Field(default="60s", validate_default=True)
-    """A worker without a heartbeat for this time is removed from the ring, and ends itself when its peers reach etcd.
+    """A worker without a heartbeat for this time is removed from the ring, and exits when its peers reach etcd.
     Whole seconds, more than `node_timeout`."""
     start_timeout: WholeSeconds = Field(default="90s", validate_default=True)
     """How long a worker may take to become ready, in whole seconds. When left out, at least 2 s for each GB of

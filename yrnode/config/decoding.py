@@ -43,7 +43,7 @@ def decode_text(content: bytes, file: str) -> str:
         try:
             return content.decode(encoding)
         except UnicodeDecodeError:
-            problem = f"the file begins as {encoding.upper()}, but continues otherwise"
+            problem = f"the file starts as {encoding.upper()}, but continues in a different encoding"
             raise UsageError(f"{file}: {problem}; save it as UTF-8") from None
     if content[:4].count(0) == 2:
         raise UsageError(f"{file}:1: the text looks like UTF-16 without a byte order mark; save the file as UTF-8")

@@ -25,24 +25,28 @@ def normalize_options(words: Iterable[str]) -> tuple[str, ...]:
     options: list[str] = []
     for word in words:
         if _SEVERAL_OPTIONS.match(word):
-            raise ValueError(f'"{word}" has several options; write each one by itself')
+            raise ValueError(f'"{word}" has several options; list each one separately')
         if re.match(r"--?[A-Za-z]", word):
             name, *value = re.split(r"=|\s+|(?<=^-[ve])(?=.)", word, maxsplit=1)
             name = _LONG_NAMES.get(name, name)
             if name in _RESERVED_OPTIONS or re.fullmatch("-[it]*d[it]*", name):
-                raise ValueError(f"yrnode deploy decides on {name} itself; remove it")
+                raise ValueError(f"yrnode deploy sets {name} itself; remove it")
             options.append("=".join([name, *value]))
         elif options and "=" not in options[-1]:
             options[-1] += f"={word}"
         else:
-            raise ValueError(f'"{word}" is no option of docker run; write one such as --shm-size=64g')
+            raise ValueError(f'"{word}" is not a docker run option; use one such as --shm-size=64g')
     return tuple(dict.fromkeys(options))
 
 
-_Image = Annotated[str, require(IMAGE_NAME.fullmatch, '"{}" is no name of an image; write one such as serving:2')]
-_Mount = Annotated[str, require(_MOUNT.fullmatch, '"{}" is no mount; write /path, /path:rw or /host:/container:ro')]
-_Program = Annotated[str, require(PROGRAMS.__contains__, f'"{{}}" is not copied; write one of {", ".join(PROGRAMS)}')]
-_Python = Annotated[str, require(PYTHON_PATH.fullmatch, '"{}" has spaces or special characters; write another path')]
+_Image = Annotated[str, require(IMAGE_NAME.fullmatch, '"{}" is not an image name; use one such as serving:2')]
+_Mount = Annotated[str, require(_MOUNT.fullmatch, '"{}" is not a mount; use /path, /path:rw or /host:/container:ro')]
+_Program = Annotated[
+    str, require(PROGRAMS.__contains__, f'"{{}}" cannot be copied; use one of {", ".join(PROGRAMS)}')
+]
+_Python = Annotated[
+    str, require(PYTHON_PATH.fullmatch, '"{}" has spaces or special characters; use a different path')
+]
 
 
 class Deploy(Model):

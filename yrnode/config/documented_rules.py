@@ -19,7 +19,7 @@ def find_broken_rules(cluster: Cluster) -> Iterator[KeyProblem]:
     yield from _check_variables(cluster)
     yield from npu_copy.find_copy_problems(cluster)
     if cluster.datasystem.remote_h2d and not cluster.datasystem.huge_pages:
-        yield ("datasystem", "remote_h2d"), "it needs huge pages; write huge_pages: true"
+        yield ("datasystem", "remote_h2d"), "it needs huge pages; set huge_pages: true"
     yield from _check_mooncake_peers(cluster)
     yield from _check_mooncake_sizes(cluster)
 
@@ -40,7 +40,7 @@ def _check_mooncake_peers(cluster: Cluster) -> Iterator[KeyProblem]:
     for name, group in cluster.groups.items():
         peer = find_peer(cluster, name) if group.kv_connector.mooncake else None
         if peer is not None and cluster.groups[peer].kv_connector.mooncake is None:
-            text = f"groups.{peer}.kv_connector has none, and one group transfers to the other; write it there too"
+            text = f"groups.{peer}.kv_connector has none, and one group transfers to the other; set it there too"
             yield ("groups", name, "kv_connector", "mooncake"), text
 
 
@@ -51,4 +51,4 @@ def _check_mooncake_sizes(cluster: Cluster) -> Iterator[KeyProblem]:
             group = cluster.groups[name]
             if group.kv_connector.mooncake and group.tensor_parallel != cluster.groups[first].tensor_parallel:
                 text = f"{name} and {first} differ in tensor_parallel, and Mooncake takes one size for each role"
-                yield ("groups", name, "tensor_parallel"), f"{text}; write the same"
+                yield ("groups", name, "tensor_parallel"), f"{text}; use the same value"

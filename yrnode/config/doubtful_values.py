@@ -59,15 +59,15 @@ def _check_text(document: Document, kind: ValueKind, path: KeyPath, text: Any) -
         return
     if kind in (ValueKind.ENV, ValueKind.EXPANDED_COMMAND):
         if _UNEXPANDED_IN_ENV.search(text):
-            yield path, "its $ is passed as it is; for the value of a variable, write ${NAME}"
+            yield path, "its $ is passed as it is; for the value of a variable, use ${NAME}"
     elif _UNEXPANDED.search(text):
-        in_file = f"write the value into a file, and name that in {path[-1]}_file"
-        advice = in_file if kind is ValueKind.SECRET else "write the value itself"
+        in_file = f"save the value in a file, and set its path in {path[-1]}_file"
+        advice = in_file if kind is ValueKind.SECRET else "use the value itself"
         yield path, f"its $ is passed as it is, because only env replaces variables; {advice}"
     if (kind is ValueKind.SECRET or is_secret_name(str(path[-1]))) and _TEMPLATE.fullmatch(text):
         yield path, "its {{ }} is passed as it is; fill in the template first"
     if kind is ValueKind.SECRET and _FILE.fullmatch(text):
-        yield path, f"this text itself is the secret; for the content of a file, write {path[-1]}_file"
+        yield path, f"this text itself is the secret; for the content of a file, set {path[-1]}_file"
     if path in document.unquoted and _REST_OF_COMMAND.search(text):
         yield path, "it looks like a part of a command line; write each flag by itself, or put it in quotes"
 
@@ -77,7 +77,7 @@ def _check_flag(document: Document, path: KeyPath, value: Any) -> Iterator[KeyPr
     is_word = isinstance(value, str) and document.unquoted.get(path, "").lower() in BOOLEAN_WORDS
     # The worker and etcd have no flags without a value, and a dotted key has got its boolean as text.
     if is_word and path[0] in ("groups", "router") and "." not in flag:
-        yield path, "it is passed as text; write true or false for a flag without a value, or put it in quotes"
+        yield path, "it is passed as text; use true or false for a flag without a value, or put it in quotes"
     words = {(*path, at): word for at, word in enumerate(value)} if isinstance(value, list) else {path: value}
     for place, word in words.items():
         if isinstance(word, dict | list):
@@ -85,9 +85,12 @@ def _check_flag(document: Document, path: KeyPath, value: Any) -> Iterator[KeyPr
         elif problems := list(_check_text(document, ValueKind.TEXT, place, word)):
             yield from problems
         elif path[0] == "groups" and isinstance(word, str) and is_broken_json(word):
-            yield place, "it begins with { and is no JSON; write a mapping such as {a: 1}, without quotes around it"
+            yield (
+                place,
+                "it begins with { and is not valid JSON; use a mapping such as {a: 1}, without quotes around it",
+            )
         elif flag in WITH_SEVERAL_VALUES and (place in document.unquoted or place == path) and _has_several(word):
-            yield place, 'it is passed as one value; for several, write a list such as [a, b]; for one, ["a b"]'
+            yield place, 'it is passed as one value; for several, use a list such as [a, b]; for one, ["a b"]'
     # The values of a flag are often written without spaces, as in [1,2,4], but a list may go on with other flags.
     if isinstance(value, list):
         first_flag = next((at for at, word in enumerate(value) if re.match("--[a-z]", str(word))), len(value))
@@ -109,7 +112,7 @@ def _check_command(document: Document, kind: ValueKind, path: KeyPath, value: An
     place = (*path, 0) if words is value else path
     is_quoted_path = place != path and place not in document.unquoted and program.startswith(("/", "."))
     if re.search(r"\s[-/]" if is_quoted_path else r"\s", program):
-        advice = 'write a list of words such as [a, --b]; for a path with spaces, ["/a b"]'
+        advice = 'use a list of words such as [a, --b]; for a path with spaces, ["/a b"]'
         yield place, f"all of it is the name of one program; {advice}"
     elif kind is ValueKind.EXPANDED_COMMAND and program.startswith("${") and "/" in program:
         yield place, "it counts as relative to this file, whatever the variable's value; write / before it"
@@ -157,13 +160,13 @@ def _check_words(document: Document, path: KeyPath, words: list[Any], start: int
         elif is_unquoted and _SHELL_QUOTES.fullmatch(word):
             yield place, "no shell removes its quotes, so they are passed; put them around the whole word"
         elif is_unquoted and word.startswith("~/"):
-            yield place, "no shell replaces its ~; write the whole path, or put it in quotes"
+            yield place, "no shell replaces its ~; use the whole path, or put it in quotes"
         elif is_unquoted and re.search(r"\s", word):
             yield place, "it is passed as one word; write a comma between words, or put it in quotes"
         elif not is_value and re.match(rf"{_FLAG_ALONE.pattern}\s", word):
             yield place, "a flag and its value are passed as one word; write a comma or = between them"
         elif not is_value and _SHELL_OPERATOR.fullmatch(word):
-            yield place, "no shell reads it, so it is passed as a word; remove it, or write [sh, -c, COMMAND]"
+            yield place, "no shell reads it, so it is passed as a word; remove it, or use [sh, -c, COMMAND]"
 
 
 def _check_json(document: Document, path: KeyPath, value: Any) -> Iterator[KeyProblem]:
@@ -171,6 +174,6 @@ def _check_json(document: Document, path: KeyPath, value: Any) -> Iterator[KeyPr
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             yield from _check_json(document, (*path, key), item)
     elif document.unquoted.get(path) == "None":
-        yield path, 'None is passed as text; write null, or "None" for the text'
+        yield path, 'None is passed as text; use null, or "None" for the text'
     else:
         yield from _check_text(document, ValueKind.JSON, path, value)

@@ -4,7 +4,9 @@ from collections.abc import Iterable
 
 from yrnode.config.cluster import Cluster
 
-OPEN_ENTRY = "the entry is open: any client can use all paths of the router, also those that add a backend"
+OPEN_ENTRY = (
+    "the endpoint is not authenticated: any client can use all router paths, including those that add a backend"
+)
 CLOSING = "set router.guard to true, which needs router.relay, and roll it out"
 
 

@@ -21,20 +21,20 @@ from yrnode.model.secrets import REDACTED
 _COMPARED_WORDS = 200
 _COMPARED_LENGTH = 200
 _PATTERN_ADVICE = {
-    NAME_PATTERN: "write letters, digits, - _ or ., and begin with a letter or digit",
-    USER_PATTERN: "write the name of a user of the host, such as yrnode-etcd",
-    NODE_LIST_PATTERN: "write numbers such as 0-7 or 0,2",
-    URL_PATH_PATTERN: "write a path such as /health",
-    NIC_PATTERN: "write the name of a network interface, such as eth0",
-    CHECK_PATTERN: "write a kind of component and a check, such as rank.canary",
+    NAME_PATTERN: "use letters, digits, - _ or ., and begin with a letter or digit",
+    USER_PATTERN: "use the name of a user of the host, such as yrnode-etcd",
+    NODE_LIST_PATTERN: "use numbers such as 0-7 or 0,2",
+    URL_PATH_PATTERN: "use a path such as /health",
+    NIC_PATTERN: "use the name of a network interface, such as eth0",
+    CHECK_PATTERN: "use a kind of component and a check, such as rank.canary",
 }
 _TYPE_ADVICE = {
-    "int_type": "write a whole number without quotes",
-    "float_type": "write a number",
-    "bool_type": "write true or false",
-    "string_type": "write text, in quotes if it looks like a number",
-    "tuple_type": "write a list, [a, b]",
-    **dict.fromkeys(("dict_type", "model_type", "model_attributes_type"), "write a mapping, key: value"),
+    "int_type": "use an integer without quotes",
+    "float_type": "use a number",
+    "bool_type": "use true or false",
+    "string_type": "use a string, in quotes if it looks like a number",
+    "tuple_type": "use a list, [a, b]",
+    **dict.fromkeys(("dict_type", "model_type", "model_attributes_type"), "use a mapping, key: value"),
 }
 _TYPE_NAMES = {bool: "a boolean", str: "text", int: "a number", float: "a number", dict: "a mapping", list: "a list"}
 
@@ -99,11 +99,11 @@ def _describe_error(path: KeyPath, item: Any) -> str:
     # A URL in the wrong place is still a secret.
     text = "this value" if path[:1] == ("notify",) else format_value(value)
     if kind == "missing":
-        return f"it is missing; write {path[-1]}: …"
+        return f"it is missing; set {path[-1]}: …"
     if kind == "extra_forbidden" and path[2:-1] == ("kv_connector",) and str(path[-1]).startswith("kv_"):
-        return f"this key is unknown; to pass it to vLLM, write extra: {{{path[-1]}: …}}"
+        return f"this key is unknown; to pass it to vLLM, set extra: {{{path[-1]}: …}}"
     if kind == "extra_forbidden" and (place := _find_router_place(path)):
-        return f"this key is unknown here; write it below {place}"
+        return f"this key is unknown here; move it under {place}"
     if kind == "extra_forbidden":
         return f"this key is unknown; {suggest_word(path[-1], _get_fields(path[:-1]))}"
     if kind == "no_value":
@@ -112,27 +112,27 @@ def _describe_error(path: KeyPath, item: Any) -> str:
         fields = _get_fields(path).values() if kind == "empty_key" else ()
         # A router needs one of two keys, so neither is a required field.
         has_defaults = fields and path != ("router",) and not any(field.is_required() for field in fields)
-        return f"it has no value; write {'{} for its defaults,' if has_defaults else 'one'} or remove the key"
+        return f"it has no value; use {('{} for its defaults,' if has_defaults else 'one')} or remove the key"
     if kind == "value_error":
         return str(context["error"])
     if kind == "literal_error":
         allowed = context["expected"].replace("'", "").replace(" or ", ", ")
-        return f"{text} is not known; write one of {allowed}"
+        return f"{text} is unknown; use one of {allowed}"
     if kind == "too_short":
         return "it is empty; add at least one"
     if kind in ("greater_than_equal", "less_than_equal"):
         limit = f"{context['ge']} or more" if "ge" in context else f"{context['le']} or less"
         limit = "a port from 1 to 65535" if path and str(path[-1]).endswith("port") else limit
-        return f"{text} is out of range; write {limit}"
+        return f"{text} is out of range; use {limit}"
     if kind == "string_pattern_mismatch":
         pattern = context["pattern"]
-        return f"{text} does not fit; {_PATTERN_ADVICE.get(pattern, f'write text like {pattern}')}"
+        return f"{text} is invalid; {_PATTERN_ADVICE.get(pattern, f'write text like {pattern}')}"
     if kind == "string_too_long":
-        return f"{text} is too long; write at most {context['max_length']} characters"
+        return f"{text} is too long; use at most {context['max_length']} characters"
     if kind == "string_too_short":
-        return "it is empty; write a value"
+        return "it is empty; set a value"
     if path == ("router", "node") and isinstance(value, list):
-        return "it names one node; for several routers, write nodes: [a, b]"
+        return "it names one node; for several routers, set nodes: [a, b]"
     type_name = next(name for type_, name in _TYPE_NAMES.items() if isinstance(value, type_))
     return f"{text} is {type_name}; {_TYPE_ADVICE.get(kind, item['msg'])}"
 

@@ -24,7 +24,7 @@ _ENDPOINT = re.compile(r"https?://([^/\s@:]+|\[[0-9a-fA-F:]+\]):([0-9]{1,5})")
 def _check_endpoint(value: str) -> str:
     match = _ENDPOINT.fullmatch(value)
     if not match or not 1 <= int(match[2]) <= 65535:
-        raise ValueError(f'"{value}" is no endpoint; write one such as http://10.0.0.9:2379')
+        raise ValueError(f'"{value}" is not an endpoint; use one such as http://10.0.0.9:2379')
     return value
 
 

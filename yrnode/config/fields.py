@@ -107,8 +107,8 @@ def to_text(value: object) -> str:
     if isinstance(value, str | int | float):
         return str(getattr(value, "text", value))
     if value is None:
-        raise PydanticCustomError("no_value", 'it has no value; write one, or "" for an empty one')
-    raise ValueError("it takes one value; write text, a number, true or false")
+        raise PydanticCustomError("no_value", 'it has no value; use a string, or "" for an empty one')
+    raise ValueError("must be a single value: a string, a number, true or false")
 
 
 def to_json(value: object) -> str:
@@ -119,7 +119,7 @@ def to_json(value: object) -> str:
 def resolve_path(path: str, info: ValidationInfo) -> str:
     """Make a path absolute. Relative paths begin at the directory of the cluster file."""
     if path.startswith("~"):
-        raise ValueError(f'"{path}" begins with ~, which differs per user; write an absolute path')
+        raise ValueError(f'"{path}" begins with ~, which differs per user; use an absolute path')
     base = (info.context or {}).get("base")
     return os.path.normpath(os.path.join(base, path)) if base else path
 
@@ -128,24 +128,24 @@ def _parse_path(value: object, info: ValidationInfo) -> Path:
     if isinstance(value, Path):
         return value
     if not isinstance(value, str) or not value or "\0" in value:
-        raise ValueError("it is no path; write one such as /var/lib/yrnode")
+        raise ValueError("must be a path, such as /var/lib/yrnode")
     return Path(resolve_path(value, info))
 
 
 def _parse_argv(value: object, info: ValidationInfo) -> object:
     words = [value] if isinstance(value, str) else value
     if not isinstance(words, list | tuple) or not words or words[0] == "":
-        raise ValueError("it is no command; write a name, a path, or a list of words such as [python, -m, x]")
+        raise ValueError("invalid command: must be a name, a path, or a list such as [python, -m, x]")
     # YAML reads the port in `[redis-server, --port, 6379]` as a number.
     if odd := next((at for at, word in enumerate(words, 1) if not isinstance(word, str | int | float)), 0):
-        raise ValueError(f"it is no command, because word {odd} is no text; put that in quotes")
+        raise ValueError(f"invalid command: item {odd} must be a string; put it in quotes")
     program, *rest = map(to_text, words)
     return (resolve_path(program, info) if "/" in program else program, *rest)
 
 
 def _check_model(value: str, info: ValidationInfo) -> str:
     if not value or value.startswith("-"):
-        raise ValueError("it is no model; write its directory or its name")
+        raise ValueError("must be a model directory or a model name")
     if not value.startswith(("/", "./", "../", "~")):
         return value
     path = resolve_path(value, info)
@@ -158,9 +158,9 @@ def _check_address(value: str) -> str:
     try:
         address = ipaddress.IPv4Address(value)
     except ValueError:
-        raise ValueError(f'"{value}" is no IPv4 address; write one such as 10.0.0.1') from None
+        raise ValueError(f'"{value}" is not an IPv4 address; use one such as 10.0.0.1') from None
     if address.is_unspecified or address.is_multicast or value == "255.255.255.255":
-        raise ValueError(f"{value} names no host; write the address that the other nodes reach")
+        raise ValueError(f"{value} is not a host address; use the address that the other nodes reach")
     return value
 
 
@@ -188,7 +188,7 @@ def _parse_arg(value: object) -> object:
     if isinstance(value, list | tuple):
         return tuple(to_json(item) if isinstance(item, dict | list) else to_text(item) for item in value)
     if value is None:
-        raise PydanticCustomError("no_value", "it has no value; write true for a flag without one")
+        raise PydanticCustomError("no_value", "it has no value; use true for a flag without one")
     return to_text(value)
 
 
@@ -198,7 +198,7 @@ User = Annotated[str, Field(pattern=USER_PATTERN, max_length=32)]
 Port = Annotated[int, Field(ge=1, le=65535)]
 Devices = Annotated[
     Seq[Annotated[int, Field(ge=0)]],
-    require(lambda devices: len(set(devices)) == len(devices), "a device is named twice; name each once"),
+    require(lambda devices: len(set(devices)) == len(devices), "a device is listed twice; list each once"),
 ]
 Duration = Annotated[
     float,
@@ -207,7 +207,7 @@ Duration = Annotated[
     WithJsonSchema({"type": "string", "pattern": units.DURATION_PATTERN, "examples": ["30s"]}),
     ValueKind.DURATION,
 ]
-PositiveDuration = Annotated[Duration, require(bool, "it is 0; write a longer duration")]
+PositiveDuration = Annotated[Duration, require(bool, "it is 0; use a longer duration")]
 Size = Annotated[
     int,
     BeforeValidator(lambda value: value if type(value) is int else units.parse_size(value)),
@@ -224,7 +224,7 @@ Argv = Annotated[
 ]
 ModelRef = Annotated[str, AfterValidator(_check_model), ValueKind.MODEL]
 Address = Annotated[str, AfterValidator(_check_address), WithJsonSchema({"type": "string", "format": "ipv4"})]
-EnvName = Annotated[str, require(_VARIABLE.fullmatch, '"{}" is no name of a variable; write letters, digits and _')]
+EnvName = Annotated[str, require(_VARIABLE.fullmatch, '"{}" is not a valid variable name; use letters, digits and _')]
 Text = Annotated[str, BeforeValidator(to_text), WithJsonSchema({"type": ["string", "number", "boolean"]})]
 _OwnEnvName = Annotated[
     EnvName, require(_NOT_RESERVED.match, "{} is set by yrnode itself; remove it, and use the keys of this file")
@@ -232,7 +232,7 @@ _OwnEnvName = Annotated[
 Env = Annotated[dict[_OwnEnvName, Text], ValueKind.ENV]
 _ARG_SCHEMA = {"type": ["string", "number", "boolean", "array", "object"]}
 _Arg = Annotated[Any, BeforeValidator(_parse_arg), WithJsonSchema(_ARG_SCHEMA)]
-_Flag = Annotated[str, require(_FLAG.fullmatch, '"{}" is no flag; write its long name, such as max-model-len')]
+_Flag = Annotated[str, require(_FLAG.fullmatch, '"{}" is not a flag; use its long name, such as max-model-len')]
 Args = Annotated[
     dict[Annotated[_Flag, AfterValidator(normalize_vllm_flag)], _Arg],
     BeforeValidator(_check_spellings),

@@ -39,7 +39,7 @@ class Mooncake(Model):
     kv_port: Port = 30000
     """First port of the transfer. Each NPU uses this port plus its number in the group. With another connector than
     V1, a port for each rank follows those of all NPUs. Mooncake itself takes random ports from 20000 to 27999 on a
-    machine with 8 NPUs, and to 35999 with 16: there, write 36000 or more."""
+    machine with 8 NPUs, and to 35999 with 16: there, use 36000 or more."""
     engine_id: Text | None = None
     """`engine_id` of the connector. It is not needed: vllm-ascend appends a new random part at each start of a
     rank."""
@@ -94,7 +94,7 @@ class RankSettings(Model):
 
 
 _RankNumber = Annotated[
-    str, require(re.compile(r"0|[1-9][0-9]{0,8}").fullmatch, '"{}" is no number of a rank; write one such as 0 or 1')
+    str, require(re.compile(r"0|[1-9][0-9]{0,8}").fullmatch, '"{}" is not a rank number; use one such as 0 or 1')
 ]
 
 

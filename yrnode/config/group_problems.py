@@ -20,21 +20,24 @@ def find_part_problems(name: str, group: Group) -> Iterator[KeyProblem]:
     count = len(layout.list_group_nodes(group))
     devices = layout.get_devices_per_rank(group)
     if crowded := next((node for node, ranks in group.ranks.items() if ranks > 1), None):
-        yield ("groups", name, "ranks", crowded), "with nodes_per_rank, a node runs one part of one rank; write 1"
+        yield ("groups", name, "ranks", crowded), "with nodes_per_rank, a node runs one part of one rank; use 1"
     elif count % size:
         yield path, f"the number of nodes in ranks is {count}; name {size} nodes for each rank there, each with 1"
     if devices % size:
         text = f"the number of NPUs of a rank is {devices}, which {size} nodes cannot share equally"
         yield path, f"{text}; correct tensor_parallel, or pipeline-parallel-size in args"
     if group.mode == "hybrid":
-        yield ("groups", name, "mode"), "with nodes_per_rank, a server has only one rank; write external"
+        yield ("groups", name, "mode"), "with nodes_per_rank, a server has only one rank; use external"
     for table, args in list_arg_tables(("groups", name), group):
         for flag in args.keys() & {"nnodes", "node-rank"}:
-            yield (*table, flag), "it follows from nodes_per_rank and ranks; remove it"
+            yield (*table, flag), "it is derived from nodes_per_rank and ranks; remove it"
         for flag in filter(args.get, FAULT_TOLERANCE_FLAGS):
             yield (*table, flag), "yrnode cannot recover a rank on several nodes inside the engines; remove it"
         if args.get(layout.EXECUTOR_FLAG) not in (None, group.args.get(layout.EXECUTOR_FLAG)):
-            yield (*table, layout.EXECUTOR_FLAG), "all parts of a rank need the same; write it in the group's args"
+            yield (
+                (*table, layout.EXECUTOR_FLAG),
+                "all parts of a rank need the same value; set it in the group's args",
+            )
 
 
 def find_per_rank_problems(name: str, group: Group) -> Iterator[KeyProblem]:
@@ -49,7 +52,7 @@ def find_per_rank_problems(name: str, group: Group) -> Iterator[KeyProblem]:
             yield path, f"there is no rank {rank}; the last one is {size - 1}"
         elif rank not in servers:
             first = max(int(number) for number in servers if int(number) < int(rank))
-            yield path, f"with mode: {group.mode}, it shares the server of rank {first}; write {first}"
+            yield path, f"with mode: {group.mode}, it shares the server of rank {first}; use {first}"
         elif settings.port is not None and servers[rank].port is None:
             yield (*path, "port"), f"the server of rank {rank} is headless; remove it"
         elif settings.args.get("api-server-count") and servers[rank].port is None:
@@ -62,7 +65,7 @@ def find_member_problems(cluster: Cluster) -> Iterator[KeyProblem]:
         path: KeyPath = ("services", key)
         if service.part_of is None:
             if any(HEAD_PLACEHOLDER in text for text in (*service.argv, *service.env.values())):
-                yield path, f"{HEAD_PLACEHOLDER} is an address of its group; write part_of, or the address itself"
+                yield path, f"{HEAD_PLACEHOLDER} is an address of its group; set part_of, or the address itself"
             continue
         group = cluster.groups.get(service.part_of)
         if group is None:
@@ -73,7 +76,7 @@ def find_member_problems(cluster: Cluster) -> Iterator[KeyProblem]:
             yield (*path, "needed_by"), f"as a part of {service.part_of}, it serves no other group; remove it"
         for index, node in enumerate(service.nodes):
             if node in cluster.nodes and not group.ranks.get(node):
-                text = f"{node} has no rank of {service.part_of}; remove it, or write needed_by instead of part_of"
+                text = f"{node} has no rank of {service.part_of}; remove it, or use needed_by instead of part_of"
                 yield (*path, "nodes", index), text
     for name, group in cluster.groups.items():
         if layout.is_spread_by_ray(group):

@@ -30,9 +30,7 @@ def find_lease_differences(cluster: Cluster) -> Iterator[KeyProblem]:
     leases = {name: describe_lease(_list_written_connectors(cluster.groups[name])) for name in paired}
     for name in filter(leases.get, leases):
         if other := next((peer for peer in list_peers(cluster, name) if leases.get(peer) != leases[name]), None):
-            text = (
-                f"its {LEASE_KEY} differs from that of groups.{other}, which crashes decode; write the same in both"
-            )
+            text = f"its {LEASE_KEY} differs from that of groups.{other}, which crashes decode; use the same in both"
             yield ("groups", name), text
 
 
@@ -46,10 +44,10 @@ def _check_connectors(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
 def _describe_refusal(group: str, connector: Connector) -> str:
     problem = f"relay cannot connect {connector.name} of {group}"
     if connector.name == _EARLY_PULL:
-        return f"{problem}, whose transfers it cannot observe; write kind: ascend-proxy, its script and relay: true"
+        return f"{problem}, whose transfers it cannot observe; set kind: ascend-proxy, its script and relay: true"
     if connector.needs_layerwise_proxy:
-        return f"{problem}, which pushes blocks layer by layer; write kind: layerwise-proxy and its script"
-    return f"{problem}, which has a protocol of its own; write kind: command, with that connector's proxy as argv"
+        return f"{problem}, which pushes blocks layer by layer; set kind: layerwise-proxy and its script"
+    return f"{problem}, which has a protocol of its own; set kind: command, with that connector's proxy as argv"
 
 
 def _list_written_connectors(group: Group) -> Iterator[Connector]:
@@ -66,5 +64,7 @@ def _check_names(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
         prefill = list_routed_peers(cluster, decode)[0]
         own, theirs = (set(list_request_names(cluster, cluster.groups[name])) for name in (decode, prefill))
         if ANY_MODEL not in own | theirs and own.isdisjoint(theirs):
-            text = f"{decode} and {prefill} differ in served-model-name; write the same in the args of both groups"
+            text = (
+                f"{decode} and {prefill} differ in served-model-name; use the same value in the args of both groups"
+            )
             yield ("router", "decode"), text

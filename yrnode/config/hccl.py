@@ -80,4 +80,4 @@ def find_configured_port(cluster: Cluster, name: str, node: str, variable: str) 
 def describe_invalid_port(value: str) -> str:
     """Return why HCCL does not accept a base port, or an empty string."""
     is_valid = value.isdecimal() and LOWEST <= int(value) <= HIGHEST
-    return "" if is_valid else f'"{value}" is no port that HCCL takes; write one from {LOWEST} to {HIGHEST}'
+    return "" if is_valid else f'"{value}" is not a valid HCCL port; use one from {LOWEST} to {HIGHEST}'

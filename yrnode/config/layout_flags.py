@@ -36,7 +36,7 @@ def find_layout_flags(cluster: Cluster) -> Iterator[KeyProblem]:
         if _DEVICES in env:
             yield (
                 (*table, _DEVICES),
-                "it replaces yrnode's choice, so ranks may share NPUs; write devices of the group",
+                "it replaces yrnode's choice, so ranks may share NPUs; set the group's devices",
             )
     for name, group in cluster.groups.items():
         for table, args in list_arg_tables(("groups", name), group):
@@ -51,16 +51,16 @@ def _list_problems(group: Group, args: Mapping[str, Any], key: str) -> Iterator[
         needed = layout.count_devices(group, {**group.args, key: value})
         given = layout.get_devices_per_rank(group)
         if value is not False and not str(value).isdecimal():
-            yield "yrnode cannot count the NPUs of a rank from it; write a whole number"
+            yield "yrnode cannot count the NPUs of a rank from it; use an integer"
         elif needed != given:
-            yield f"with it, a rank uses {needed} NPUs, and it gets {given}; write it only in the group's args"
+            yield f"with it, a rank uses {needed} NPUs, and it gets {given}; set it only in the group's args"
     # A list may contain further flags.
     for written, parsed in parse_flags({key: value}).items():
         flag = _expand_flag(written)
         if flag in layout.PARALLEL_FLAGS and flag != key:
-            yield f"yrnode does not count its NPUs in this spelling; write {flag} in the group's args"
+            yield f"yrnode does not count its NPUs in this spelling; set {flag} in the group's args"
         elif flag in GROUP_KEYS and parsed != get_assumed(group, flag):
-            yield f"yrnode ignores it when it places the ranks; instead, write {GROUP_KEYS[flag]} of the group"
+            yield f"yrnode ignores it when it places the ranks; instead, set {GROUP_KEYS[flag]} of the group"
         elif (flag, parsed) == ("data-parallel-backend", "ray") and layout.get_data_parallel_size(group) > 1:
             yield "ray starts the other ranks itself, and yrnode starts them too; remove it"
 

@@ -32,14 +32,14 @@ def _check_counts(cluster: Cluster) -> Iterator[KeyProblem]:
         (("nodes",), len(cluster.nodes), limits.MAX_NODES, _SPLIT),
         (("groups",), len(cluster.groups), limits.MAX_GROUPS, _SPLIT),
         (("services",), len(cluster.services), limits.MAX_SERVICES, "let one service name several nodes"),
-        (("router", "nodes"), len(cluster.router.nodes) if cluster.router else 0, limits.MAX_ROUTERS, "name fewer"),
+        (("router", "nodes"), len(cluster.router.nodes) if cluster.router else 0, limits.MAX_ROUTERS, "list fewer"),
     ]
     for path, count, limit, advice in counts:
         if count > limit:
             yield path, f"there are {count:,}, and the limit is {limit:,}; {advice}"
     if sum(map(len, cluster.nodes)) > limits.MAX_NODE_NAMES_LENGTH:
         limit_text = limits.format_length(limits.MAX_NODE_NAMES_LENGTH)
-        yield ("nodes",), f"their names together have more than {limit_text}; write shorter ones"
+        yield ("nodes",), f"their names together have more than {limit_text}; use shorter ones"
 
 
 def _check_devices(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -49,17 +49,17 @@ def _check_devices(cluster: Cluster) -> Iterator[KeyProblem]:
     for name, group in cluster.groups.items():
         path: KeyPath = ("groups", name)
         if group.tensor_parallel > limits.MAX_NODE_DEVICES:
-            yield (*path, "tensor_parallel"), f"a rank would have {most} NPUs, which is the limit; write fewer"
+            yield (*path, "tensor_parallel"), f"a rank would have {most} NPUs, which is the limit; use fewer"
         for table, args in list_arg_tables(path, group):
             flag = next((flag for flag in layout.PARALLEL_FLAGS if flag in args), None)
             if flag and layout.count_devices(group, group.args | dict(args)) > limits.MAX_NODE_DEVICES:
-                yield (*table, flag), f"a rank would have {most} NPUs, which is the limit; write smaller sizes"
+                yield (*table, flag), f"a rank would have {most} NPUs, which is the limit; use smaller sizes"
         width = max(1, layout.get_devices_per_part(group))
         for node, count in group.ranks.items():
             by_node[node] += count * width
             total += count * width
             if by_node[node] > limits.MAX_NODE_DEVICES:
-                text = f"the ranks on {node} would have {most} NPUs, which is the limit; write fewer ranks"
+                text = f"the ranks on {node} would have {most} NPUs, which is the limit; use fewer ranks"
                 yield (*path, "ranks", node), text
         if total > limits.MAX_DEVICES:
             text = f"all groups would have more than {limits.MAX_DEVICES:,} NPUs, which is the limit; {_SPLIT}"
@@ -72,7 +72,7 @@ def _check_nesting(cluster: Cluster) -> Iterator[KeyProblem]:
         for table, args in list_arg_tables(("groups", name), group):
             for flag, value in args.items():
                 if max(map(_measure_depth, format_arguments({flag: value})), default=0) > limits.MAX_DEPTH:
-                    yield (*table, flag), f"it has more than {limits.MAX_DEPTH} levels; write it flatter"
+                    yield (*table, flag), f"it has more than {limits.MAX_DEPTH} levels; reduce the nesting"
 
 
 def _measure_depth(word: str) -> int:

@@ -54,12 +54,12 @@ def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFil
 def read_content(file: str) -> bytes:
     """Raises UsageError."""
     path = Path(file)
-    advice = "name the cluster file with --config or YRNODE_CONFIG"
+    advice = "specify the cluster file with --config or YRNODE_CONFIG"
     try:
         mode = path.stat().st_mode
         if not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
             # Reading a pipe could block forever.
-            raise UsageError(f"{file}: no regular file; {advice}")
+            raise UsageError(f"{file}: not a regular file; {advice}")
         with path.open("rb") as stream:
             return stream.read(MAX_BYTES + 1)
     except PermissionError as error:
@@ -124,10 +124,12 @@ def _describe_readings(readings: Mapping[str, Reading], used: str) -> Iterator[K
     for earlier, version in pairwise(READINGS):
         step = readings[version]
         if is_before(used, version):
-            kept = f"this text keeps the reading of yrnode {earlier}"
+            kept = f"this file is still interpreted as in yrnode {earlier}"
             yield from ((path, f"{kept}: {text}") for path, text in step.differences)
         else:
-            yield from ((path, f"yrnode {earlier} reads it otherwise: {text}") for path, text in step.surprises)
+            yield from (
+                (path, f"yrnode {earlier} interprets it differently: {text}") for path, text in step.surprises
+            )
             yield from step.guesses
 
 

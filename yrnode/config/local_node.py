@@ -51,7 +51,7 @@ def identify_node(cluster: Cluster, name: str | None = None, *, prefer_saved: bo
     local = list_local_nodes(cluster)
     known = ", ".join(f"{node} ({cluster.nodes[node].address})" for node in local or cluster.nodes)
     found = "the addresses of several nodes" if local else "no address of a node"
-    raise UsageError(f"this host has {found}; name one with --node or YRNODE_NODE: {known}")
+    raise UsageError(f"this host has {found}; select one with --node or YRNODE_NODE: {known}")
 
 
 def list_local_nodes(cluster: Cluster) -> list[str]:

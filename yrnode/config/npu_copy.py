@@ -82,14 +82,14 @@ def find_copy_problems(cluster: Cluster) -> Iterator[KeyProblem]:
 def describe_invalid_value(name: str, value: str) -> str:
     """Return why a variable cannot have this value, or an empty string."""
     if name in _POLICY_NAMES and value not in POLICIES:
-        return f'"{value}" is no way to copy; write {" or ".join(POLICIES)}'
+        return f'"{value}" is not a copy mode; use {" or ".join(POLICIES)}'
     setting = _NUMBERS.get(name)
     if setting is None or setting.accepts(value):
         return ""
     limits = (
         f"of {setting.minimum} or more" if setting.maximum is None else f"from {setting.minimum} to {setting.maximum}"
     )
-    return f'"{value}" is out of range; write a whole number {limits}'
+    return f'"{value}" is out of range; use an integer {limits}'
 
 
 def _select_valid(env: Mapping[str, str]) -> dict[str, str]:
@@ -101,15 +101,17 @@ def _find_contradictions(cluster: Cluster, env: Mapping[str, str]) -> Iterator[t
     ffts = _list_ffts_directions(env)
     huge_pages = cluster.datasystem.huge_pages
     if ffts and int(env.get(DEVICE_POOL, "1")) == 0:
-        yield DEVICE_POOL, "ffts stages twice its largest object there; write a size in bytes"
+        yield DEVICE_POOL, "ffts stages twice its largest object there; use a size in bytes"
     if "D2H" in ffts and _lacks_host_pool(env, huge_pages):
         exception = "only ffts both ways needs none" if huge_pages else "huge_pages with ffts both ways needs none"
-        yield HOST_POOL, f"ffts stages what it copies there; write a size in bytes ({exception})"
+        yield HOST_POOL, f"ffts stages what it copies there; use a size in bytes ({exception})"
     # With env_from, a script may set the other values.
     elif "D2H" in ffts and not (huge_pages or cluster.env_from) and (note := _check_host_pool("D2H", env)):
         yield note[0], f"{note[1]}; {note[2]}"
     if env.get(REMOTE_H2D) == "1" and not cluster.datasystem.remote_h2d:
-        text = "the workers have no device for it; write datasystem.remote_h2d, from which this follows, or remove it"
+        text = (
+            "the workers have no device for it; set datasystem.remote_h2d, from which this is derived, or remove it"
+        )
         yield REMOTE_H2D, text
 
 
@@ -122,9 +124,7 @@ def describe_unused_settings(given: Mapping[str, str], huge_pages: bool) -> list
     notes = [note for direction in DIRECTIONS for note in _find_unused_settings(direction, env)]
     if "H2D" in _list_ffts_directions(env):
         if _lacks_host_pool(env, huge_pages):
-            notes.append(
-                (HOST_POOL, "ffts has no memory to stage in, so H2D copies directly", "write a size in bytes")
-            )
+            notes.append((HOST_POOL, "ffts has no memory to stage in, so H2D copies directly", "use a size in bytes"))
         elif not huge_pages and (note := _check_host_pool("H2D", env)):
             notes.append((note[0], f"H2D then copies directly: {note[1]}", note[2]))
     return notes
@@ -142,11 +142,11 @@ def _find_unused_settings(direction: str, env: Mapping[str, str]) -> Iterator[Co
         if env.get(policy, required_policy) != required_policy:
             yield (
                 name,
-                f"it does nothing while {policy} is {env[policy]}",
-                f"remove it, or write {required_policy} there",
+                f"it has no effect while {policy} is {env[policy]}",
+                f"remove it, or use {required_policy} there",
             )
         elif required and required not in env:
-            yield name, f"it does nothing without {required}", "write a number above 1 for that, or remove this"
+            yield name, f"it has no effect without {required}", "use a number above 1 for that, or remove this"
 
 
 def _list_ffts_directions(env: Mapping[str, str]) -> list[str]:
@@ -171,5 +171,5 @@ def _check_host_pool(direction: str, env: Mapping[str, str]) -> CopyNote | None:
     problem = (
         f"a request that goes parallel copies at least {request} bytes ({min_bytes}), and {HOST_POOL} has {pool}"
     )
-    advice = f"write a larger pool or a smaller bound, or {workers}: 1"
+    advice = f"use a larger pool or a smaller bound, or {workers}: 1"
     return HOST_POOL if HOST_POOL in env else min_bytes, problem, advice

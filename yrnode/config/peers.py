@@ -47,7 +47,7 @@ def find_peer_problems(cluster: Cluster, name: str, group: Group) -> Iterator[Ke
     if group.peer is None and group.kv_connector.mooncake is None:
         return
     if other is None:
-        yield path, "Mooncake needs the other group's sizes; write peer: …"
+        yield path, "Mooncake needs the other group's sizes; set peer: …"
     elif group.peer == name:
         yield path, "the group names itself; name the other group of the pair"
     elif peer is None:
@@ -56,4 +56,4 @@ def find_peer_problems(cluster: Cluster, name: str, group: Group) -> Iterator[Ke
     elif peer.peer not in (None, name) and name not in list_routed_peers(cluster, other):
         yield path, f"{other} names {peer.peer} as its peer; let the two name each other"
     elif {group.role, peer.role} != {"producer", "consumer"}:
-        yield path, f"one of {name} and {other} prefills and one decodes; write role: producer and role: consumer"
+        yield path, f"one of {name} and {other} prefills and one decodes; set role: producer and role: consumer"

@@ -152,14 +152,14 @@ def find_port_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
         for use in uses:
             if use.last > LAST_PORT and (use.path, use.path) not in reported:
                 reported.add((use.path, use.path))
-                yield use.path, f"it reaches port {use.last} on {node}; write a lower port{_name_missing_key(use)}"
+                yield use.path, f"it reaches port {use.last} on {node}; use a lower port{_name_missing_key(use)}"
         for other, use, port, is_certain in _list_overlaps(uses):
             if is_certain and (other.path, use.path) not in reported:
                 reported.add((other.path, use.path))
                 user = f"{other.what} ({format_key_path(other.path)})"
                 yield (
                     use.path,
-                    f"port {port} of {node} is used by {user} too; write another port{_name_missing_key(use)}",
+                    f"port {port} of {node} is used by {user} too; use a different port{_name_missing_key(use)}",
                 )
 
 

@@ -23,12 +23,12 @@ def resolve_program(argv: tuple[str, ...], search: str | None = None) -> tuple[s
     first, *rest = argv
     if "/" in first:
         if not (os.path.isfile(first) and os.access(first, os.X_OK)):
-            raise UsageError(f"{first} is no program; correct its path under bin: in the cluster file")
+            raise UsageError(f"{first} is not an executable; correct its path under bin: in the cluster file")
         return (first, *rest)
     found = list_programs(first, search)
     if not found:
         beside = Path(sys.executable).parent
-        raise UsageError(f"{first} is neither in {beside} nor in PATH; install it, or name its path under bin:")
+        raise UsageError(f"{first} is neither in {beside} nor in PATH; install it, or set its path under bin:")
     return (found[0], *rest)
 
 

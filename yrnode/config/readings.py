@@ -47,7 +47,7 @@ class Reading:
         text = self._written.unquoted.get(path, "")
         if not isinstance(value, bool) or text == text.lower():
             return value
-        self._add_difference(path, "it is passed in lower case; write it so, or in quotes to keep its capitals")
+        self._add_difference(path, "it is passed in lower case; use lower case, or put it in quotes to keep its case")
         return text
 
 
@@ -81,10 +81,10 @@ class SecondReading(Reading):
         args = self._written.get(path[:-1]).get("args")
         flags = {normalize_vllm_flag(name): value for name, value in args.items()} if isinstance(args, dict) else {}
         if flags.get("served-model-name"):
-            self._add_difference(path, "its last slash is removed; write it without one", is_surprise=False)
+            self._add_difference(path, "its trailing slash is removed; omit the slash", is_surprise=False)
         else:
-            advice = "write it without one, or write the clients' names in served-model-name"
-            self._add_difference(path, f"its last slash is removed, also from the name in requests; {advice}")
+            advice = "omit the slash, or set the names that clients use in served-model-name"
+            self._add_difference(path, f"its trailing slash is removed, also from the name in requests; {advice}")
 
     def _read_variable(self, path: KeyPath, value: Any) -> Any:
         if not isinstance(value, str):
@@ -95,7 +95,7 @@ class SecondReading(Reading):
         # Only its own name is certain to be a reference. A password or `$ORIGIN` must stay as it is.
         own_reference = re.compile(rf"(?<![\\$])\${re.escape(name)}(?![A-Za-z0-9_])")
         if own_reference.search(value):
-            self._add_difference(path, f"${name} is not replaced by the previous value; write ${{{name}}}")
+            self._add_difference(path, f"${name} is not replaced by the previous value; use ${{{name}}}")
             return own_reference.sub(lambda _: f"${{{name}}}", value)
         return value
 
@@ -116,7 +116,7 @@ class SecondReading(Reading):
         if is_switch(flag) and switch is not None and not isinstance(value, bool):
             advice = f"no-{flag}: true" if flag in ON_BY_DEFAULT and not switch else to_text(switch)
             # vLLM did not start with it.
-            self._add_difference(path, f"{value} is passed as a value; write {advice}", is_surprise=False)
+            self._add_difference(path, f"{value} is passed as a value; use {advice}", is_surprise=False)
             return switch
         return value
 
@@ -129,7 +129,7 @@ class SecondReading(Reading):
         if not isinstance(value, bool) or (not value and str(of_group).lower() not in BOOLEAN_WORDS):
             return value
         if isinstance(self._written.get(path), bool):
-            text = f'{to_text(value)} is not passed as a value; write "{to_text(value)}"'
+            text = f'{to_text(value)} is not passed as a value; use "{to_text(value)}"'
             # vLLM did not start with a dotted key alone.
             self._add_difference(path, text, is_surprise=not value)
         return to_text(value)
@@ -142,7 +142,7 @@ class SecondReading(Reading):
         meant = BOOLEAN_WORDS.get(self._written.unquoted.get(path, "").lower())
         if meant is None or isinstance(value, bool):
             return value
-        advice = f'write {to_text(meant)}, or "{value}" for the text'
+        advice = f'use {to_text(meant)}, or "{value}" for the text'
         self._add_difference(path, f"{value} is passed as text, which counts as true; {advice}", is_surprise=False)
         self.guesses.append((path, f"{value} is read as {to_text(meant)}; {advice}"))
         return meant
@@ -157,7 +157,7 @@ class SecondReading(Reading):
             if (path[:2], flag) in self._switched_off and isinstance(value, bool) and f"no-{flag}" not in flags:
                 result[f"no-{flag}"] = not value
                 if self._written.get((*path, name)) is False:
-                    text = f"false gives no flag, so vLLM's default applies, which may be on; write no-{flag}: true"
+                    text = f"false gives no flag, so vLLM's default applies, which may be on; set no-{flag}: true"
                     self._add_difference((*path, name), text)
         return result
 

@@ -11,7 +11,7 @@ from yrnode.config.fields import FilePath, Model, Port, PositiveDuration, Size, 
 from yrnode.model.versions import FOURTH_VERSION
 
 _Count = Annotated[int, Field(ge=1, le=1_000_000)]
-_Bytes = Annotated[Size, require(bool, "it is 0; write a larger size")]
+_Bytes = Annotated[Size, require(bool, "it is 0; use a larger size")]
 
 
 class RelayTls(Model):
@@ -39,7 +39,7 @@ class Relay(Model):
     hold_headers: PositiveDuration = Field(default="5s", validate_default=True)
     """After this time a stream without an event gets status 200, and a comment each second."""
     refuse_for: PositiveDuration = Field(default="1h", validate_default=True)
-    """How long a deadly request is refused."""
+    """How long a poison request is refused."""
     processes: Annotated[int, Field(ge=1, le=32)] | None = None
     """They share the limits equally. When left out: one for every 16 cores, and at most 4."""
     router_port: Port | None = None
@@ -51,5 +51,5 @@ class Relay(Model):
 
 def parse_switch(value: object) -> object:
     if not isinstance(value, bool | dict | Relay | None):
-        raise ValueError("write true, false, or a mapping with its settings")
+        raise ValueError("use true, false, or a mapping with its settings")
     return {} if value is True else None if value is False else value

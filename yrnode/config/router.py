@@ -20,7 +20,7 @@ def _parse_group_names(value: object) -> str | tuple[str, ...]:
     items = value if isinstance(value, list | tuple) else [value]
     names = tuple(item for item in items if isinstance(item, str))
     if not names or len(names) < len(items):
-        raise ValueError("it names no group; write a name, or a list such as [a, b]")
+        raise ValueError("it names no group; use a name, or a list such as [a, b]")
     return names[0] if len(names) == 1 else names
 
 
@@ -40,7 +40,7 @@ _FurtherPath = Annotated[
     str,
     require(
         lambda path: re.fullmatch(URL_PATH_PATTERN, path) and classify_path(path, path) is not PathKind.CLOSED,
-        "it is no plain path; write one such as /metrics or /docs/*",
+        "it is not a plain path; use one such as /metrics or /docs/*",
     ),
     require(
         lambda path: classify_path(path) is not PathKind.ADMINISTRATION,
@@ -53,11 +53,11 @@ class Router(Model):
     """The process that distributes requests to the ranks."""
 
     node: str | None = None
-    """The node that runs it. Write this or `nodes`."""
+    """The node that runs it. Set this or `nodes`."""
     nodes: Annotated[Seq[str], AddedIn(SECOND_VERSION), Effect.CUSTOM] = ()
     """The nodes that each run a complete router. Any one of them is enough."""
     address: Annotated[Address | None, AddedIn(SECOND_VERSION), Effect.CUSTOM] = None
-    """With `nodes`: one IPv4 address for all clients, unused and in the subnet of these nodes. keepalived keeps it
+    """With `nodes`: a virtual IP for failover: an unused IPv4 address in the nodes' subnet. keepalived keeps it
     on a node whose router serves."""
     port: Port = 8000
     """Port for requests."""
@@ -91,10 +91,10 @@ class Router(Model):
     """`true`, or a mapping with settings: requests wait through faults, and streams continue on another rank.
     Always on with `kind: relay`."""
     guard: Annotated[bool | None, AddedIn(FOURTH_VERSION)] = None
-    """Whether the relay demands the ranks' API key, and passes only the paths for clients. When left out: true,
+    """Whether the relay requires the ranks' API key, and passes only the paths for clients. When left out: true,
     unless the cluster has had a router without a relay, or before yrnode 0.4.0."""
     paths: Annotated[Seq[_FurtherPath], AddedIn(FOURTH_VERSION), Effect.NOW] = ()
-    """Further paths that the guard passes with the API key, such as `/metrics`. `*` stands for any text."""
+    """Additional paths that are allowed with the API key, such as `/metrics`. `*` stands for any text."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root
     and can switch to it, otherwise the user that runs yrnode."""

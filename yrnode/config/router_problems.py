@@ -26,7 +26,10 @@ def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProble
     if router.relay is not None:
         yield from _check_relay(cluster, router, router.relay)
     elif router.guard or router.paths:
-        yield ("router", "guard" if router.guard else "paths"), "only a relay guards the entry; add relay: true"
+        yield (
+            ("router", "guard" if router.guard else "paths"),
+            "only a relay can authenticate requests; add relay: true",
+        )
     places = _locate_groups(router)
     problems = [*_check_names(cluster, places), *_check_roles(cluster, router), *_check_program(router)]
     if not problems and len(places) > 1:
@@ -40,13 +43,13 @@ def _check_address(address: str, nodes: tuple[str, ...], cluster: Cluster) -> It
     path = ("router", "address")
     owner = next((name for name, node in cluster.nodes.items() if node.address == address), None)
     if not nodes:
-        yield path, "it moves between routers; write nodes instead of node, or remove it"
+        yield path, "a virtual IP needs several routers; set nodes instead of node, or remove it"
     elif len({node.address for node in cluster.nodes.values()}) < 2:
-        yield path, "it moves between machines, and there is only one; remove it"
+        yield path, "a virtual IP needs several machines, but there is only one; remove it"
     elif owner is not None:
-        yield path, f"it is the address of node {owner}; write an unused one of the same subnet"
+        yield path, f"it is the address of node {owner}; use an unused one of the same subnet"
     elif address.startswith("127."):
-        yield path, "a loopback address cannot move between machines; write an unused one of their subnet"
+        yield path, "a loopback address cannot be a virtual IP; use an unused address in the nodes' subnet"
 
 
 def _check_relay_kind(router: Router) -> Iterator[KeyProblem]:
@@ -56,7 +59,7 @@ def _check_relay_kind(router: Router) -> Iterator[KeyProblem]:
         if value:
             yield ("router", key), no_program
     if router.relay is None:
-        yield ("router", "relay"), "with kind: relay it cannot be off; remove it, or write another kind"
+        yield ("router", "relay"), "with kind: relay it cannot be off; remove it, or use a different kind"
     elif router.relay.router_port is not None:
         yield ("router", "relay", "router_port"), no_program
 
@@ -64,13 +67,13 @@ def _check_relay_kind(router: Router) -> Iterator[KeyProblem]:
 def _check_relay(cluster: Cluster, router: Router, relay: Relay) -> Iterator[KeyProblem]:
     path = ("router", "relay")
     if router.kind == "command" and relay.router_port is None:
-        yield path, "it takes router.port; give the command another port, and write that as relay: {router_port: N}"
+        yield path, "it uses router.port; give the command a different port, and set that in relay: {router_port: N}"
     elif router.may_share_address and router.own_port == router.port:
-        yield (*path, "router_port"), "the relay has this port; write another one"
+        yield (*path, "router_port"), "the relay uses this port; use a different one"
     if "port" in router.args and router.kind != "command":
-        yield ("router", "args", "port"), "the relay would not find the router; write router.relay.router_port"
+        yield ("router", "args", "port"), "the relay would not find the router; set router.relay.router_port"
     if relay.max_body > relay.max_bytes:
-        yield path, "max_body is larger than max_bytes; write a smaller max_body"
+        yield path, "max_body is larger than max_bytes; use a smaller max_body"
     if RELAY in cluster.groups or RELAY in cluster.nodes:
         yield path, f"a group or a node has the name {RELAY}; rename it"
 
@@ -96,7 +99,7 @@ def _check_names(cluster: Cluster, places: dict[KeyPath, str]) -> Iterator[KeyPr
         elif group.role == _WRONG_ROLES.get(str(path[1])):
             yield path, f"groups.{name}.role is {group.role}; name the other group, or correct its role"
         elif (first[1], path[1]) == ("prefill", "decode"):
-            yield path, "it is the prefill group; name the decode group, or write groups"
+            yield path, "it is the prefill group; name the decode group, or set groups"
         elif first != path:
             yield path, f"{name} is listed twice; remove one"
 
@@ -104,34 +107,34 @@ def _check_names(cluster: Cluster, places: dict[KeyPath, str]) -> Iterator[KeyPr
 def _check_roles(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
     groups = (cluster.groups[name] for name in router.groups if name in cluster.groups)
     if bool(router.prefill) != bool(router.decode):
-        yield ("router",), "prefill and decode belong together; write both, or groups"
+        yield ("router",), "prefill and decode belong together; set both, or groups"
     elif router.prefill and router.groups and not (router.kind == "command" and all(map(is_encoder_group, groups))):
         yield ("router", "groups"), "the router has prefill and decode already; remove one of the two"
     elif not router.prefill and not router.groups and len(cluster.groups) > 1:
-        yield ("router",), "it is open which groups are behind it; write prefill and decode, or groups"
+        yield ("router",), "the router's groups are ambiguous; set prefill and decode, or groups"
 
 
 def _check_program(router: Router) -> Iterator[KeyProblem]:
     if router.is_sample_proxy and router.script is None:
         alternative = ", or kind: relay, which needs none" if router.kind == "ascend-proxy" else ""
-        yield ("router",), f"{router.kind} needs script; write the path of vllm-ascend's proxy{alternative}"
+        yield ("router",), f"{router.kind} needs script; set it to the path of vllm-ascend's proxy{alternative}"
     if not router.is_sample_proxy and router.script is not None:
-        yield ("router", "script"), "only the kinds ascend-proxy and layerwise-proxy have it; remove it"
+        yield ("router", "script"), "only the kinds ascend-proxy and layerwise-proxy support it; remove it"
     if router.kind == "ascend-proxy" and not router.prefill and len(router.groups) < 2:
-        text = "ascend-proxy needs prefill and decode, or several groups; write them, or kind: relay"
+        text = "ascend-proxy needs prefill and decode, or several groups; set them, or kind: relay"
         yield ("router",), text
     if router.kind == "layerwise-proxy" and not router.prefill:
-        yield ("router",), "layerwise-proxy needs prefill and decode; write them, or kind: relay"
+        yield ("router",), "layerwise-proxy needs prefill and decode; set them, or kind: relay"
     if router.kind == "command" and router.argv is None:
-        yield ("router",), "kind: command needs argv; write the command's words"
+        yield ("router",), "kind: command needs argv; set it to the command and its arguments"
     if router.kind != "command" and router.argv is not None:
-        yield ("router", "argv"), "only kind: command has it; remove it"
+        yield ("router", "argv"), "only kind: command supports it; remove it"
 
 
 def _check_groups(cluster: Cluster, router: Router, places: dict[KeyPath, str]) -> Iterator[KeyProblem]:
     for path, name in places.items():
         if path[1] == "groups" and cluster.groups[name].kv_connector.mooncake is not None:
-            yield path, f"{name} has kv_connector.mooncake and cannot serve alone; write prefill and decode"
+            yield path, f"{name} has kv_connector.mooncake and cannot serve alone; set prefill and decode"
     paths = {name: path for path, name in places.items()}
     roles = [divide_by_model(cluster, names) for names in list_roles(cluster)]
     problems = [problem for role in roles for pool in role.values() for problem in _check_pool(cluster, pool)]
@@ -150,7 +153,7 @@ def _check_pool(cluster: Cluster, names: tuple[str, ...]) -> Iterator[tuple[str,
         if coupled := next((other for other in group.restart_with if other != name and other in names), None):
             yield name, f"{name} cannot serve while {coupled} restarts; remove it from groups.{name}.restart_with"
         if collect_api_keys(cluster, group) != keys:
-            yield name, f"{differ} api-key; write the same in the args of both groups"
+            yield name, f"{differ} api-key; use the same value in the args of both groups"
 
 
 def _check_models(router: Router, roles: list[dict[frozenset[str], tuple[str, ...]]]) -> Iterator[tuple[str, str]]:
@@ -163,11 +166,11 @@ def _check_models(router: Router, roles: list[dict[frozenset[str], tuple[str, ..
             respelled = (word[:-1] if word.endswith("/") else f"{word}/" for word in sorted(served))
             similar = next((owners[word] for word in respelled if word in owners), None)
             if other is not None:
-                yield name, f"{differ}; write the same in the args of both groups"
+                yield name, f"{differ}; use the same value in the args of both groups"
             elif similar is not None and router.is_sample_proxy:
                 yield name, describe_slash_difference(name, similar)
             elif owners and router.is_sample_proxy:
-                yield name, f"{differ}, and {router.kind} serves one model; write the same, or kind: relay"
+                yield name, f"{differ}, and {router.kind} serves one model; use the same value, or kind: relay"
             elif router.kind == "vllm-router" and len(served) > 1:
                 yield name, f"{name} has several served names, and vllm-router routes each model by one; keep one"
             elif router.kind in _ROUTING_BY_MODEL and any(served not in other_role for other_role in roles):

@@ -80,11 +80,13 @@ def find_name_differences(cluster: Cluster) -> Iterator[KeyProblem]:
         common = served.intersection(_list_words(group.args.get(_NAME_FLAG) or group.model)) or served
         for table, args in list_arg_tables(("groups", name), group)[1:]:
             if _NAME_FLAG in args and not common.issubset(_list_words(args[_NAME_FLAG] or group.model)):
-                yield (*table, _NAME_FLAG), "requests with the group's name fail here; write it in the group's args"
+                yield (*table, _NAME_FLAG), "requests with the group's name fail here; set it in the group's args"
 
 
 def describe_slash_difference(name: str, other: str) -> str:
-    return f"{name} and {other} serve two models, because vLLM keeps a last slash in the name; write both alike"
+    return (
+        f"{name} and {other} serve two models, because vLLM keeps a trailing slash in the name; use the same spelling"
+    )
 
 
 def _list_heads(group: Group) -> list[tuple[str, int]]:

@@ -18,14 +18,14 @@ _CHECK = re.compile(r"(?P<scheme>tcp|https?)://(?P<host>[^:/]+):(?P<port>[0-9]{1
 def _validate_check(url: str) -> str:
     match = _CHECK.fullmatch(url)
     if match is None or (match["scheme"] == "tcp" and match["path"]):
-        raise ValueError("it is no check; write tcp://<address>:PORT or http://<address>:PORT/PATH")
+        raise ValueError("invalid check; use tcp://<address>:PORT or http://<address>:PORT/PATH")
     if not 1 <= int(match["port"]) <= 65535:
-        raise ValueError(f"{match['port']} is out of range; write a port from 1 to 65535")
+        raise ValueError(f"{match['port']} is out of range; use a port from 1 to 65535")
     try:
         if match["host"] != ADDRESS_PLACEHOLDER:
             IPv4Address(match["host"])
     except ValueError:
-        raise ValueError(f'"{match["host"]}" is no IPv4 address; write <address> or 127.0.0.1') from None
+        raise ValueError(f'"{match["host"]}" is not an IPv4 address; use <address> or 127.0.0.1') from None
     return url
 
 
@@ -41,7 +41,7 @@ class Service(Model):
     user: User | None = None
     """The user that it runs as. When left out: that of the group in `part_of`, or the user that runs yrnode."""
     check: Annotated[str, AfterValidator(_validate_check)] | None = None
-    """`tcp://<address>:PORT` must accept a connection, `http://<address>:PORT/PATH` must answer with status 200.
+    """`tcp://<address>:PORT` must accept a connection, `http://<address>:PORT/PATH` must respond with status 200.
     When left out, the service is ready as long as its process runs."""
     needed_by: Annotated[Seq[str], Effect.CUSTOM] = ()
     """The groups that start only when it is ready on all its nodes."""

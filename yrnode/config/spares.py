@@ -16,7 +16,7 @@ class Spares(Model):
     automatic: bool = True
     """Replace a lost node without a command. With false, only `yrnode replace` uses a spare."""
     after: PositiveDuration = Field(default="10m", validate_default=True)
-    """A node is replaced when it has not answered for this time, and at least for `network.timeout`. Should be
+    """A node is replaced when it has not responded for this time, and at least for `network.timeout`. Should be
     longer than a reboot."""
     at_most_every: PositiveDuration = Field(default="1h", validate_default=True)
     """The shortest time between two automatic replacements."""

@@ -37,7 +37,7 @@ _LAYOUT_FLAGS = (
 )
 _VLLM_FLAGS = {"model": "model"} | {flag: layout_flags.GROUP_KEYS[flag] for flag in _LAYOUT_FLAGS}
 """Flags of `vllm serve` that must not contradict a key of the group. Those that 0.1.0 accepts only get a warning."""
-_OWN_KEY = "it has its own key; write"
+_OWN_KEY = "it has its own key; set"
 _FIXED = "yrnode sets it and needs its value; remove it"
 _WORKER_FLAGS = {
     "worker_address": f"{_OWN_KEY} datasystem.port",
@@ -47,9 +47,9 @@ _WORKER_FLAGS = {
     "enable_huge_tlb": f"{_OWN_KEY} datasystem.huge_pages",
     "remote_h2d_device_ids": f"{_OWN_KEY} datasystem.remote_h2d",
     "cluster_name": f"{_OWN_KEY} datasystem.cluster_name",
-    "etcd_address": "it follows from etcd; remove it",
-    **dict.fromkeys(("enable_etcd_auth", "etcd_ca"), "it follows from etcd.tls; remove it"),
-    "unix_domain_socket_dir": "it follows from run_dir; remove it",
+    "etcd_address": "it is derived from etcd; remove it",
+    **dict.fromkeys(("enable_etcd_auth", "etcd_ca"), "it is derived from etcd.tls; remove it"),
+    "unix_domain_socket_dir": "it is derived from run_dir; remove it",
 }
 """Flags of the worker that `datasystem.args` cannot have, and what to do instead."""
 _ETCD_FLAGS = {
@@ -97,13 +97,13 @@ def _check_names(cluster: Cluster) -> Iterator[KeyProblem]:
     }
     for kind, names in reserved_names.items():
         for name in names:
-            yield (f"{kind}s", name), f"{name} has a meaning of its own; give the {kind} another name"
+            yield (f"{kind}s", name), f"{name} is reserved; give the {kind} a different name"
     # `yrnode stop NAME` could mean both, and their requests would have the same key in etcd.
     for name in cluster.groups.keys() & cluster.nodes.keys():
-        yield ("groups", name), f"a node has the name {name} too; give one of the two another name"
+        yield ("groups", name), f"a node has the name {name} too; rename one of them"
     for key, check in cluster.checks.items():
         if check.stall_timeout is not None and not key.startswith("rank."):
-            yield ("checks", key, "stall_timeout"), "only a check of ranks has it; remove it"
+            yield ("checks", key, "stall_timeout"), "only rank checks support it; remove it"
 
 
 def _check_warn_only(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -125,11 +125,11 @@ def _check_nodes(cluster: Cluster) -> Iterator[KeyProblem]:
         if first != name:
             yield ("nodes", name, "address"), f"{node.address} is {first}'s address; give each node its own"
         if name in loopback and len(loopback) < len(cluster.nodes):
-            text = f"other nodes cannot reach {node.address}; write the address of its network interface"
+            text = f"other nodes cannot reach {node.address}; use the address of its network interface"
             yield ("nodes", name, "address"), text
     for path, run_dir in run_dirs.items():
         if run_dir and len(str(run_dir / "yrnode.sock").encode()) > MAX_SOCKET_PATH_BYTES:
-            text = f"write a path of at most {MAX_SOCKET_PATH_BYTES - 12} bytes"
+            text = f"use a path of at most {MAX_SOCKET_PATH_BYTES - 12} bytes"
             yield path, f"{run_dir} is too long for a socket in it; {text}"
 
 
@@ -138,7 +138,7 @@ def _check_vllm_port(cluster: Cluster) -> Iterator[KeyProblem]:
         value = env.get("VLLM_PORT")
         # The value of another variable is known only on the host.
         if value is not None and "${" not in value and not value.isdecimal():
-            yield (*path, "VLLM_PORT"), f'"{value}" is no port, and vLLM rejects it; write a number or remove it'
+            yield (*path, "VLLM_PORT"), f'"{value}" is not a port, and vLLM rejects it; use a number or remove it'
 
 
 def _check_etcd(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -147,15 +147,18 @@ def _check_etcd(cluster: Cluster) -> Iterator[KeyProblem]:
         yield ("etcd", "external"), "etcd is either on nodes or external; remove one of the two"
     yield from _check_node_list(("etcd", "nodes"), etcd.nodes, cluster)
     if etcd.nodes and len(etcd.nodes) not in (1, 3, 5):
-        yield ("etcd", "nodes"), f"a majority needs an odd number of nodes, not {len(etcd.nodes)}; name 1, 3 or 5"
+        yield ("etcd", "nodes"), f"a majority needs an odd number of nodes, not {len(etcd.nodes)}; list 1, 3 or 5"
     if etcd.tls:
         for index, url in enumerate(etcd.external):
             if url.startswith("http://"):
-                yield ("etcd", "external", index), f"{url} is plain, and tls is set; write https:// or remove tls"
+                yield (
+                    ("etcd", "external", index),
+                    f"{url} does not use TLS, but tls is set; use https:// or remove tls",
+                )
         if bool(etcd.tls.cert) != bool(etcd.tls.key):
-            yield ("etcd", "tls"), "cert and key belong together; write both"
+            yield ("etcd", "tls"), "cert and key belong together; set both"
         if not etcd.tls.cert and layout.list_etcd_nodes(cluster):
-            yield ("etcd", "tls"), "etcd on our nodes serves TLS with a certificate; write cert and key"
+            yield ("etcd", "tls"), "etcd needs a certificate to serve TLS; set cert and key"
     if etcd.external:
         if etcd.args:
             yield ("etcd", "args"), "yrnode does not start an external etcd; give it its flags where it is started"
@@ -165,7 +168,7 @@ def _check_etcd(cluster: Cluster) -> Iterator[KeyProblem]:
         if flag in _ETCD_FLAGS:
             yield ("etcd", "args", flag), _ETCD_FLAGS[flag]
         elif flag == "quota-backend-bytes" and not (value.isdecimal() and int(value)):
-            yield ("etcd", "args", flag), f"{value} is no quota; write a number of bytes above 0"
+            yield ("etcd", "args", flag), f"{value} is not a quota; use a number of bytes above 0"
 
 
 def _check_datasystem(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -176,12 +179,12 @@ def _check_datasystem(cluster: Cluster) -> Iterator[KeyProblem]:
             text = "it needs the datasystem, which is disabled; remove it, or enable the datasystem"
             yield ("groups", name, "kv_connector", "ascend_store"), text
     if datasystem.node_dead_timeout <= datasystem.node_timeout:
-        text = "a worker is dead only after it was lost; write a longer duration than node_timeout"
+        text = "must be longer than node_timeout"
         yield ("datasystem", "node_dead_timeout"), text
     if datasystem.cluster_name == "yrnode":
-        yield ("datasystem", "cluster_name"), "yrnode's own keys begin with it; write another name"
+        yield ("datasystem", "cluster_name"), "yrnode's own keys begin with it; use a different name"
     if f"{datasystem.cluster_name}/".startswith(ETCD_TABLES):
-        yield ("datasystem", "cluster_name"), "the datasystem has keys of this name; write another name"
+        yield ("datasystem", "cluster_name"), "the datasystem has keys of this name; use a different name"
     for flag in datasystem.args.keys() & _WORKER_FLAGS.keys():
         yield ("datasystem", "args", flag), _WORKER_FLAGS[flag]
 
@@ -195,25 +198,25 @@ def _check_worker_login(cluster: Cluster) -> Iterator[KeyProblem]:
     exposed = "the worker takes a password only on its command line, where every user of the host can read it"
     advice = "etcd_cert and etcd_key in datasystem.args, of a certificate whose CN is a user of etcd"
     for flag in args.keys() & {"etcd_username", "etcd_password"}:
-        yield ("datasystem", "args", flag), f"{exposed}; remove it, and write {advice}"
+        yield ("datasystem", "args", flag), f"{exposed}; remove it, and set {advice}"
     own = [flag for flag in ("etcd_cert", "etcd_key") if flag in args]
     if len(own) == 1:
-        yield ("datasystem", "args", own[0]), "etcd_cert and etcd_key belong together; write both"
+        yield ("datasystem", "args", own[0]), "etcd_cert and etcd_key belong together; set both"
     elif own and not etcd.tls:
-        yield ("datasystem", "args", own[0]), "it is for etcd with TLS; write etcd.tls too, or remove it"
+        yield ("datasystem", "args", own[0]), "it is for etcd with TLS; set etcd.tls too, or remove it"
     elif etcd.auth and not own:
         yield ("etcd", "auth"), f"{exposed}; write {'' if etcd.tls else 'etcd.tls, and '}{advice}"
     elif etcd.external and etcd.tls and not etcd.tls.cert and not own:
-        yield ("etcd", "tls"), "the worker speaks TLS only with a certificate of its own; write cert and key"
+        yield ("etcd", "tls"), "the worker needs its own certificate for TLS; set cert and key"
     elif not etcd.tls and any(url.startswith("https://") for url in etcd.external):
-        yield ("etcd", "external"), "the worker trusts no CA but that of the file; write etcd.tls"
+        yield ("etcd", "external"), "the worker trusts only the CA in the cluster file; set etcd.tls"
     name = "etcd_target_name_override"
     several = len(etcd.external or layout.list_etcd_nodes(cluster)) > 1
     if name in args and not etcd.tls:
-        yield ("datasystem", "args", name), "it is for etcd with TLS; write etcd.tls too, or remove it"
+        yield ("datasystem", "args", name), "it is for etcd with TLS; set etcd.tls too, or remove it"
     elif etcd.tls and not etcd.tls.directory and several and name not in args:
         # Measured: without it the worker uses the whole list of addresses as the name, and never connects.
-        text = "the worker looks for one name in the certificates of all members; write one that all of them have"
+        text = "the worker looks for one name in the certificates of all members; use one that all of them have"
         yield ("etcd", "tls"), f"{text} as {name} in datasystem.args"
 
 
@@ -226,7 +229,7 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
             elif node not in group.ranks:
                 yield (*path, key, node), f"{node} has no rank of this group; add it to ranks or remove it"
     if not any(group.ranks.values()):
-        yield (*path, "ranks"), "the group has no rank; write a node and its number of ranks, n0: 1"
+        yield (*path, "ranks"), "the group has no rank; add a node and its number of ranks, n0: 1"
         return
     if part_problems := list(group_problems.find_part_problems(name, group)):
         yield from part_problems
@@ -237,7 +240,7 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
         count = group.ranks.get(node, 0) * width
         if count and len(devices) != count:
             sizes = f"groups.{name}.ranks.{node} times {width} each (tensor_parallel) is {count}"
-            yield (*path, "devices", node), f"it names {len(devices)}, and {sizes}; write as many"
+            yield (*path, "devices", node), f"it lists {len(devices)}, but {sizes}; the numbers must match"
     yield from find_peer_problems(cluster, name, group)
     yield from kv_connectors.find_connector_problems(cluster, name, group)
     yield from _check_names_exist((*path, "restart_with"), "group", group.restart_with, cluster.groups)
@@ -261,10 +264,10 @@ def _check_args(path: KeyPath, group: Group) -> Iterator[KeyProblem]:
                 rank = table[3] if table[2] == "per_rank" else "RANK"
                 yield (*table, flag), f"{_OWN_KEY} per_rank.{rank}.port"
             elif key and (expected is None or str(value) != str(expected)):
-                rest = "" if args is group.args else ", which counts for all its ranks"
+                rest = "" if args is group.args else ", which applies to all its ranks"
                 yield (*table, flag), f"{_OWN_KEY} {key} of the group{rest}"
             if has_connector and flag.partition(".")[0] == kv_connectors.KV_TRANSFER_KEY:
-                yield (*table, flag), "kv_connector writes it; keep one of the two"
+                yield (*table, flag), "kv_connector sets it; keep one of the two"
         if group.mode != "external":
             yield from _check_headless_args(table, group, args)
 
@@ -276,7 +279,7 @@ def _check_headless_args(path: KeyPath, group: Group, args: Mapping[str, object]
         if flag == "data-parallel-hybrid-lb":
             yield (*path, flag), f"{_OWN_KEY} mode: hybrid, and remove it"
         else:
-            yield (*path, flag), "it needs a server for each rank; remove it, or write mode: external"
+            yield (*path, flag), "it needs a server for each rank; remove it, or set mode: external"
     if args.get("data-parallel-backend") == "ray":
         yield (*path, "data-parallel-backend"), "ray starts the other ranks itself; remove it"
     is_headless = group.mode == "headless" and path[2] == "nodes" and path[3] != layout.get_head_node(group)
@@ -289,7 +292,7 @@ def _check_router(cluster: Cluster) -> Iterator[KeyProblem]:
     if router is None:
         return
     if (router.node is None) == (not router.nodes):
-        yield ("router",), "it is open where it runs; write either node or nodes"
+        yield ("router",), "exactly one of node and nodes must be set"
     yield from _check_node_list(("router", "nodes"), router.nodes, cluster)
     if router.node is not None and router.node not in cluster.nodes:
         yield ("router", "node"), f"there is no node {router.node}; {suggest_word(router.node, cluster.nodes)}"
@@ -300,7 +303,7 @@ def _check_services(cluster: Cluster) -> Iterator[KeyProblem]:
     for name, service in cluster.services.items():
         # Dots separate the parts of a changed key.
         if "." in name:
-            yield ("services", name), "the name of a service cannot have a dot; write - or _"
+            yield ("services", name), "the name of a service cannot have a dot; use - or _"
         if name_service(name) == KEEPALIVED:
             yield ("services", name), f"{name} is the service of router.address; give this one another name"
         yield from _check_node_list(("services", name, "nodes"), service.nodes, cluster)
@@ -308,7 +311,7 @@ def _check_services(cluster: Cluster) -> Iterator[KeyProblem]:
         host = urlsplit(service.check or "").hostname
         addresses = {cluster.nodes[node].address for node in service.nodes if node in cluster.nodes}
         if host not in (None, ADDRESS_PLACEHOLDER) and not IPv4Address(host).is_loopback and addresses - {host}:
-            yield ("services", name, "check"), f"{host} is not the address of each of its nodes; write <address>"
+            yield ("services", name, "check"), f"{host} is not the address of each of its nodes; use <address>"
 
 
 def _find_spare_problems(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -321,11 +324,11 @@ def _find_spare_problems(cluster: Cluster) -> Iterator[KeyProblem]:
         if node not in cluster.nodes:
             yield ("spares",), f"there is no node {node}; {suggest_word(node, cluster.nodes)}"
         elif count > 1:
-            yield ("spares",), f"{node} is named twice; name each node once"
+            yield ("spares",), f"{node} is listed twice; list each node once"
         elif key := keys.get(node):
             yield ("spares",), f"{node} is in {key}, and a spare has no role; remove it from one of the two"
         elif node in layout.list_etcd_nodes(cluster):
-            yield ("spares",), f"{node} runs etcd, because it is the first node; write etcd.nodes"
+            yield ("spares",), f"{node} runs etcd, because it is the first node; set etcd.nodes"
 
 
 def _find_device_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -336,7 +339,7 @@ def _find_device_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
             shared = min(owners.keys() & devices, default=None)
             if shared is not None:
                 owner = f"group {owners[shared]} (groups.{owners[shared]}.devices.{node})"
-                text = f"device {shared} of {node} is used by {owner} too; write devices for both groups"
+                text = f"device {shared} of {node} is used by {owner} too; set devices for both groups"
                 yield ("groups", name, "devices", node), text
             owners |= {device: name for device in devices if device not in owners}
 
@@ -345,7 +348,7 @@ def _check_node_list(path: KeyPath, nodes: tuple[str, ...], cluster: Cluster) ->
     yield from _check_names_exist(path, "node", nodes, cluster.nodes)
     for node, count in Counter(nodes).items():
         if count > 1:
-            yield path, f"{node} is named twice; name each node once"
+            yield path, f"{node} is listed twice; list each node once"
 
 
 def _check_names_exist(path: KeyPath, kind: str, names: Iterable[str], known: Iterable[str]) -> Iterator[KeyProblem]:

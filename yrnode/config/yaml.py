@@ -123,14 +123,14 @@ def parse_yaml(content: bytes, file: str, *, is_stored: bool = False) -> Documen
 def _read_document(text: str, file: str, is_stored: bool) -> Document:
     node = _compose(text, file)
     if node is None or (node.value == "" and node.style is None):
-        raise UsageError(f"{file}:1: the file is empty; write cluster, nodes and groups")
+        raise UsageError(f"{file}:1: the file is empty; set cluster, nodes and groups")
     reader = _Reader(file, text, is_stored)
     data = reader.read(node, (), 0)
     if reader.problems:
         raise UsageError(*reader.problems)
     if not isinstance(data, dict):
         line = node.start_mark.line + 1
-        raise UsageError(f"{file}:{line}: the file is no mapping; write keys such as cluster: demo")
+        raise UsageError(f"{file}:{line}: the file must be a mapping; use keys such as cluster: demo")
     return Document(
         file, data, reader.lines, reader.unquoted, reader.slips, reader.value_count, frozenset(reader.glued)
     )
@@ -183,13 +183,13 @@ def _compose(text: str, file: str) -> Any:
         return compose_text(text)
     except MarkedYAMLError as error:
         line, cause = explain_yaml_error(error, text)
-        raise UsageError(f"{file}:{line}: broken YAML: {cause}") from None
+        raise UsageError(f"{file}:{line}: invalid YAML: {cause}") from None
     except ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise UsageError(f"{file}:{line}: a control character is in the text; remove it") from None
     except (YAMLError, ValueError) as error:
         first = (str(error).splitlines() or ["unknown"])[0]
-        raise UsageError(f"{file}: broken YAML: {first}; check the quotes and the indentation") from None
+        raise UsageError(f"{file}: invalid YAML: {first}; check the quotes and the indentation") from None
 
 
 class _Reader:
@@ -216,7 +216,7 @@ class _Reader:
         tag = str(node.tag)
         if tag not in _KNOWN_TAGS:
             # The name is left out, because it may be a secret without quotes.
-            self._report(node, "a tag is not allowed; write the plain value, or quote a text that begins with !")
+            self._report(node, "a tag is not allowed; use the plain value, or quote a text that begins with !")
             return None
         if isinstance(node.value, str):
             self._count_text(node)
@@ -247,7 +247,7 @@ class _Reader:
         elif not key.style and re.search(r":[{[]", key.value):
             text = "is read as a part of the key; write a space after the colon"
         elif ":" not in between:
-            text = "is read as a key without a value; write key: value, and a value with commas in [ ] or in quotes"
+            text = "is read as a key without a value; use key: value, and a value with commas in [ ] or in quotes"
         elif is_word and item.start_mark.line > place.line and (found := GLUED_KEY.match(item.value)):
             place = item.start_mark
             text = f"is read as text, not as a key and its value; {describe_glued_key(found[0])}"
@@ -267,16 +267,16 @@ class _Reader:
             if key.tag == _CORE + "merge":
                 merged += item.value if str(item.tag).endswith(":seq") else [item]
             elif not isinstance(name, str) or not name:
-                self._report(key, "a key is no text; write a name, then a colon")
+                self._report(key, "a key must be a string, followed by a colon")
             elif name in seen:
                 place = format_key_path((*path, name))
-                self._report(key, f"{place} is written twice, on lines {seen[name]} and {line}; keep one")
+                self._report(key, f"{place} is set twice, on lines {seen[name]} and {line}; keep one")
             else:
                 seen[name] = line
                 yield name, key, item
         for source in merged:
             if not str(source.tag).endswith(":map"):
-                self._report(source, "<< takes a mapping; write << : *name of one")
+                self._report(source, "<< takes a mapping; use << : *name of one")
             else:
                 self._count_value(source, depth)
                 for name, key, item in self._list_entries(source, path, depth + 1):
@@ -300,7 +300,7 @@ class _Reader:
             limit = limits.format_length(limits.MAX_TEXT_LENGTH)
             raise LimitExceeded(line, f"aliases repeat more than {limit} of text; write it once, for all nodes")
         if isinstance(node.value, str) and _LONG_NUMBER.search(node.value):
-            raise LimitExceeded(line, f"a number has more than {limits.MAX_DIGITS} digits; write a smaller one")
+            raise LimitExceeded(line, f"a number has more than {limits.MAX_DIGITS} digits; use a smaller one")
 
     def _report(self, node: Any, text: str) -> None:
         if len(self.problems) < limits.MAX_PROBLEMS:

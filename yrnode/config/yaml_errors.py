@@ -9,8 +9,8 @@ from yrnode.config.limits import MAX_DEPTH, MAX_VALUES
 GLUED_KEY = re.compile(r"[A-Za-z_-][\w.-]*(?::(?!//)\S|=)")
 """The beginning of `port:8000` or `PORT=8000`, which YAML reads as one word."""
 _GLUED_KEY_IN_LINE = re.compile(rf"(?:^ *(?:- +|export +)?|[{{,] *){GLUED_KEY.pattern}")
-TOO_DEEP = f"the values are nested in more than {MAX_DEPTH} levels; write them flatter"
-TOO_MANY_VALUES = f"the file has more than {MAX_VALUES:,} values, counting each use of an alias; write fewer"
+TOO_DEEP = f"the values are nested in more than {MAX_DEPTH} levels; reduce the nesting"
+TOO_MANY_VALUES = f"the file has more than {MAX_VALUES:,} values, counting each use of an alias; use fewer"
 
 
 class LimitExceeded(Exception):
@@ -34,7 +34,7 @@ def explain_yaml_error(error: Any, text: str) -> tuple[int, str]:
     if "scanning a quoted scalar" in context:
         return line, f"a quote opened on line {opened} is not closed; close it"
     if "double-quoted scalar" in context:
-        return line, "a backslash in double quotes begins an escape; write two, or use single quotes"
+        return line, "a backslash in double quotes begins an escape; use two, or use single quotes"
     if re.match(r" *\t", rows[line - 1]) and "flow" not in context:
         return line, "a tab indents this line; use spaces"
     if rows[line - 1].startswith("```"):

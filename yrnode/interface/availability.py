@@ -14,11 +14,11 @@ class IntervalCauseJson(TypedDict):
     kind: Annotated[str, Doc("the reason, as in events, or the condition of a group or the router")]
     text: Annotated[str, Doc("the whole in one line")]
     affected: Annotated[list[str], Doc("the groups and routers that did not serve")]
-    node: Annotated[str, Doc("the node of the culprit")]
-    component: Annotated[str, Doc("the component that was the culprit")]
+    node: Annotated[str, Doc("the node of the root cause")]
+    component: Annotated[str, Doc("the component that was the root cause")]
     incident: Annotated[str | None, Doc("the name of the incident")]
     requests_in_flight: Annotated[
-        int | None, Doc("those on what was lost, at the last reading before; null if unknown")
+        int | None, Doc("requests in flight on the failed components, as last read; null if unknown")
     ]
 
 
@@ -40,12 +40,12 @@ class AvailabilityJson(TypedDict):
     cluster: Annotated[str, Doc("the name of the cluster")]
     since: Annotated[str, Doc("the beginning of the window, but not before that of the history")]
     until: Annotated[str, Doc("the end of the window")]
-    percent: Annotated[float | None, Doc("of the known time, the part in which requests were served")]
+    percent: Annotated[float | None, Doc("the fraction of the known time in which requests were served")]
     percent_without_planned: Annotated[float | None, Doc("the percentage without the planned outages")]
     requests_in_flight: Annotated[
-        int, Doc("the requests that were on what was lost, in the incidents that are named as causes")
+        int, Doc("requests in flight on failed components, summed over the incidents listed as causes")
     ]
-    incidents_without_count: Annotated[int, Doc("how many incidents that sum lacks")]
+    incidents_without_count: Annotated[int, Doc("how many incidents are missing from that sum")]
     relays: Relays
     serving_s: Annotated[float, Doc("the time at full strength")]
     reduced: Annotated[DisturbedTimeJson, Doc("requests were served, but a part was missing")]

@@ -52,7 +52,7 @@ class RankCacheJson(HitRatesJson):
 
 
 class CacheJson(TypedDict):
-    node: Annotated[str, Doc("the node that answers")]
+    node: Annotated[str, Doc("the node that responds")]
     cluster: Annotated[str, Doc("the name of the cluster")]
     window_s: Annotated[float, Doc("the length of the window")]
     ranks: Annotated[dict[str, RankCacheJson], Doc("the ranks of this node")]

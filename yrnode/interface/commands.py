@@ -229,7 +229,7 @@ class LiveProbeJson(TypedDict):
 class ClusterCacheJson(TypedDict):
     cluster: Annotated[str, Doc("the name of the cluster")]
     window_s: Annotated[float, Doc("the length of the window")]
-    nodes: Annotated[dict[str, CacheJson | ErrorJson], Doc("the answer of each node, or why there is none")]
+    nodes: Annotated[dict[str, CacheJson | ErrorJson], Doc("the response of each node, or why there is none")]
     all: Annotated[HitRatesJson, Doc("all ranks together")]
 
 
@@ -284,7 +284,7 @@ class VerifiedRankJson(TypedDict):
 
 
 class VerifiedStackJson(TypedDict):
-    completion: Annotated[bool, Doc("every rank has answered")]
+    completion: Annotated[bool, Doc("every rank responded")]
     external_cache_hits: Annotated[int | str, Doc("tokens found in the external cache, or `not configured`")]
 
 

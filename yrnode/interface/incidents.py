@@ -29,7 +29,7 @@ class CulpritJson(TypedDict):
     message: Annotated[str, Doc("what happened")]
     detail: Annotated[str, Doc("what was seen, such as the last line of a log")]
     exit_code: Annotated[int | None, Doc("the exit code of the process")]
-    signal: Annotated[int | None, Doc("the signal that ended the process")]
+    signal: Annotated[int | None, Doc("the signal that killed the process")]
     error: Annotated[str, Doc("the name of the error in the output of a rank; `other` for an unknown one")]
 
 
@@ -64,21 +64,21 @@ class RepetitionJson(TypedDict):
 
 class IncidentFactsJson(TypedDict):
     name: Annotated[str, Doc("`GROUP/GENERATION`, or `NODE/NUMBER` for a single component")]
-    kind: Annotated[str, Doc("the reason of the first culprit")]
-    cause: Annotated[str, Doc("the culprits in one line")]
+    kind: Annotated[str, Doc("the reason of the first root cause")]
+    cause: Annotated[str, Doc("the root causes in one line")]
     culprits: Annotated[list[CulpritJson], Doc("the faults that caused it")]
-    certainty: Annotated[str, Doc("how certain the culprits are", Certainty)]
+    certainty: Annotated[str, Doc("how certain the root causes are", Certainty)]
     affected: Annotated[list[str], Doc("groups, and single components as `NAME on NODE`")]
     duration_s: Annotated[float, Doc("its length, so far")]
     requests_in_flight: Annotated[
-        int | None, Doc("those on what was lost, at the last reading before; null if unknown")
+        int | None, Doc("requests in flight on the failed components, as last read; null if unknown")
     ]
     deadly_request: Annotated[str | None, Doc("the ID and the client of the request that caused it, if known")]
     includes: Annotated[list[str], Doc("the incidents that have become parts of this one")]
     phases: Annotated[dict[str, float], Doc("seconds from its beginning to each step of the recovery")]
     state: Annotated[str, Doc("unknown if this node did not see its end", ("open", "closed", "unknown"))]
     began_at: Annotated[str, Doc("when it began")]
-    repetition: Annotated[RepetitionJson | None, Doc("what it has in common with earlier incidents")]
+    repetition: Annotated[RepetitionJson | None, Doc("what it has in common with previous incidents")]
 
 
 class OpenIncidentJson(IncidentFactsJson):

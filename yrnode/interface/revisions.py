@@ -13,7 +13,7 @@ from yrnode.model.rollout_target import RolloutProgress
 
 class ChangeJson(TypedDict):
     key: Annotated[str, Doc("the key of the cluster file, such as `groups.serve.args.dtype`")]
-    old_value: Annotated[Any, Doc("its earlier value, redacted; null if it was not set")]
+    old_value: Annotated[Any, Doc("its previous value, redacted; null if it was not set")]
     new_value: Annotated[Any, Doc("its later value")]
 
 
@@ -39,14 +39,14 @@ class TargetJson(TypedDict):
     tier: Annotated[str, Doc("its place in the order of a rollout", Tier)]
     needed_by: Annotated[list[str], Doc("for a service, the groups that need it in the current revision")]
     revision: Annotated[int, Doc("the revision that it runs")]
-    good: Annotated[int | None, Doc("the revision to which it returns if it fails")]
+    good: Annotated[int | None, Doc("the revision to roll back to if it fails")]
     attempt: Annotated[int, Doc("the number of its last rollout")]
     progress: Annotated[str, Doc("how far it has come with its revision", RolloutProgress)]
     pending: Annotated[bool, Doc("its processes differ from those of the current revision")]
     removed: Annotated[bool, Doc("the current revision does not have it, or not on this node")]
     changes: Annotated[list[ChangeJson], Doc("what a rollout would change")]
     flags: Annotated[FlagCheckJson | None, Doc("vLLM's check of the pending flags")]
-    returned: Annotated[ReturnJson | None, Doc("set if it has returned from the current settings")]
+    returned: Annotated[ReturnJson | None, Doc("set if it was rolled back from the current settings")]
     withdrawn: Annotated[str, Doc("why its rollout was withdrawn")]
     failed_on: Annotated[str, Doc("a replica, or this target on another node, on which the same change has failed")]
     rejection: Annotated[str, Doc("why its rollout would be rejected now")]
@@ -113,7 +113,7 @@ class ComparisonJson(TypedDict):
     changes: Annotated[list[ChangeEffectJson], Doc("the changed keys")]
     warnings: Annotated[list[str], Doc("doubtful values, risks of the rollouts, and how to avoid an outage")]
     replacements: Annotated[list[str], Doc("which replacements of nodes remain with this file, and which end")]
-    older_revision: Annotated[int | None, Doc("the earlier revision that has the same text as the file")]
+    older_revision: Annotated[int | None, Doc("the previous revision that has the same text as the file")]
 
 
 class NodeAnswersJson(TypedDict):
@@ -135,7 +135,7 @@ class RolloutPlanJson(TypedDict):
     typical_s: Annotated[float | None, Doc("how long such a start usually takes")]
     node: Annotated[str, Doc("the node, for a member of etcd or a service")]
     outage: Annotated[str, Doc("the outage in words")]
-    waiting_for: Annotated[list[str], Doc("checks that have not ended; until then nothing is requested")]
+    waiting_for: Annotated[list[str], Doc("checks that have not finished; until then nothing is requested")]
     attempt: Annotated[int, Doc("the number of the request; 0 if none was made")]
     drain_s: Annotated[float, Doc("how long ranks may finish their requests")]
     warnings: Annotated[list[str], Doc("risks, the way back, and how to avoid an outage")]

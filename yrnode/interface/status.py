@@ -30,7 +30,7 @@ class ServiceJson(TypedDict):
     since: Annotated[str | None, Doc("when this state began")]
     parts: Annotated[dict[str, ServicePartJson], Doc("the groups, and the router, that cause this state")]
     paused: Annotated[dict[str, str], Doc("by target, since when it is paused")]
-    remaining_s: Annotated[float | None, Doc("the expected time until a start has ended")]
+    remaining_s: Annotated[float | None, Doc("the expected time until a start finishes")]
 
 
 class ClusterGroupJson(TypedDict):
@@ -56,7 +56,7 @@ class ClusterStatusJson(TypedDict):
     service: Annotated[ServiceJson, Doc("whether the cluster serves")]
     incidents: Annotated[list[OpenIncidentJson], Doc("the open incidents")]
     problems: Annotated[list[ProblemJson], Doc("what else is wrong now")]
-    repetitions: Annotated[list[RepetitionJson], Doc("faults that have returned in the last 24 hours, newest first")]
+    repetitions: Annotated[list[RepetitionJson], Doc("faults that recurred in the last 24 hours, newest first")]
     single_points: Annotated[list[SinglePointJson], Doc("the single points of failure, as of now")]
     cluster_groups: Annotated[dict[str, ClusterGroupJson], Doc("all groups of the cluster")]
     nodes: Annotated[dict[str, NodeJson], Doc("all nodes of the cluster")]
@@ -71,7 +71,7 @@ class WriteRejectionJson(TypedDict):
 
 
 class EtcdJson(TypedDict):
-    available: Annotated[bool, Doc("etcd answers this node")]
+    available: Annotated[bool, Doc("etcd responds to this node")]
     since: Annotated[str, Doc("when that last changed")]
     write_rejection: Annotated[WriteRejectionJson | None, Doc("set while etcd rejects writes")]
     postponed: Annotated[list[str], Doc("what waits for etcd")]
@@ -217,7 +217,7 @@ class RouterJson(TypedDict):
 
 class DrainJson(TypedDict):
     since: Annotated[str, Doc("when the drain began")]
-    remaining_s: Annotated[float, Doc("the time until unfinished requests are cut")]
+    remaining_s: Annotated[float, Doc("the time until unfinished requests are aborted")]
     deregistered: Annotated[bool, Doc("the router has removed the ranks")]
     unfinished_requests: Annotated[int | None, Doc("null if a rank does not report them")]
     detail: Annotated[str, Doc("why one of these two is not known")]
@@ -231,15 +231,15 @@ class FailedTaskJson(TypedDict):
 
 
 class VersionsJson(TypedDict):
-    reached: Annotated[str, Doc("the version that all nodes have run together. None may return to an earlier one")]
+    reached: Annotated[str, Doc("the version that all nodes have run together. No node may be downgraded below it")]
     reached_at: Annotated[str | None, Doc("when that was first so")]
     nodes: Annotated[dict[str, list[str]], Doc("the present nodes by their version, the lowest one first")]
-    waits_for: Annotated[list[str], Doc("during an upgrade, the nodes that are absent or run an earlier version")]
+    waits_for: Annotated[list[str], Doc("during an upgrade, the nodes that are absent or run an older version")]
     postponed: Annotated[list[str], Doc("what waits for these nodes, or for the next start of a group")]
 
 
 class StatusJson(ClusterStatusJson):
-    node: Annotated[str, Doc("the node that answers")]
+    node: Annotated[str, Doc("the node that responds")]
     cluster: Annotated[str, Doc("the name of the cluster")]
     version: Annotated[str, Doc("this node's version of yrnode")]
     started_at: Annotated[str, Doc("when its daemon started")]

@@ -8,16 +8,16 @@ from yrnode.interface.doc import Doc
 
 
 class TrafficFiguresJson(TypedDict):
-    requests_per_s: Annotated[float | None, Doc("answered requests. Each figure is null if it is not known")]
+    requests_per_s: Annotated[float | None, Doc("completed requests. Each figure is null if it is not known")]
     tokens_per_s: Annotated[float | None, Doc("output tokens")]
     errors_per_s: Annotated[float | None, Doc("requests that have failed at a rank")]
     running: Annotated[int | None, Doc("requests that the engines compute")]
     waiting: Annotated[int | None, Doc("the other requests that the ranks have")]
-    first_token_s: Annotated[float | None, Doc("the median time to the first token")]
+    first_token_s: Annotated[float | None, Doc("the median time to first token (TTFT)")]
     per_token_s: Annotated[
         float | None, Doc("the mean time between two tokens, or two steps of speculative decoding")
     ]
-    kv_cache_usage: Annotated[float | None, Doc("of the fullest KV cache, from 0 to 1")]
+    kv_cache_usage: Annotated[float | None, Doc("usage of the fullest KV cache, from 0 to 1")]
 
 
 class EndpointJson(TypedDict):
@@ -26,10 +26,10 @@ class EndpointJson(TypedDict):
 
 
 class RelayCountsJson(TypedDict):
-    answered: Annotated[int, Doc("requests with a complete answer, which may be a rejection by vLLM")]
-    delayed: Annotated[int, Doc("of the answered, those that waited or were sent again before their answer began")]
-    resumed: Annotated[int, Doc("of the answered, the streams that continued after a break")]
-    refused: Annotated[int, Doc("because of a limit, or as deadly")]
+    answered: Annotated[int, Doc("requests with a complete response, which may be a rejection by vLLM")]
+    delayed: Annotated[int, Doc("completed requests that waited or were retried before their response began")]
+    resumed: Annotated[int, Doc("completed streams that were resumed after an interruption")]
+    refused: Annotated[int, Doc("rejected because of a limit, or as poison requests")]
     lost: Annotated[int, Doc("streams that could not continue, and requests that only got errors")]
     waiting: Annotated[int, Doc("those that wait now")]
 
@@ -57,7 +57,7 @@ class TrafficJson(TypedDict):
 
 class TrafficStepJson(TypedDict):
     age_s: Annotated[float, Doc("how long ago the step began")]
-    requests_per_s: Annotated[float, Doc("answered requests")]
+    requests_per_s: Annotated[float, Doc("completed requests")]
     tokens_per_s: Annotated[float, Doc("output tokens")]
     errors_per_s: Annotated[float, Doc("requests that have failed at a rank")]
     error_responses_per_s: ErrorResponses

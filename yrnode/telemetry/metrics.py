@@ -60,7 +60,7 @@ class Metrics:
         component = ("node", "component", "tier")
         text = "Number of restarts of the component while it was running, by reason."
         self._restarts = Counter("yrnode_component_restarts", text, (*component, "reason"), registry=registry)
-        text = "Number of removed leftovers of ended instances: processes, files and shared memory."
+        text = "Number of removed leftovers of exited instances: processes, files and shared memory."
         self._leftovers = Counter("yrnode_leftovers_removed", text, (*component, "kind"), registry=registry)
         text = "Time from the detection of a failure to each phase of the recovery of a group or a single component."
         labels = ("node", "group", "component", "tier", "phase")

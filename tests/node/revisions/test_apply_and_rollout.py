@@ -48,7 +48,7 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
         rejection = run_command(n1, "rollout", code=1).splitlines()[-1]
         assert "vLLM on n0 rejects the flags of serve" in rejection
         assert "--max-num-seqz" in rejection
-        assert "serve returns to revision 2" in run_command(n1, "rollout", "--force", code=1)
+        assert "serve rolls back to revision 2" in run_command(n1, "rollout", "--force", code=1)
         wait_for_generation(6, "--max-num-seqs 16")
         assert nodes.pids("etcd").items() <= pids.items()
         assert "skipping serve" in run_command(n0, "rollout", "--force")
@@ -75,7 +75,7 @@ def test_etcd_and_cache_roll_out_and_return() -> None:
         ):
             wait_for_target(node, target, good=1)
             apply_changes(node, {f"{key}.{flag}z": 150})
-            assert "returns to revision 1" in run_command(node, "rollout", target, code=1)
+            assert "rolls back to revision 1" in run_command(node, "rollout", target, code=1)
             wait_for_target(node, target, revision=1, progress="ready")
             nodes.wait("etcd", lambda: not node.status()["config"]["blocker"])
             apply_changes(node, {f"{key}.{flag}z": REMOVED, f"{key}.{flag}": 150}, "--rollout")

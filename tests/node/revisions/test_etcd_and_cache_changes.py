@@ -45,7 +45,7 @@ def is_upgraded(pid: int) -> bool:
 def wrong_flag_stops_at_the_first_member(c: ChangingCluster) -> None:
     pids = c.pids()
     c.change({"etcd.args": {"snapshot-countz": 150}})
-    assert "etcd on n0 returns to revision 1" in c.apply("--rollout", on="n1", code=1)
+    assert "etcd on n0 rolls back to revision 1" in c.apply("--rollout", on="n1", code=1)
     c.wait_for_target("etcd", revision=1)
     assert [name for name, pid in c.pids().items() if pids[name] != pid] == ["n0 etcd"]
 

@@ -56,7 +56,7 @@ def node_is_down(c: ChangingCluster) -> None:
     c.change({SEQS: 12})
     output = c.apply()
     assert "revision 2 is current, accepted by 1 of 2 nodes" in output
-    assert "no answer from n1" in output
+    assert "no response from n1" in output
     assert "needs node n1, which is absent" in run_command(c["n0"], "rollout", code=1)
     c["n1"].start(prefix=LOST_ANSWERS)
     c.wait_for_target(revision=1, pending=True)

@@ -26,7 +26,7 @@ def test_nodes_are_added_and_removed() -> None:
 
 def add_node(c: ChangingCluster) -> None:
     c.change({"groups.serve.ranks": {"n1": 1, "n2": 1}})
-    assert "no answer from n2" in c.apply()
+    assert "no response from n2" in c.apply()
     c.restart_by_fault("n1")
     c.write_file("n2")
     c["n2"].start()
@@ -140,7 +140,7 @@ def return_to_other_node(c: ChangingCluster) -> None:
     c.change({"groups.serve.ranks": {"n0": 1}, "groups.serve.devices": {"n0": [2]}})
     c.change({SEQS: REMOVED, "groups.serve.args.max-num-seqz": 8})
     assert "nodes.n0" not in c.apply()
-    assert "serve returns to revision 3" in run_command(c["n1"], "rollout", "serve", "--force", code=1)
+    assert "serve rolls back to revision 3" in run_command(c["n1"], "rollout", "serve", "--force", code=1)
     c.wait_for_target(revision=3)
     assert c.pids("rank/serve").keys() == {"n1 rank/serve/0"}
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 SECRET = "-abc12345"
 SCRIPT = 'echo "word $0, then $2"; exec sleep 600'
 SERVICES = f"services: {{s: {{nodes: [n0, n1], argv: [sh, -c, '{SCRIPT}', True, --requirepass, {SECRET}]}}}}\n"
-KEPT = "services.s.argv[3]: this text keeps the reading of yrnode 0.2.0"
+KEPT = "services.s.argv[3]: this file is still interpreted as in yrnode 0.2.0"
 
 
 def list_words(cluster):
@@ -42,7 +42,7 @@ def test_the_third_reading_waits_for_the_last_node():
         assert not get_target(first, "service/s")["pending"]
         assert (cluster.pids(), list_words(cluster)) == (pids, ["true", "true"])
 
-        assert "yrnode 0.2.0 reads it otherwise" in apply_edit(first, "# edited", "# again", "--rollout")
+        assert "yrnode 0.2.0 interprets it differently" in apply_edit(first, "# edited", "# again", "--rollout")
         cluster.wait("the new word", lambda: list_words(cluster) == ["True", "True"])
         shown = [first.cli(*words.split()) for words in ("render", "status -o json", "config show", "logs service/s")]
         assert "then ***" in shown[-1].stdout

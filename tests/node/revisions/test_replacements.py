@@ -156,4 +156,4 @@ def leave_a_node_alone_that_was_shut_down(c: ChangingCluster) -> None:
     c.power_off("n1")
     # The period since the first replacement is not over.
     c.wait("the time", lambda: (get_spares(c)["lost"].get("n1", {}).get("due_in_s") or 0) > 1800)
-    c.wait_for_status("n0", "n3 replaces n1 by itself in")
+    c.wait_for_status("n0", "n3 replaces n1 automatically in")

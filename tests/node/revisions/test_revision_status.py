@@ -70,7 +70,7 @@ def return_green(two):
         (FLAG, check_flags(FlagResult.ACCEPTED), ["vLLM on c accepts"], [ROLLOUT]),
         (FLAG, check_flags(FlagResult.NOT_CHECKED, "too slow"), ["could not check", "too slow"], [ROLLOUT]),
         (FLAG, check_flags(FlagResult.REJECTED, "unknown --x"), ["vLLM on c rejects", "unknown --x"], [APPLY]),
-        (FLAG, return_green, ["returned to revision 1, because revision 2", "no memory"], [APPLY, ROLLOUT]),
+        (FLAG, return_green, ["rolled back to revision 1, because revision 2", "no memory"], [APPLY, ROLLOUT]),
         (FLAG, request_rollout(1), ["its rollout has begun"], []),
         (FLAG, request_rollout(0, "blue fails"), ["was withdrawn", "blue fails"], [ROLLOUT]),
         (FLAG, stop_green, ["takes revision 2 when it is started"], ["yrnode start green"]),

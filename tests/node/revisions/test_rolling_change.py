@@ -68,7 +68,7 @@ def check_interrupted_rollout(nodes: BlueGreen) -> None:
 def check_failed_rollout(nodes: BlueGreen) -> None:
     green = nodes.pids("rank/green")
     apply_changes(nodes["n0"], WRONG_FLAG)
-    assert "blue returns to revision 3" in run_command(nodes["n0"], "rollout", "--force", code=1)
+    assert "blue rolls back to revision 3" in run_command(nodes["n0"], "rollout", "--force", code=1)
     wait_for_target(nodes["n0"], "blue", revision=3, progress="ready")
     nodes.wait_routed(*GROUPS)
     assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
@@ -116,7 +116,7 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
         return nodes[f"n{node}"].pids()["router"]
 
     apply_changes(n1, {"router.args.wrong-flag": 5})
-    assert "returns to revision 1" in run_command(n1, "rollout", "router", code=1)
+    assert "rolls back to revision 1" in run_command(n1, "rollout", "router", code=1)
     wait_for_target(n1, "router", revision=1, progress="ready")
     wait_for_router(0, *GROUPS)
 

@@ -65,7 +65,7 @@ def change(c: ChangingCluster) -> None:
 def fail_and_return(c: ChangingCluster) -> None:
     set_arguments(c, "--unknown", "/nonexistent/two")
     c.apply()
-    assert f"{WEB} on n0 returns to revision 3" in run_command(c["n0"], "rollout", code=1)
+    assert f"{WEB} on n0 rolls back to revision 3" in run_command(c["n0"], "rollout", code=1)
     wait_for_service(c, {"n0": 3, "n1": 3})
     assert f"skipping {WEB}" in run_command(c["n0"], "rollout")
 

@@ -86,7 +86,7 @@ function drawInterval(interval) {
 function drawLostRequests({requests_in_flight: count, incidents_without_count: unknown}) {
   if (!count && !unknown) return null;
   const known = unknown ? t(count ? "at least {0}" : "unknown", count) : count;
-  return h("p", {class: "num"}, t("requests in flight on what was lost") + colon() + known);
+  return h("p", {class: "num"}, t("requests in flight on failed components") + colon() + known);
 }
 
 /* `report`: null until it is loaded. */

@@ -5,8 +5,8 @@ const formatRate = (rate) => String(rate >= 100 ? Math.round(rate) : Number(rate
 const formatLatency = (seconds) => (seconds < 1 ? Math.round(seconds * 1000) + " ms" : seconds.toFixed(1) + " s");
 const TRAFFIC_COLUMNS = {
   requests_per_s: ["requests/s", formatRate], tokens_per_s: ["tokens/s", formatRate], errors_per_s: ["errors/s", formatRate],
-  running: ["running", String], waiting: ["waiting", String], first_token_s: ["first token", formatLatency],
-  per_token_s: ["per token", formatLatency], kv_cache_usage: ["KV cache", formatPercent],
+  running: ["running", String], waiting: ["waiting", String], first_token_s: ["TTFT", formatLatency],
+  per_token_s: ["TPOT", formatLatency], kv_cache_usage: ["KV cache", formatPercent],
 };
 
 const placeInHour = (ageS) => Math.max(0, 100 - ageS / HOUR_S * 100);
