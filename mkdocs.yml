@@ -37,7 +37,7 @@ nav:
       - guides/nodes.md
       - guides/machine-died.md
       - guides/slow.md
-      - Chat messages and Prometheus: guides/notifications.md
+      - guides/notifications.md
       - guides/recovery.md
       - guides/clients.md
       - runbook.md
@@ -74,5 +74,10 @@ nav:
       - tutorials/trial.zh.md
       - tutorials/first-machine.zh.md
       - tutorials/several-machines.zh.md
+      - guides/deploy.zh.md
+      - guides/migrating.zh.md
+      - guides/cache.zh.md
+      - guides/prefill-decode.zh.md
+      - guides/clients.zh.md
       - runbook.zh.md
       - reference/errors.zh.md

@@ -408,17 +408,36 @@ QUERIES_BY_ANSWER = {
 }
 
 
-async def test_the_first_three_results_of_a_search_have_the_answer(search_page):
+QUERIES_BY_PAGE = {
+    "guides/changing": ("rollback", "roll back", "rolled back", "rolling update"),
+    "guides/upgrading": ("rolling upgrade", "downgrade"),
+    "guides/nodes": ("rolling restart", "graceful", "graceful shutdown", "maintenance"),
+    "guides/routers": ("failover", "fail-over", "high availability", "HA", "VIP", "load balancer"),
+    "guides/slow": ("TTFT", "TPOT", "time to first token", "latency", "troubleshoot performance"),
+    "guides/prefill-decode": ("disaggregation", "disaggregated prefill", "PD 分离"),
+    "guides/deploy": ("offline", "air-gap", "airgapped", "离线"),
+    "guides/clients": ("key rotation", "rotate the API key"),
+    "guides/cache": ("cache hit rate", "cache size"),
+    "guides/replicas": ("scale out", "scale down"),
+    "guides/etcd": ("backup", "disaster recovery"),
+    "guides/notifications": ("monitoring", "alerting"),
+    "runbook": ("root cause", "troubleshoot", "troubleshooting"),
+}
+
+
+@pytest.mark.parametrize(("field", "expected"), [("text", QUERIES_BY_ANSWER), ("location", QUERIES_BY_PAGE)])
+async def test_the_first_three_results_of_a_search_have_the_answer(search_page, field, expected):
     read_sections = """[...document.querySelectorAll('article a')].slice(0, 3)
-        .map((link) => INDEX.docs.find((entry) => entry.location === link.getAttribute('href')).text).join(' ')"""
-    missed = []
+        .map((link) => INDEX.docs.find((entry) => entry.location === link.getAttribute('href')))"""
+    missed = {}
     async with chromium() as tab:
         await tab.go(search_page.as_uri())
         await tab.until(has_text("#mkdocs-search-results", "Sections found"))
-        for answer, queries in QUERIES_BY_ANSWER.items():
+        for answer, queries in expected.items():
             for query in queries:
                 await tab.run(f"document.getElementById('mkdocs-search-query').value = {query!r}")
                 await tab.run("document.getElementById('mkdocs-search-query').dispatchEvent(new Event('input'))")
-                if answer not in await tab.run(read_sections):
-                    missed.append(query)
-    assert missed == []
+                sections = await tab.run(read_sections)
+                if not any(answer in section[field] for section in sections):
+                    missed[query] = [section["location"] for section in sections]
+    assert missed == {}

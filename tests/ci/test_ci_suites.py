@@ -13,7 +13,7 @@ from tests.support.waiting import scale
 
 
 def test_each_guide_has_a_scenario():
-    guides = {f"guides/{page.name}" for page in (ROOT / "docs/guides").glob("*.md")}
+    guides = {f"guides/{page.name}" for page in (ROOT / "docs/guides").glob("*.md") if ".zh" not in page.suffixes}
     assert {name for name, tests in SCENARIOS.items() if tests and name.startswith("guides/")} == guides
 
 

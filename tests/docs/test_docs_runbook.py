@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.support.pages import ROOT, list_anchors
-from tests.support.releases import FORMAT_1, VERSIONS, require_commit
+from tests.support.releases import FORMAT_1, LAST_RELEASE, VERSIONS, require_commit
 from yrnode.api.runbook_page import render_runbook
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
 from yrnode.explain.incidents.chinese import WORDS_ZH
@@ -62,3 +62,12 @@ def test_the_links_of_earlier_alerts_lead_to_a_section(commit):
     assert {link.partition("#")[2] for link in links} <= list_anchors(RUNBOOK) | set(
         re.findall('<a id="(.*)">', RUNBOOK)
     )
+
+
+@pytest.mark.parametrize("page", ["docs/runbook.md", "docs/runbook.zh.md"])
+def test_the_sections_that_cards_of_the_last_release_link_to_exist(page):
+    require_commit(LAST_RELEASE)
+    released = subprocess.check_output(["git", "show", f"{LAST_RELEASE}:{page}"], cwd=ROOT, encoding="utf-8")
+    anchors = set(map(make_anchor, re.findall(r"^## (.*)", released, re.MULTILINE)))
+    assert anchors
+    assert anchors - list_anchors((ROOT / page).read_text("utf-8")) == set()
