@@ -46,6 +46,9 @@ nav:
       - reference/cluster-file.md
       - reference/init.md
       - reference/import.md
+      - reference/deploy.md
+      - reference/operations.md
+      - reference/connectors.md
       - reference/ranks.md
       - reference/hosts.md
       - reference/status.md

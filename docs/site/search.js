@@ -17,6 +17,7 @@ const SYNONYMS = {
   "scale out": /\bscale[ -](up|out)\b/g,
   "scale in": /\bscale[ -](down|in)\b/g,
   "load balancing": /\bload[ -]balanc\w+/g,
+  "not rejoin": /\bnot (return|come back)\b/g,
   "pd": /\bp\/d\b/g,
 };
 

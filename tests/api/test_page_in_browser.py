@@ -388,12 +388,12 @@ async def test_the_manual_is_searched_without_a_server(search_page):
     assert not re.findall(r'<(?:script|link)[^>]*"https?:', search_page.read_text())
     async with chromium() as tab:
         await tab.size(1280, 900)
-        for word, title in (("备用", "节点丢失"), ("spare", "A machine died: Spare nodes")):
+        for word, title in (("备用", "节点丢失"), ("spare", "Handle a node failure: Failover to a spare node")):
             await tab.go(f"{search_page.as_uri()}?q={word}")
             await tab.until(has_text("article a", title))
             await picture(tab, f"manual-{word}")
-        await tab.run("document.querySelector('article a[href*=spare-nodes]').click()")
-        await tab.until(has_text("h2:target", "Spare nodes"))
+        await tab.run("document.querySelector('article a[href*=failover-to-a-spare-node]').click()")
+        await tab.until(has_text("h2:target", "Failover to a spare node"))
         await picture(tab, "manual-page")
         assert tab.errors == []
 

@@ -1,4 +1,4 @@
-"""What yrnode does otherwise than a script, on purpose. docs/guides/migrating.md shows both tables.
+"""What yrnode does otherwise than a script, on purpose. docs/reference/import.md shows both tables.
 
 rank_changes.py has the differences that a comparison with the imported file cannot find.
 """

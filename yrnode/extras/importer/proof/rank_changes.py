@@ -1,4 +1,4 @@
-"""The intended differences of a rank that an imported file does not show. docs/guides/migrating.md lists them.
+"""The intended differences of a rank that an imported file does not show. docs/reference/import.md lists them.
 
 Both tables have the reason by the names of the settings, in which `*` stands for any text.
 """
