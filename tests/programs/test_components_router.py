@@ -58,7 +58,7 @@ def test_the_sample_proxy_gets_the_key_of_its_backends(create_host: HostOf) -> N
     keyed = SPLIT.replace("PMORE", "args: {api-key: sk}").replace("DMORE", "env: {VLLM_API_KEY: sk}")
     assert router(create_host, keyed + "script: /p.py").env["OPENAI_API_KEY"] == "sk"
     other = SPLIT.replace("PMORE", "args: {api-key: sk}").replace("DMORE", "env: {VLLM_API_KEY: no}")
-    with pytest.raises(UsageError, match=r"one key for all its servers; give both groups the same$"):
+    with pytest.raises(UsageError, match=r"only one API key; set the same key for both groups$"):
         router(create_host, other + "script: /p.py")
 
 

@@ -36,7 +36,7 @@ def run(args: argparse.Namespace) -> int:
         if args.name in (None, name, rank["group"])
     }
     if args.name and not ranks:
-        raise UsageError(f"no start of {sanitize_text(args.name)} on this node; yrnode starts lists them")
+        raise UsageError(f"no start of {sanitize_text(args.name)} on this node; for all starts, run yrnode starts")
     lines = [line for name, rank in ranks.items() for line in ("", *format_rank(name, rank))]
     print_result(args, ranks, lines[1:] or ["no rank has started on this node"])
     return 0

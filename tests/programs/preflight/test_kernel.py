@@ -49,7 +49,7 @@ def test_the_advice_has_the_number_of_huge_pages() -> None:
     taken = MemoryStatus(enough.free_bytes - 20 * MIB, enough.total_bytes, "huge pages")
     found = memory.evaluate_huge_pages(512000 * MIB, taken, 2 * MIB, 900 * GIB)
     assert (found.severity, found.blocks_start) == ("warning", False)
-    assert found.advice == "stop the processes that use the others, or echo 256010 > /proc/sys/vm/nr_hugepages"
+    assert found.advice == "stop the processes that use huge pages, or echo 256010 > /proc/sys/vm/nr_hugepages"
 
 
 @given(st.integers(1, 2**40), st.integers(0, 2**20), st.integers(0, 2**20))

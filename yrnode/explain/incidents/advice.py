@@ -263,7 +263,7 @@ ADVICE = {
     ),
     Reason.INSUFFICIENT_MEMORY: _watch(
         "内存不足",
-        "free memory on {node}, or lower datasystem.shared_memory",
+        "free up host memory on {node}, or lower datasystem.shared_memory",
         "如长时间未恢复，请释放 {node} 的内存，或调低 datasystem.shared_memory。",
         _HELD,
     ),

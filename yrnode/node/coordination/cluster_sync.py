@@ -393,4 +393,4 @@ def _compare_key(key: str, mod_revision: int, seen: ClusterState) -> Compare:
 
 def _log_save_error(save: Future[None]) -> None:
     if error := describe_save_error(save):
-        log.warning("cannot save which data etcd has: %s", error)
+        log.warning("cannot save the ID of etcd's data: %s; check the disk of state_dir", error)

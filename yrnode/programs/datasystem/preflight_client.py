@@ -25,9 +25,8 @@ def check_datasystem_client(context: PreflightContext) -> list[Finding]:
             QUERY, (python, "-I"), replace(worker, env=client["env"]), source=HELPER.read_text(), address=worker.url
         )
     except NoResult as e:
-        return [
-            Finding.warning(NAME, f"the SDK of {python} could not be tested: {e}", "", "see bin.dscli").as_unchecked()
-        ]
+        advice = "check that bin.dscli points to a working installation"
+        return [Finding.warning(NAME, f"the SDK of {python} could not be tested: {e}", "", advice).as_unchecked()]
     if not error:
         return [Finding.ok(NAME, "accepts the calls of the health checks")]
     advice = "install a supported openyuanrong-datasystem, such as 0.8.1, and set bin.dscli to its dscli"

@@ -60,7 +60,7 @@ def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, availab
         advice = f"lower {_SIZE_KEY}: only {max(0, available) // _MIB} MiB are left for more huge pages"
     if total >= pages:
         # They may be free again when the worker starts.
-        return Finding.warning(HUGE, message, needed, f"stop the processes that use the others, or {advice}")
+        return Finding.warning(HUGE, message, needed, f"stop the processes that use huge pages, or {advice}")
     return Finding.start_blocker(HUGE, message, needed, advice)
 
 

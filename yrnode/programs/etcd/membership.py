@@ -201,9 +201,7 @@ class EtcdMembership(LifecycleHooks):
         program = await asyncio.to_thread(choose, spec.program_choices, spec.env, self._directories, version)
         self.argument_values = {**self.argument_values, spec.argv[0]: program}
         if program != (first := spec.program_choices[0]):
-            log.warning(
-                "etcd: starting %s, because %s does not report a version that fits this member", program, first
-            )
+            log.warning("etcd: starting %s, because %s has an unknown or incompatible version", program, first)
         return await asyncio.to_thread(program_choice.check_data, program, spec.env, self._data_dir)
 
     async def _prepare_single_member(self) -> None:

@@ -252,7 +252,7 @@ def _build_variables(host: Host, router: Router) -> dict[str, str]:
     # A key in the cluster file takes precedence, so that no script can make a stored revision invalid.
     keys = keys - {rank_spec.get_api_key({}, host.engine_env)} or keys
     if len(keys) > 1:
-        raise UsageError(f"router.kind: {router.kind} has one key for all its servers; give both groups the same")
+        raise UsageError(f"router.kind: {router.kind} has only one API key; set the same key for both groups")
     return {**env, KEY_VARIABLE: keys.pop()} if keys else env
 
 

@@ -180,7 +180,7 @@ def _check_unused_copies(cluster: Cluster, request: InspectionRequest) -> list[F
     for key, argv in cluster.bin:
         if argv and "/" in argv[0] and (name := os.path.basename(argv[0])) in request.programs:
             message = f"the copy of {name} is not used, because bin.{key} is {argv[0]}"
-            found.append(Finding.warning("copied programs", message, "", f"to use it, remove bin.{key}"))
+            found.append(Finding.warning("copied programs", message, "", f"to use the copy, remove bin.{key}"))
     return found
 
 

@@ -60,4 +60,4 @@ def compare_timeout(context: PreflightContext, key: str, limit_s: float) -> list
         return []
     message = f"network.timeout is {cluster.network.timeout:g} s"
     needed = f"less than {key}, which causes restarts after {limit_s:g} s"
-    return [Finding.warning(TIMEOUT, message, needed, "lower the first or raise the second")]
+    return [Finding.warning(TIMEOUT, message, needed, f"lower network.timeout or raise {key}")]
