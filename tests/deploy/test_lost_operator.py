@@ -73,7 +73,7 @@ class LostOperator:
             if text in line:
                 break
         else:
-            pytest.fail(f"deploy expired before: {text}")
+            pytest.fail(f"deploy exited before: {text}")
         for host in gated:
             self.wait(partial(host.run, "ls", "/run/arrived", check=False))
         yield process

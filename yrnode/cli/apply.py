@@ -114,7 +114,7 @@ def _format_answers(result: AppliedFileJson, targets: list[TargetJson]) -> list[
     lines = [f"  rejected by {shorten_names(nodes)}: {problem}" for problem, nodes in by_problem.items()]
     if unanswered:
         lines.append(
-            f"no response from {shorten_names(unanswered)}: absent or still checking; a rollout there needs one"
+            f"  no response from {shorten_names(unanswered)}: absent or still checking; a rollout there needs one"
         )
     if rejected:
         return [title, *lines, "Nothing was restarted. Correct that on the node, or apply a corrected file."]

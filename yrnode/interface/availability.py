@@ -40,7 +40,7 @@ class AvailabilityJson(TypedDict):
     cluster: Annotated[str, Doc("the name of the cluster")]
     since: Annotated[str, Doc("the beginning of the window, but not before that of the history")]
     until: Annotated[str, Doc("the end of the window")]
-    percent: Annotated[float | None, Doc("the fraction of the known time in which requests were served")]
+    percent: Annotated[float | None, Doc("the percentage of the known time in which requests were served")]
     percent_without_planned: Annotated[float | None, Doc("the percentage without the planned outages")]
     requests_in_flight: Annotated[
         int, Doc("requests in flight on failed components, summed over the incidents listed as causes")

@@ -18,7 +18,7 @@ class ReceiverJson(TypedDict):
 class NotifyJson(TypedDict):
     node: Annotated[str, Doc("this node")]
     senders: Annotated[list[str], Doc("the nodes that may send")]
-    active: Annotated[str, Doc("the one that sends now; empty if this not ade is no sender")]
+    active: Annotated[str, Doc("the one that sends now; empty if this node is not a sender")]
     silent: Annotated[list[str], Doc("the senders that this one does not reach")]
     test: Annotated[bool, Doc("a test message was sent from this node")]
     receivers: Annotated[dict[str, ReceiverJson], Doc("by name")]

@@ -79,7 +79,7 @@ const ZH = {
   // phases of a start
   "imports": "导入模块", "weights": "加载权重", "compilation": "编译", "warm-up": "预热", "first-answer": "首次响应",
   "importing and connecting": "正在导入模块并建立连接", "loading weights": "正在加载权重", "compiling": "正在编译",
-  "warming up": "正在预热", "waiting for its first answer": "正在等待首次响应",
+  "warming up": "正在预热", "waiting for its first response": "正在等待首次响应",
   // use of the cache
   "no-data": "无数据", "idle": "无请求", "not-configured": "未配置外部缓存", "worker-not-ready": "数据系统 Worker 未就绪",
   "connector-inactive": "未查询外部缓存", "local-only": "仅本地命中", "cold": "冷缓存", "no-hits": "未命中", "hits": "命中",

@@ -17,7 +17,7 @@ class RouterHealthCheck(HttpCheck):
     def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
         lacks_group = self.context.get_shared(RouterContext).lacks_group
         if status == HTTPStatus.SERVICE_UNAVAILABLE and (subject.is_ready or lacks_group()):
-            return ok(f"{url}: HTTP {status}; it runs, but has no working backends")
+            return ok(f"{url}: HTTP {status}; it runs, but some or all of its backends do not work")
         if status == HTTPStatus.UNAUTHORIZED and "headers" in self.params:
             return fail(f"{url}: HTTP {status}; set router.env.OPENAI_API_KEY to a key that the router accepts")
         return super().evaluate_status(url, status, subject)
