@@ -71,7 +71,9 @@ def test_a_blocker_is_exit_1_with_its_line(node: RunningNode) -> None:
     checks = by_name(found)
     assert [checks[name]["severity"] for name in ("memory", "programs")] == ["blocker", "blocker"]
     assert any("bin.dscli" in line and "/nowhere/dscli" in line for line in found["host"])
-    assert any("for datasystem.shared_memory); lower datasystem.shared_memory" in line for line in found["host"])
+    note = "to make this a warning, set warn_only: [memory] in the cluster file"
+    ending = f"for datasystem.shared_memory) ({note}); lower datasystem.shared_memory"
+    assert any(ending in line for line in found["host"])
     # Problems that yrnode waits for or repairs do not prevent its start.
     done = node.cli("run")
     assert (done.returncode, "/nowhere/dscli" in done.stderr, "shared_memory" in done.stderr) == (2, True, False)

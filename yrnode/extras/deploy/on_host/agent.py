@@ -45,7 +45,7 @@ except OSError as e:
     sys.exit(f"{argv[0]}: {e.strerror}")
 except subprocess.TimeoutExpired:
     os.killpg(process.pid, signal.SIGKILL)
-    sys.exit(f"{argv[0]} did not end within {timeout_s:.0f} s")
+    sys.exit(f"{argv[0]} did not finish within {timeout_s:.0f} s")
 """
 """Holds the locks during a step. The command does not get them, because a container's monitor would keep them."""
 _at_exit = contextlib.ExitStack()
