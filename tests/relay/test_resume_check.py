@@ -9,9 +9,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from tests.support.marked_streams import answer_request
-from tests.support.streams import MESSAGES, RESPONSES
+from tests.support.streams import MESSAGES, RESPONSES, TEXT
 from yrnode.programs.vllm.checks.rank_check import RankContext
-from yrnode.programs.vllm.checks.resume import ResumeCheck
+from yrnode.programs.vllm.checks.resume import ATTEMPTS, ResumeCheck
 from yrnode.programs.vllm.spec.resumption import DIED
 from yrnode.relay.rank import marks, switch
 
@@ -46,6 +46,24 @@ async def test_a_failed_api_is_turned_off_alone(tmp_path, monkeypatch, path, fau
         result = await check.probe(SimpleNamespace(component="rank/blue/0", instance="1", is_ready=False))
     assert result.detail == "an interrupted test stream was resumed" + f"; streams of {path} do not continue" * is_off
     assert [file.name for file in tmp_path.iterdir()] == [switch.name_off_file(marks.find_api(path))] * is_off
+
+
+@pytest.mark.parametrize("path", [TEXT, MESSAGES, RESPONSES])
+@pytest.mark.parametrize("mark", [marks.FAIL, marks.INTERRUPT + b" expired"])
+@pytest.mark.parametrize("is_replay", [False, True])
+async def test_a_failed_transfer_turns_nothing_off(tmp_path, monkeypatch, path, mark, is_replay):
+    async def rank(request):
+        body = await request.json()
+        if request.path == path and (marks.GUARD in body[marks.ARGUMENTS]) == is_replay:
+            return web.Response(body=marks.format_mark(marks.BEGIN, b"blue") + marks.format_mark(mark))
+        return web.Response(body=answer_request(request.path, body, "abcdef"))
+
+    monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
+    async with RawTestServer(rank) as server, aiohttp.ClientSession() as http:
+        check = CheckWithoutNode(http, f"http://127.0.0.1:{server.port}", tmp_path)
+        for _ in range(ATTEMPTS):
+            await check.probe(SimpleNamespace(component="rank/blue/0", instance="1", is_ready=False))
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("status", [400, 500])

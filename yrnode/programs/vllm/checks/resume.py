@@ -153,6 +153,13 @@ class ResumeCheck(PromptCheck):
         return await self._send(subject, COMPLETION.path, {**COMPLETION.build_fields(text), **fields})
 
     async def _send(self, subject: CheckSubject, path: str, fields: dict[str, Any]) -> tuple[int, Any]:
+        """Raise NotTested if the stream ends for a reason that is not resumption, such as the death of prefill."""
+        status, body = await self._send_to_rank(subject, path, fields)
+        if any(mark.startswith((marks.FAIL, marks.INTERRUPT)) for mark in _find_marks(str(body))):
+            raise handshake.NotTested("the engine has ended the request")
+        return status, body
+
+    async def _send_to_rank(self, subject: CheckSubject, path: str, fields: dict[str, Any]) -> tuple[int, Any]:
         server = self.attach_owner(self.get_activity(subject))
         request = {"model": server.model, **fields}
         if not self.params.get("hands_off"):
