@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import CheckSpec
+from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 
 KNOWN = "planted-known-4e1b"
@@ -61,6 +63,16 @@ def test_the_cause_of_an_action_is_redacted_in_all_fields(text: str) -> None:
     assert view.cause is not None
     causes = (view.stop_cause, view.cause, view.last_failure.cause)
     assert [c for c in causes if not is_redacted(c.detail)] == []
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_problems_and_their_events_are_redacted(text: str) -> None:
+    node_state, events = create_state(), Mock()
+    report_problems(node_state, events, "source", {"subject": Cause(Reason.EXITED, text, text)})
+    cause = node_state.problems["source"]["subject"].cause
+    assert is_redacted(cause.message)
+    assert is_redacted(cause.detail)
+    assert is_redacted(str(events.emit.call_args))
 
 
 @pytest.mark.parametrize("text", TEXTS)

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest_asyncio
@@ -113,6 +114,13 @@ async def test_a_process_in_its_own_session_is_found_by_a_later_daemon(
     assert far in {m.pid for m in list_instance_processes(kept, instance.spec.log_file)}
     assert await later.stop(0.3) == []
     assert gone(far)
+
+
+async def test_a_record_of_an_earlier_boot_has_no_processes(process_lab: ProcessLab) -> None:
+    """After a reboot, a foreign process may have the same pid and the same start time."""
+    instance = await process_lab.start_until_up(": >up; exec sleep 60")
+    assert [process.pid for process in list_instance_processes(instance.record)] == [instance.pid]
+    assert list_instance_processes(replace(instance.record, boot_id="earlier")) == []
 
 
 async def test_a_stop_does_not_wait_for_a_zombie_in_the_session(process_lab: ProcessLab) -> None:
