@@ -7,7 +7,7 @@ VENV := .venv
 PY := $(VENV)/bin/python
 VLLM := .vllm
 ASCEND := .ascend
-# The releases of vllm-ascend for test-ascend, oldest first.
+# The releases of vllm-ascend for the tests, oldest first.
 RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1
 LABS := $(RELEASES:%=$(ASCEND)/%/.installed)
 NEWEST_LAB := $(lastword $(LABS))
@@ -19,7 +19,7 @@ VERSIONS := .versions
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
 # An etcd in PATH comes before Debian's, and yrnode takes that of the wheel last.
 export PATH := $(PATH):$(CURDIR)/$(VENV)/etcd/usr/bin
-# The most files of tests that run at once. tests/ci/suites.py has the defaults.
+# The most files of tests that run at once. tests/ci/ has the defaults.
 JOBS ?=
 ARGS ?=
 ONLY ?=
@@ -27,14 +27,11 @@ ONLY ?=
 TEST_ENV = PYTHONDONTWRITEBYTECODE= MAKEFLAGS= YRNODE_TEST_PARTS=$(PARTS) YRNODE_ASCEND_RELEASES="$(RELEASES)"
 WITH_ROUTER = YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router
 WITH_VLLM = YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM)
-PYTEST = $(TEST_ENV) $(PY) -m pytest
 SUITE = $(TEST_ENV) $(PY) -m tests.ci $(JOBS:%=--jobs=%)
-# What tests with real stacks need.
-FOR_STACKS := $(VENV)/.dev parts $(VENV)/wheels/.done $(VENV)/router-wheels/.done
-FOR_SLOW := $(FOR_STACKS) systemd-python $(VENV)/.packages $(ROUTER)/bin/vllm-router
-FOR_LABS := $(FOR_STACKS) $(VENV)/quickstart/.installed
+# What tests with real stacks need. Large programs are installed only if a selected test needs them (tests/ci/suites.py).
+FOR_STACKS := $(VENV)/.dev parts $(VENV)/wheels/.done $(VENV)/router-wheels/.done systemd-python $(VENV)/.packages \
+	$(ROUTER)/bin/vllm-router $(VENV)/quickstart/.installed chromium podman
 OTHER_VERSIONS := datasystem-0.6.3 datasystem-0.8.0 datasystem-0.8.1 conda-3.10 conda-3.12 conda-3.13 etcd
-FOR_VERSIONS := $(VENV)/.dev etcd $(OTHER_VERSIONS:%=$(VERSIONS)/%/.done)
 
 # The output goes to stderr, so that stdout has only the output of the command itself.
 # Python files are compiled even if PYTHONDONTWRITEBYTECODE is set. Otherwise every start would compile them again.
@@ -48,16 +45,29 @@ define install
 endef
 
 .PHONY: demo lint docs manual surface examples packages lock clean
+.PHONY: test quick-suite test-acceptance test-all test-release
 .PHONY: etcd parts systemd-python chromium podman docker qemu
-.PHONY: test unit test-effects test-acceptance test-all test-foreign
-.PHONY: test-long test-browser first-day test-slow test-seeds test-vllm test-ascend test-versions test-arm
+.PHONY: vllm-lab ascend-labs arm-package other-versions coding-agents
 .PHONY: bench outages week soak growth
 demo: $(VENV)/.demo etcd
 	@$(VENV)/bin/yrnode demo $(or $(ARGS),--relay)
 
 test: $(VENV)/.dev
-	@$(MAKE) --no-print-directory -j2 lint unit
-	@echo "Not run: the tests of effects (make test-effects), and faults on real stacks (make test-acceptance, make test-all)."
+	@$(MAKE) --no-print-directory -j2 lint quick-suite
+	@echo "Not run: the other fast tests and the faults on real stacks (make test-acceptance, make test-all)."
+
+quick-suite: $(VENV)/.dev etcd
+	@$(SUITE) quick $(ARGS)
+
+# The other fast tests, and the scenarios of tests/ci/acceptance.py.
+test-acceptance: $(FOR_STACKS) $(NEWEST_LAB)
+	@$(WITH_ROUTER) $(SUITE) acceptance --no-skips $(ARGS)
+
+# Both continue after an interruption or a failure, unless ARGS selects a part. Remove the file to begin again.
+test-all test-release: test-%: $(FOR_STACKS) docker
+	@$(WITH_ROUTER) $(WITH_VLLM) $(SUITE) $* --install $(or $(ARGS),--results=.test-$*.jsonl)
+
+test-all: $(if $(ARGS),,lint)
 
 # The etcd of the wheel does not count, which is in PATH while .venv is activated.
 etcd:
@@ -125,13 +135,6 @@ lint: $(VENV)/.dev
 	$(VENV)/bin/mypy packaging/tools/*.py
 	MYPYPATH=packaging/tools $(VENV)/bin/mypy --explicit-package-bases docs/*.py docs/site/*.py
 
-unit: $(VENV)/.dev etcd
-	@$(SUITE) quick $(ARGS)
-
-# The other fast tests: cluster files, commands, processes, checks, the API and the clients of etcd.
-test-effects: $(VENV)/.dev parts
-	@$(SUITE) effects $(ARGS)
-
 # What the commands of the README and the quick start install. Their tests have no network.
 $(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
 	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
@@ -141,54 +144,22 @@ $(VENV)/router-wheels/.done: | $(VENV)/.dev
 	$(PY) -m pip download -q --disable-pip-version-check --only-binary :all: $(ROUTER_RELEASE) -d $(@D)
 	@touch $@
 
-# The tests of effects, and the scenarios of tests/ci/acceptance.py.
-test-acceptance: $(FOR_SLOW) $(FOR_LABS) chromium podman $(NEWEST_LAB)
-	@$(WITH_ROUTER) $(SUITE) acceptance --no-skips $(ARGS)
-
-# Continues after an interruption or a failure. Remove .test-all.jsonl to begin again.
-test-all: lint $(FOR_SLOW) $(FOR_LABS) $(FOR_VERSIONS) chromium podman docker $(VLLM)/env.sh $(LABS)
-	@$(WITH_ROUTER) $(WITH_VLLM) $(SUITE) all --results=.test-all.jsonl $(ARGS)
-
-# How pinned foreign programs behave, and repetitions on older releases of vllm-ascend. It continues like test-all.
-test-foreign: $(FOR_LABS) $(VENV)/agents/.done $(ROUTER)/bin/vllm-router $(VLLM)/env.sh $(LABS)
-	@$(WITH_ROUTER) $(WITH_VLLM) $(SUITE) foreign --results=.test-foreign.jsonl $(ARGS)
-
-# Faults on real stacks, and more seeds of the simulations.
-test-long: $(FOR_STACKS) systemd-python
-	@$(SUITE) long $(ARGS)
-
-# `yrnode init` and `deploy` on hosts with their own network, files and sshd. Needs root.
-first-day: $(FOR_STACKS)
-	$(PYTEST) -m "long and not slow" -s tests/deploy $(ARGS)
-
-# The web page in Debian's Chromium.
-test-browser: $(VENV)/.dev etcd chromium
-	$(PYTEST) --no-skips tests/api/test_page_in_browser.py $(ARGS)
-
-# The simulations and the property tests with new seeds. A failure prints how to repeat it.
-test-seeds: $(VENV)/.dev parts
-	YRNODE_SIM_FIRST_SEED=$$(date +%s) YRNODE_SIM_SEEDS=2000 $(PYTEST) -n auto -m "" -k "eight_nodes or on_the_culprit or random_faults or many_losses or every_fault" tests/simulation $(ARGS)
-	$(PYTEST) -n auto --dist loadfile -m hypothesis --hypothesis-profile random $(ARGS)
-
 # The published router of vLLM.
 $(ROUTER)/bin/vllm-router:
 	$(USABLE_PYTHON) -m venv $(ROUTER)
 	$(ROUTER)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: $(ROUTER_RELEASE)
 
-test-slow: $(FOR_SLOW) docker
-	@$(WITH_ROUTER) $(SUITE) slow $(ARGS)
-
 # A real vLLM on CPU: 3.5 GB, one minute to install, several minutes to run.
 $(VLLM)/env.sh: tests/tools/install_vllm_cpu.sh
 	tests/tools/install_vllm_cpu.sh $(VLLM) $(USABLE_PYTHON)
 
-test-vllm: $(VENV)/.dev etcd $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
-	$(WITH_ROUTER) $(WITH_VLLM) $(PYTEST) -m vllm $(ARGS)
-	$(if $(ARGS),,$(MAKE) bench ONLY=serve-again)
+vllm-lab: $(VLLM)/env.sh
 
 # A real vllm-ascend without an NPU: 2 GB and two minutes to install for each release.
 $(ASCEND)/%/.installed:
 	tests/tools/ascend_lab/install.sh $* $(ASCEND)/$* $(USABLE_PYTHON)
+
+ascend-labs: $(LABS)
 
 # The environment of the quick start. The tests install this checkout into it.
 $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
@@ -201,8 +172,7 @@ $(VENV)/agents/.done: | $(VENV)/.dev
 	npm install --silent --no-audit --no-fund --prefix $(@D) $(AGENT_RELEASES)
 	@touch $@
 
-test-ascend: $(FOR_LABS) $(LABS)
-	$(PYTEST) -m ascend $(ARGS)
+coding-agents: $(VENV)/agents/.done
 
 # Other versions of the datasystem, of Python and of etcd. Needs micromamba and Debian.
 $(VERSIONS)/datasystem-%/.done: | $(VENV)/.dev
@@ -219,13 +189,11 @@ $(VERSIONS)/etcd/.done:
 	tests/tools/debian_etcd.sh $(@D) unstable
 	@touch $@
 
-test-versions: $(FOR_VERSIONS)
-	$(PYTEST) -m slow tests/versions $(ARGS)
+other-versions: $(OTHER_VERSIONS:%=$(VERSIONS)/%/.done)
 
-# The arm64 package on an emulated machine, for releases. Needs Debian and root. PACKAGE names a .deb that is built already.
-test-arm: $(VENV)/.dev $(VENV)/.packages qemu
-	$(if $(PACKAGE),,$(PY) packaging/tools/packages.py --arch arm64 --out build/arm/dist)
-	YRNODE_ARM_PACKAGE="$(PACKAGE)" $(PYTEST) -m arm -vv --durations=0 tests/arm $(ARGS)
+# For the emulated machine. Needs Debian and root. YRNODE_ARM_PACKAGE names a .deb that is built already.
+arm-package: $(VENV)/.packages qemu
+	$(if $(YRNODE_ARM_PACKAGE),,$(PY) packaging/tools/packages.py --arch arm64 --out build/arm/dist)
 
 # Other supervisors, which the benchmarks compare with yrnode.
 $(PEERS)/.done:

@@ -47,6 +47,6 @@ jobs:
       - if: matrix.part != 'change'
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.part != 'change'
-        run: make test-all ARGS="-k '${{ matrix.part }}'"
+        run: make test-all ARGS="-m '${{ matrix.part }}'"
         env:
           YRNODE_TEST_DEADLINE_FACTOR: 2

@@ -31,7 +31,7 @@ pytestmark = [
     pytest.mark.foreign,
     pytest.mark.releases("0.23.0.post1"),
     pytest.mark.timeout(1800),
-    pytest.mark.skipif(not PROGRAMS.exists(), reason="the agents are missing; run: make .venv/agents/.done"),
+    pytest.mark.skipif(not PROGRAMS.exists(), reason="the agents are missing; run: make coding-agents"),
 ]
 ROLES = {"replicas": {"blue": "", "green": ""}, "stages": {"prefill": "producer", "decode": "consumer"}}
 FILES_BEYOND_CONTEXT = MAX_MODEL_LEN // TOKENS_PER_FILE + 1

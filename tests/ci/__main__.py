@@ -8,36 +8,72 @@ from pathlib import Path
 
 import pytest
 
+from tests.ci import timing
+from tests.ci.job_queue import PYTEST, collect_tests, run_queue
 from tests.ci.results import read_results, summarize_results
-from tests.ci.suites import SUITES
+from tests.ci.schedule import DEFAULT_SLOTS, plan_jobs
+from tests.ci.suites import LARGE_INSTALLATIONS, SUITES
 
 PASSED = pytest.ExitCode.OK
+FAILED = pytest.ExitCode.TESTS_FAILED
 NO_TESTS = pytest.ExitCode.NO_TESTS_COLLECTED
 
 
-def run_pytest(run, arguments):
-    command = [sys.executable, "-m", "pytest", "-m", run.marks, *run.arguments]
-    if run.jobs > 1:
-        # The tests of a file share their servers. tests/conftest.py puts the longest files first.
-        command += ["-n", str(run.jobs), "--dist=loadfile", "--no-loadscope-reorder"]
-    print(f"== {run.name}", flush=True)
-    started = time.monotonic()
-    code = subprocess.call([*command, *arguments])
-    outcome = {PASSED: "passed", NO_TESTS: "nothing to run"}.get(code, "FAILED")
-    print(f"== {run.name}: {outcome} after {(time.monotonic() - started) / 60:.1f} min", flush=True)
-    return code
+def run_fast_tests(arguments, options):
+    jobs = options.jobs or SUITES[options.suite].fast_jobs
+    # The tests of a file share their servers. tests/conftest.py puts the longest files first.
+    workers = ["-n", str(jobs), "--dist=loadfile", "--no-loadscope-reorder"] if jobs > 1 else []
+    return subprocess.call([*PYTEST, *workers, *arguments])
+
+
+def run_queued_tests(arguments, options):
+    code, tests = collect_tests(arguments)
+    if code != PASSED:
+        return code
+    if options.install and not install_programs(tests):
+        return FAILED
+    finished = run_queue(plan_jobs(tests, timing.read_durations()), arguments, options.jobs or DEFAULT_SLOTS)
+    timing.save_durations(finished)
+    failures = [f"FAILED {each.job.name}" for each in finished if each.code != PASSED]
+    print(*timing.describe_times(finished), "", *failures, sep="\n")
+    return FAILED if failures else PASSED
+
+
+def install_programs(tests):
+    """Return whether the large programs that these tests need are installed."""
+    needs = {need for test in tests for need in (test.file, *test.marks)}
+    targets = [target for need, target in LARGE_INSTALLATIONS.items() if need in needs]
+    return not targets or subprocess.call(["make", "--no-print-directory", *targets]) == 0
+
+
+def run_parts(options, arguments):
+    """Yield the exit code of each part of the suite."""
+    suite = SUITES[options.suite]
+    recording = [f"--results={options.results}"] if options.results else []
+    for name, run, selection in (
+        ("fast tests", run_fast_tests, suite.fast),
+        ("queue", run_queued_tests, suite.queued),
+    ):
+        if selection is None:
+            continue
+        marks = f"({selection.marks}) and ({options.marks})" if options.marks else selection.marks
+        print(f"== {name}", flush=True)
+        started = time.monotonic()
+        code = run(["-m", marks, *selection.arguments, *arguments, *recording], options)
+        outcome = {PASSED: "passed", NO_TESTS: "nothing to run"}.get(code, "FAILED")
+        print(f"== {name}: {outcome} after {(time.monotonic() - started) / 60:.1f} min", flush=True)
+        yield code
 
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.ci", description=__doc__, allow_abbrev=False)
     parser.add_argument("suite", choices=SUITES)
+    parser.add_argument("-m", dest="marks", help="run only those of the suite's tests that have these marks")
     parser.add_argument("--results", type=Path, help="continue the run that this file records")
     parser.add_argument("--jobs", type=int, help="run at most this many files at once")
+    parser.add_argument("--install", action="store_true", help="install the large programs that the tests need")
     options, arguments = parser.parse_known_args()
-    recording = [f"--results={options.results}"] if options.results else []
-    runs = [run._replace(jobs=min(run.jobs, options.jobs or run.jobs)) for run in SUITES[options.suite]]
-    codes = {run_pytest(run, arguments + recording) for run in runs}
-    codes.discard(NO_TESTS)
+    codes = set(run_parts(options, arguments)) - {NO_TESTS}
     if not options.results:
         return codes == {PASSED}
 
@@ -45,7 +81,7 @@ def main():
     print(*summarize_results(results), sep="\n")
     has_passed = bool(results) and codes <= {PASSED}
     # Arguments may have selected only some tests, and the others still need the file.
-    if has_passed and not arguments:
+    if has_passed and not (arguments or options.marks):
         options.results.unlink()
     return has_passed
 

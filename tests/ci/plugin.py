@@ -1,5 +1,6 @@
-"""What the suites need from pytest: derived marks, skips as failures, and results that outlast an interruption."""
+"""What the suites need from pytest: derived marks, the tests of a job, skips as failures, and lasting results."""
 
+import json
 import subprocess
 from collections import defaultdict
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.ci.results import Result, add_result, read_results
+from tests.ci.suites import KINDS, RELEASE_PATHS, SCENARIO_TESTS
 from tests.support.ascend_releases import RELEASES
 
 WORST_FIRST = ("failed", "xfailed", "skipped", "passed")
@@ -15,11 +17,20 @@ WORST_FIRST = ("failed", "xfailed", "skipped", "passed")
 def pytest_addoption(parser):
     parser.addoption("--no-skips", action="store_true", help="fail if a test is skipped, as for a missing program")
     parser.addoption("--results", type=Path, help="keep results in this file, and leave out what has passed")
+    parser.addoption("--write-tests", type=Path, help="write the ID and the marks of each selected test to this file")
+    parser.addoption("--only-tests", type=Path, help="run only the tests whose IDs this JSON file lists")
 
 
 def pytest_configure(config):
+    if config.option.only_tests:
+        # The paths of the command line would make each job collect the tests of all others.
+        config.args = sorted({test.partition("::")[0] for test in read_job(config)})
     if config.option.results and not hasattr(config, "workerinput"):
         config.pluginmanager.register(ResultWriter(config.option.results))
+
+
+def read_job(config):
+    return set(json.loads(config.option.only_tests.read_text()))
 
 
 class ResultWriter:
@@ -61,16 +72,37 @@ def list_repetitions(items):
     return [item for oldest_first in by_test.values() for item in oldest_first[:-1]]
 
 
+def derive_marks(item):
+    marks = {mark.name for mark in item.iter_markers()}
+    if marks & {"arm", "ascend", "vllm"}:
+        yield "heavy"
+    if "foreign" in marks or (item.nodeid.startswith(RELEASE_PATHS) and marks.intersection(KINDS)):
+        yield "release"
+    file = item.nodeid.partition("::")[0]
+    function = item.nodeid.partition("[")[0]
+    if any(name in SCENARIO_TESTS for name in (file, function, item.nodeid)):
+        yield "scenario"
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    for item in items:
-        if item.get_closest_marker("vllm") or item.get_closest_marker("ascend"):
-            item.add_marker("heavy")
     for item in list_repetitions(items):
         item.add_marker("foreign")
+    for item in items:
+        for mark in derive_marks(item):
+            item.add_marker(mark)
+    if config.option.only_tests:
+        job = read_job(config)
+        items[:] = [item for item in items if item.nodeid in job]
     if config.option.results:
         done = {each.test for each in read_results(config.option.results) if each.is_done}
         items[:] = [item for item in items if item.nodeid not in done]
+
+
+def pytest_collection_finish(session):
+    if file := session.config.option.write_tests:
+        tests = ([item.nodeid, [mark.name for mark in item.iter_markers()]] for item in session.items)
+        file.write_text("".join(f"{json.dumps(test)}\n" for test in tests))
 
 
 def pytest_sessionfinish(session):

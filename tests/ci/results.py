@@ -1,4 +1,4 @@
-"""The results of `make test-all`, in a file that only grows, so that an interruption loses none."""
+"""The results of a suite, in a file that only grows, so that an interruption loses none."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""Which tests each target of the Makefile runs, and how many at once. Marks and folders decide."""
+"""Which tests each target of the Makefile runs. Marks and folders decide."""
 
 from typing import NamedTuple
 
@@ -20,36 +20,48 @@ QUICK_PATHS = (
     "tests/test_one_way.py",
 )
 """`make test` runs their fast tests: decisions, the rules of the source and the interface, and one real stack."""
+RELEASE_PATHS = ("tests/arm/", "tests/packaging/", "tests/versions/")
+"""Their tests that are not fast get the mark `release`, as do all with the mark `foreign`."""
+SCENARIO_TESTS = tuple(sorted({f"tests/{test}" for tests in SCENARIOS.values() for test in tests}))
+"""They get the mark `scenario`."""
+LARGE_INSTALLATIONS = {
+    "vllm": "vllm-lab",
+    "ascend": "ascend-labs",
+    "arm": "arm-package",
+    "tests/versions/test_other_versions.py": "other-versions",
+    "tests/ascend/test_real_agents.py": "coding-agents",
+}
+"""The target of the Makefile that the tests with a mark or of a file need."""
 
 
-class Run(NamedTuple):
-    """One run of pytest, with `jobs` files at once."""
-
-    name: str
+class Selection(NamedTuple):
     marks: str
-    jobs: int
     arguments: tuple = ()
 
 
-def split_by_weight(marks, arguments=()):
-    """A cluster that is starved of CPU time loses nodes, so heavy stacks run alone. The others mostly wait."""
-    return (
-        Run("light stacks", f"({marks}) and not heavy", 3, arguments),
-        Run("heavy stacks", f"({marks}) and heavy", 1, arguments),
-    )
+class Suite(NamedTuple):
+    """The fast tests run first, and then the queue with the others."""
+
+    fast: Selection | None = None
+    queued: Selection | None = None
+    fast_jobs: int = 4
 
 
-_NOT_FAST = " or ".join(KINDS)
-_QUICK = Run("decisions and one stack", f"not ({_NOT_FAST})", 3, QUICK_PATHS)
-_EFFECTS = Run("effects", _QUICK.marks, 4, tuple(f"--ignore={path}" for path in QUICK_PATHS))
-_SCENARIOS = tuple(sorted({f"tests/{test}" for tests in SCENARIOS.values() for test in tests}))
+def _by_default(paths):
+    """Return the arguments with which pytest collects these paths, unless the user names others."""
+    return ("-o", f"testpaths={' '.join(paths)}")
+
+
+_NOT_FAST = f"({' or '.join(KINDS)})"
+_FAST = f"not {_NOT_FAST}"
+_SCENARIO_FILES = sorted({test.partition("::")[0] for test in SCENARIO_TESTS})
 
 SUITES = {
-    "quick": (_QUICK,),
-    "effects": (_EFFECTS,),
-    "acceptance": (_EFFECTS, *split_by_weight(_NOT_FAST, _SCENARIOS)),
-    "long": split_by_weight("long and not (slow or vllm or ascend)"),
-    "slow": split_by_weight("slow", ("--ignore=tests/versions",)),
-    "all": (_QUICK, _EFFECTS, *split_by_weight(f"({_NOT_FAST}) and not (foreign or arm)")),
-    "foreign": (Run("foreign programs", "foreign", 1),),
+    "quick": Suite(Selection(_FAST, _by_default(QUICK_PATHS)), fast_jobs=3),
+    "acceptance": Suite(
+        Selection(_FAST, tuple(f"--ignore={path}" for path in QUICK_PATHS)),
+        Selection(f"{_NOT_FAST} and scenario", _by_default(_SCENARIO_FILES)),
+    ),
+    "all": Suite(Selection(_FAST), Selection(f"{_NOT_FAST} and not release")),
+    "release": Suite(queued=Selection("release")),
 }

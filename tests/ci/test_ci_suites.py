@@ -1,5 +1,6 @@
 """The suites leave no test out, fail when they must, and continue where they have stopped."""
 
+import os
 import subprocess
 import sys
 
@@ -7,7 +8,6 @@ import pytest
 
 from tests.ci.acceptance import SCENARIOS
 from tests.ci.results import read_results
-from tests.ci.suites import QUICK_PATHS
 from tests.support.pages import ROOT
 from tests.support.waiting import scale
 
@@ -27,18 +27,12 @@ def test_the_scenarios_exist():
 @pytest.fixture
 def run_suite(tmp_path):
     """Runs a suite in a project whose only tests are those of `source`."""
-    for path in (tmp_path / path for path in QUICK_PATHS):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        if path.suffix:
-            path.touch()
-        else:
-            path.mkdir()
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p tests.ci.plugin -rsx --disable-warnings\n")
 
     def run(source, *arguments):
-        (tmp_path / "test_x.py").write_text(f"import pathlib, pytest\n{source}")
-        command = [sys.executable, "-m", "tests.ci", *arguments, "--jobs=1"]
-        env = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        (tmp_path / "test_x.py").write_text(f"import os, pathlib, pytest\n{source}")
+        command = [sys.executable, "-m", "tests.ci", "--jobs=1", *arguments]
+        env = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PATH": os.environ["PATH"]}
         options = {"capture_output": True, "text": True, "timeout": scale(100)}
         return subprocess.run(command, cwd=tmp_path, env=env, check=False, **options)
 
@@ -59,29 +53,68 @@ def test_workers(): pass
 @pytest.mark.foreign
 def test_trait(): pass
 
-@pytest.mark.arm
-def test_only_for_releases(): pass
-
 @pytest.mark.ascend
 @pytest.mark.parametrize("release", ["0.26.0rc1", "0.18.0"])
 def test_lab(release): pass
 """
 
 
-def test_each_test_runs_once_and_real_engines_run_alone(run_suite):
-    output = run_suite(OF_EACH_KIND, "all", "-v").stdout + run_suite(OF_EACH_KIND, "foreign", "-v").stdout
+def list_passed(output):
+    """Return the names of the passed tests, by the part of the suite or the job that ran them."""
     passed = {}
     for line in output.splitlines():
-        if line.startswith("== "):
-            run = line.removeprefix("== ")
+        if line.startswith(("== ", "-- ")):
+            run = line[3:]
         elif " PASSED" in line:
             passed.setdefault(run, []).append(line.split()[0].partition("::")[2])
-    assert passed == {
-        "effects": ["test_fast"],
-        "light stacks": ["test_light"],
-        "heavy stacks": ["test_workers", "test_lab[0.26.0rc1]"],
-        "foreign programs": ["test_trait", "test_lab[0.18.0]"],
+    return passed
+
+
+def test_each_test_runs_once_and_real_engines_run_alone(run_suite):
+    output = run_suite(OF_EACH_KIND, "all", "-v").stdout
+    assert list_passed(output) == {
+        "fast tests": ["test_fast"],
+        "test_x.py (shared)": ["test_light"],
+        "test_x.py (alone)": ["test_workers", "test_lab[0.26.0rc1]"],
     }
+    assert "      2  test_x.py (alone)" in output.partition("minutes  tests  file")[2]
+    output = run_suite(OF_EACH_KIND, "release", "-v").stdout
+    assert list_passed(output) == {"test_x.py (alone)": ["test_trait", "test_lab[0.18.0]"]}
+
+
+@pytest.mark.parametrize("selection", [["-m", "ascend"], ["-k", "test_lab"], ["test_x.py::test_lab"]])
+def test_a_part_installs_only_what_it_needs(run_suite, tmp_path, selection):
+    (tmp_path / "Makefile").write_text("ascend-labs:\n\ttouch installed\n")
+    done = run_suite(OF_EACH_KIND, "release", "-v", "--install", *selection)
+    assert list_passed(done.stdout) == {"test_x.py (alone)": ["test_lab[0.18.0]"]}
+    assert (tmp_path / "installed").exists()
+
+
+MEETING = """
+from tests.support.ports import allocate_ports, TEST_PORTS
+from tests.support.waiting import wait_until
+
+@pytest.mark.foreign
+def test_meets_the_other_file():
+    half = TEST_PORTS.index(allocate_ports(1)) // (len(TEST_PORTS) // 2)
+    pathlib.Path(f"half-{half}").touch()
+    wait_until(lambda: len(list(pathlib.Path().glob("half-*"))) == 2)
+"""
+
+
+def test_light_stacks_run_side_by_side_on_different_ports(run_suite, tmp_path):
+    (tmp_path / "test_y.py").write_text(f"import pathlib, pytest\n{MEETING}")
+    done = run_suite(MEETING, "release", "--jobs=2")
+    assert done.returncode == 0, done.stdout
+
+
+def test_a_simulation_has_the_lowest_priority(run_suite, tmp_path):
+    (tmp_path / "tests/simulation").mkdir(parents=True)
+    (tmp_path / "tests/simulation/test_seeds.py").write_text(
+        "import os, pytest\n@pytest.mark.foreign\ndef test_priority():\n    assert os.nice(0) == 19\n"
+    )
+    done = run_suite("", "release", "-v")
+    assert list_passed(done.stdout) == {"tests/simulation/test_seeds.py (background)": ["test_priority"]}
 
 
 SKIP = """
@@ -102,11 +135,13 @@ def test_known_fault():
         (SKIP, ["--no-skips"], 1, "no such program"),
         (KNOWN_FAULT, ["--no-skips"], 0, "a known fault"),
         (SKIP, ["-k", "misspelled"], 1, "nothing to run"),
+        (f"@pytest.mark.long{SKIP}", ["--no-skips"], 1, "FAILED test_x.py (shared)"),
+        ("@pytest.mark.long\ndef test_crashes(): os._exit(9)", [], 1, "FAILED test_x.py (shared)"),
     ],
-    ids=["skip", "forbidden skip", "known fault", "no test"],
+    ids=["skip", "forbidden skip", "known fault", "no test", "skip in the queue", "crashed job"],
 )
 def test_the_exit_code(run_suite, source, arguments, code, output):
-    done = run_suite(source, "effects", *arguments)
+    done = run_suite(source, "all", *arguments)
     assert done.returncode == code
     assert output in done.stdout
 
@@ -134,18 +169,17 @@ def test_fails():
     assert "seen" == "expected"
 
 def test_killed():
-    import os
     os._exit(1)
 """
 
 
 def test_a_killed_run_has_shown_its_failures(run_suite):
-    assert "'seen' == 'expected'" in run_suite(KILLED, "effects", "--results=results").stdout
+    assert "'seen' == 'expected'" in run_suite(KILLED, "all", "--results=results").stdout
 
 
 def test_a_second_run_leaves_out_what_has_passed(run_suite, tmp_path):
     results = tmp_path / "results"
-    arguments = (SKIP + KNOWN_FAULT + INTERRUPTED, "effects", f"--results={results}")
+    arguments = (SKIP + KNOWN_FAULT + INTERRUPTED, "all", f"--results={results}")
     assert run_suite(*arguments).returncode == 1
     assert [each.outcome for each in read_results(results)] == ["skipped", "xfailed", "passed", "failed"]
 

@@ -200,7 +200,7 @@ def wait_for_command(condition, output):
 @pytest.fixture
 def machine(tmp_path):
     if os.geteuid() != 0 or not (BIN.parent / "wheels").exists():
-        pytest.skip("needs root, and the wheels that make test-long downloads")
+        pytest.skip("needs root, and the wheels that make test-all downloads")
     with contextlib.closing(Machine(tmp_path)) as created:
         yield created
 

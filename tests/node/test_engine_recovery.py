@@ -179,7 +179,7 @@ def test_two_ranks_are_lost_at_once_and_then_one_freezes() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
+@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
 def test_vllm_router_follows_a_group_that_has_only_a_fault_tolerance_config() -> None:
     first = free_everywhere(1, 9)
     router = {"node": "n0", "kind": "vllm-router", "port": first + 7, "args": {"prometheus-port": first + 8}}

@@ -15,7 +15,7 @@ ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow"),
+    pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all"),
 ]
 
 

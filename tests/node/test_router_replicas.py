@@ -60,7 +60,7 @@ def test_the_sample_proxy_loses_no_request_while_the_groups_restart_in_turn() ->
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
+@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
 def test_vllm_router_loses_no_request_while_the_groups_restart_in_turn() -> None:
     with running(two_replicas(kind="vllm-router")) as node:
         check_replicas(node)

@@ -86,7 +86,7 @@ def test_a_group_that_a_busy_proxy_cannot_take_back_does_not_count_as_serving() 
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
+@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
 def test_vllm_router_serves_one_model_while_the_other_is_stopped() -> None:
     groups = {"a": {}, "b": {"model": "other", "args": {}}}
     with running(routed_file(groups, {"kind": "vllm-router", "groups": ["a", "b"]})) as node:

@@ -1,4 +1,4 @@
-"""`yrnode run` with a real `vllm serve` on CPU. Slow: needs the lab of `make test-vllm`."""
+"""`yrnode run` with a real `vllm serve` on CPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two data-parallel ranks of real vLLM are killed, frozen and adopted. Slow: see `make test-vllm`.
+"""Two data-parallel ranks of real vLLM are killed, frozen and adopted.
 
 The checks have their default settings. Each failure restarts both ranks once, which takes most of the time.
 """

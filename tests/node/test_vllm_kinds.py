@@ -1,6 +1,6 @@
 """Each kind of real vLLM server becomes ready with a real answer, and its frozen engine is noticed.
 
-Slow: see `make test-vllm`. Three small models are downloaded from Hugging Face.
+Three small models are downloaded from Hugging Face.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A data-parallel group of real vLLM ranks on two nodes restarts as a whole. Slow: see `make test-vllm`.
+"""A data-parallel group of real vLLM ranks on two nodes restarts as a whole.
 
 With external load balancing each rank has an API server. In headless mode only the first one has.
 """

@@ -25,7 +25,7 @@ _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(300),
-    pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow"),
+    pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all"),
 ]
 
 

@@ -14,7 +14,7 @@ FIRST_SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "0"))
 
 
 def choose_seeds(count: int) -> range:
-    """`make test-seeds` gets new ones, and more of them."""
+    """`YRNODE_SIM_FIRST_SEED` gives new ones, and `YRNODE_SIM_SEEDS` more of them."""
     return range(FIRST_SEED, FIRST_SEED + int(os.environ.get("YRNODE_SIM_SEEDS", count)))
 
 

@@ -15,9 +15,19 @@ from collections.abc import Sequence
 from yrnode.process.cleanup.ports import CHOSEN_PORTS
 
 TEST_PORTS = range(10000, CHOSEN_PORTS.start)
-_WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-_SIZE = len(TEST_PORTS) // _WORKERS
-_FIRST = _SIZE * (int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % _WORKERS)
+
+
+def _read_slot() -> tuple[int, int]:
+    """Return the number of this process among those that run tests at once, and their count."""
+    if worker := os.environ.get("PYTEST_XDIST_WORKER"):
+        return int(worker.removeprefix("gw")), int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
+    slot, slots = os.environ.get("YRNODE_TEST_SLOT", "0/1").split("/")
+    return int(slot), int(slots)
+
+
+_SLOT, _SLOTS = _read_slot()
+_SIZE = len(TEST_PORTS) // _SLOTS
+_FIRST = _SIZE * (_SLOT % _SLOTS)
 # Another test run on this host begins elsewhere.
 _PORTS = itertools.islice(itertools.cycle(TEST_PORTS[_FIRST : _FIRST + _SIZE]), random.randrange(_SIZE), None)
 

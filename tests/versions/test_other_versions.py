@@ -1,4 +1,4 @@
-"""yrnode with other versions of the datasystem, of Python and of etcd, which `make test-versions` installs."""
+"""yrnode with other versions of the datasystem, of Python and of etcd, which `make other-versions` installs."""
 
 import json
 import os

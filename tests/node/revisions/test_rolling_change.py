@@ -26,7 +26,7 @@ from tests.support.routed_node import list_proxy_servers
 from tests.support.waiting import scale
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
-needs_router = pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
+needs_router = pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
 WRONG_FLAG = in_both_groups({"args.max-num-seqs": REMOVED, "args.max-num-seqz": 66})
 pytestmark = pytest.mark.timeout(600)
 
