@@ -41,24 +41,24 @@ class Route:
 
 @dataclass(frozen=True)
 class ControlRequest:
-    target: Annotated[str, MinLen(1), Doc("what the command of this name takes; for `drain`, a node")]
-    reason: Annotated[str, Doc("why, for the events")] = ""
-    dry_run: Annotated[bool, Doc("only return what it affects")] = False
+    target: Annotated[str, MinLen(1), Doc("the target, as for the CLI command; for `drain`, a node")]
+    reason: Annotated[str, Doc("the reason, which is recorded in the events")] = ""
+    dry_run: Annotated[bool, Doc("only return the request's impact")] = False
 
 
 @dataclass(frozen=True)
 class DrainRequest(ControlRequest):
-    timeout_s: Annotated[float, Doc("how long ranks may finish their requests")] = 300.0
+    timeout_s: Annotated[float, Doc("the drain timeout")] = 300.0
 
 
 @dataclass(frozen=True)
 class DrainedRestartRequest(ControlRequest):
-    timeout_s: Annotated[float, Doc("how long ranks may finish their requests; 0 restarts at once")] = 60.0
+    timeout_s: Annotated[float, Doc("the drain timeout; 0 restarts immediately")] = 60.0
 
 
 @dataclass(frozen=True)
 class StopRequest(ControlRequest):
-    timeout_s: Annotated[float, Doc("how long ranks may finish their requests; 0 stops at once")] = 0.0
+    timeout_s: Annotated[float, Doc("the drain timeout; 0 stops immediately")] = 0.0
 
 
 @dataclass(frozen=True)

@@ -402,8 +402,8 @@ def _is_number(text: str) -> bool:
 _Number = Annotated[int, Ge(0), Le(10**MAX_DIGITS - 1)]
 _Window = Annotated[int, Ge(int(MIN_WINDOW_S)), Le(int(MAX_WINDOW_S))]
 _Since = Annotated[_Number, Doc("only events with a higher `seq`")]
-_WAIT = Doc(f"if there is none, wait so many seconds for one, at most {MAX_EVENT_WAIT_S:g}")
-_WINDOW = Doc(f"seconds, from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} (default: {DEFAULT_WINDOW_S:g})")
+_WAIT = Doc(f"seconds to wait if there is no new event, at most {MAX_EVENT_WAIT_S:g}")
+_WINDOW = Doc(f"the window in seconds, from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} (default: {DEFAULT_WINDOW_S:g})")
 
 READ_ROUTES = {
     "GET /livez": Route(
@@ -419,7 +419,7 @@ READ_ROUTES = {
         "the state of the cluster, and what runs on this node",
         _get_status,
         "status.StatusJson",
-        {"traffic": Annotated[_Number, Doc("1 adds the key `traffic`, for which other nodes are asked")]},
+        {"traffic": Annotated[_Number, Doc("1 adds the key `traffic`, which queries the other nodes")]},
     ),
     "GET /traffic": Route(
         "the requests of clients on all nodes, now and in the last hour", _get_traffic, "traffic.TrafficHistoryJson"
@@ -435,7 +435,7 @@ READ_ROUTES = {
         "outputs.Incidents | outputs.History | outputs.Timeline",
         {
             "name": Annotated[str, Doc("only this incident, with its timeline")],
-            "cards": Annotated[_Number, Doc("1 adds to the list the cards that the web page shows")],
+            "cards": Annotated[_Number, Doc("1 adds the web page's card to each incident")],
         },
     ),
     "GET /availability": Route(
@@ -443,8 +443,8 @@ READ_ROUTES = {
         _get_availability,
         "availability.AvailabilityJson",
         {
-            "since": Annotated[_Number, Doc("the beginning, in seconds since 1970 (default: 7 days before the end)")],
-            "until": Annotated[_Number, Doc("the end, in seconds since 1970 (default: now)")],
+            "since": Annotated[_Number, Doc("the window's start, as Unix time (default: 7 days before the end)")],
+            "until": Annotated[_Number, Doc("the window's end, as Unix time (default: now)")],
         },
     ),
     "GET /starts": Route("the starts of this node's ranks", _in_turn(_get_starts), "outputs.Starts"),

@@ -10,16 +10,16 @@ _ROLES = ("detail", "pattern", "since", "fact", "field", "estimate", "advice", "
 
 
 class CardLineJson(TypedDict):
-    role: Annotated[str, Doc("where and how it is shown", _ROLES)]
-    label: Annotated[str, Doc("the words before the text; for commands, the other node on which they help")]
-    text: Annotated[str, Doc("the line itself")]
-    at: Annotated[str | None, Doc("the time that it is about")]
-    details: Annotated[list[str], Doc("what was seen, a remark, or the commands")]
+    role: Annotated[str, Doc("the line's role, which determines its layout", _ROLES)]
+    label: Annotated[str, Doc("the label before the text; for commands, the remote node to run them on")]
+    text: Annotated[str, Doc("the text of the line")]
+    at: Annotated[str | None, Doc("the time that the line refers to")]
+    details: Annotated[list[str], Doc("diagnostic details, a note, or the commands to run")]
 
 
 class CardJson(TypedDict):
-    kind: Annotated[str, Doc("what it is about", ("incident", "problem", "repetition", "notice"))]
-    name: Annotated[str, Doc("the name of an incident, or a word for the subject")]
-    level: Annotated[str, Doc("how serious it is; empty for a mere notice", ("bad", "warn"))]
-    title: Annotated[str, Doc("what has happened")]
-    lines: Annotated[list[CardLineJson], Doc("what else is known, and what to do")]
+    kind: Annotated[str, Doc("the kind of card", ("incident", "problem", "repetition", "notice"))]
+    name: Annotated[str, Doc("the incident's name, or a keyword for the card's subject")]
+    level: Annotated[str, Doc("the severity; empty for an informational notice", ("bad", "warn"))]
+    title: Annotated[str, Doc("the title of the card")]
+    lines: Annotated[list[CardLineJson], Doc("further details and advice")]

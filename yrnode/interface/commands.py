@@ -14,13 +14,13 @@ from yrnode.model.lifecycle import Tier
 
 
 class FindingJson(TypedDict):
-    name: Annotated[str, Doc("what was checked")]
+    name: Annotated[str, Doc("the name of the check")]
     severity: Annotated[str, Doc("the result", ("good", "not here", "expected", "warning", "blocker"))]
-    message: Annotated[str, Doc("what was found")]
-    needed: Annotated[str, Doc("what is needed instead")]
-    advice: Annotated[str, Doc("what helps")]
+    message: Annotated[str, Doc("the check's finding")]
+    needed: Annotated[str, Doc("the expected value or state")]
+    advice: Annotated[str, Doc("the recommended fix")]
     command: NotRequired[Annotated[str, Doc("a shell command that fixes it; only releases before 0.5.0 have one")]]
-    note: NotRequired[Annotated[str, Doc("how a blocker can be made a warning, or why it has become one")]]
+    note: NotRequired[Annotated[str, Doc("how to downgrade the blocker to a warning, or why it was downgraded")]]
 
 
 class FileCheckJson(TypedDict):
@@ -28,93 +28,97 @@ class FileCheckJson(TypedDict):
 
     ok: Annotated[bool, Doc("yrnode can run")]
     file: Annotated[str, Doc("the cluster file")]
-    errors: Annotated[list[str], Doc("its errors")]
+    errors: Annotated[list[str], Doc("the errors in the cluster file")]
     host: Annotated[list[str], Doc("the blockers on this host, one line each")]
     checks: Annotated[list[FindingJson], Doc("all findings about this host")]
 
 
 class HostCheckJson(FileCheckJson):
-    notes: Annotated[list[str], Doc("remarks, such as on proxy variables")]
+    notes: Annotated[list[str], Doc("notes, for example on proxy variables")]
     cluster: Annotated[str, Doc("the name of the cluster")]
-    nodes: Annotated[list[str], Doc("its nodes")]
-    groups: Annotated[list[str], Doc("its groups")]
+    nodes: Annotated[list[str], Doc("the cluster's nodes")]
+    groups: Annotated[list[str], Doc("the cluster's groups")]
 
 
 class CertificatesJson(TypedDict):
-    directory: Annotated[str, Doc("where the CA and all files are")]
-    valid_until: Annotated[str, Doc("the last day of the CA")]
-    copy: Annotated[dict[str, str], Doc("by node, the command that copies its files")]
+    directory: Annotated[str, Doc("the directory with the CA and all certificate files")]
+    valid_until: Annotated[str, Doc("the CA's expiry date")]
+    copy: Annotated[dict[str, str], Doc("the command that copies a node's files, keyed by node")]
 
 
 class WrittenFilesJson(TypedDict):
-    files: Annotated[list[str], Doc("their paths")]
+    files: Annotated[list[str], Doc("the paths of the written files")]
 
 
 class InitJson(TypedDict):
     file: Annotated[str, Doc("the new cluster file")]
-    notes: Annotated[list[str], Doc("what was chosen, and why")]
-    blockers: Annotated[list[str], Doc("what the hosts still lack, one line each")]
+    notes: Annotated[list[str], Doc("the settings that `init` chose, with reasons")]
+    blockers: Annotated[list[str], Doc("the hosts' unmet requirements, one line each")]
 
 
 class ContainerRoundJson(TypedDict):
     nodes: Annotated[list[str], Doc("the nodes that are drained together")]
     groups: Annotated[list[str], Doc("the groups that must serve in the new containers")]
-    outages: Annotated[list[str], Doc("what fails meanwhile")]
+    outages: Annotated[list[str], Doc("the outages during this round")]
 
 
 class DeploymentJson(TypedDict):
     rounds: Annotated[list[ContainerRoundJson], Doc("the order in which containers are replaced")]
-    steps: Annotated[dict[str, list[str]], Doc("by node, what the plan does there")]
+    steps: Annotated[dict[str, list[str]], Doc("the planned steps, keyed by node")]
     changes: Annotated[list[ChangeEffectJson], Doc("how the file differs from the running revision")]
-    warnings: Annotated[list[str], Doc("of the checks and of the plan")]
-    left_out: Annotated[dict[str, str], Doc("by fenced or replaced node, why the deployment goes on without it")]
-    endpoints: Annotated[list[EndpointJson], Doc("for clients; empty after a dry run")]
-    max_model_len: Annotated[dict[str, int], Doc("by serving group, the most tokens of one request")]
+    warnings: Annotated[list[str], Doc("warnings from the checks and the plan")]
+    left_out: Annotated[dict[str, str], Doc("why a fenced or replaced node is skipped, keyed by node")]
+    endpoints: Annotated[list[EndpointJson], Doc("the endpoints for clients; empty after a dry run")]
+    max_model_len: Annotated[dict[str, int], Doc("the maximum context length in tokens, keyed by serving group")]
 
 
 class AdditionsJson(TypedDict):
-    argv: Annotated[list[str], Doc("further arguments")]
-    env: Annotated[dict[str, str], Doc("further variables")]
+    argv: Annotated[list[str], Doc("additional arguments")]
+    env: Annotated[dict[str, str], Doc("additional environment variables")]
 
 
 class RenderedComponentJson(TypedDict):
     name: Annotated[str, Doc("the name of the component")]
-    tier: Annotated[str, Doc("its layer", Tier)]
-    user: Annotated[str | None, Doc("its user, if that is not yrnode's")]
-    argv: Annotated[list[str], Doc("its command line, redacted")]
-    env: Annotated[dict[str, str], Doc("its variables, redacted")]
-    added_at_start: Annotated[AdditionsJson, Doc("what depends on the instance and on this host")]
-    directory: Annotated[str, Doc("its working directory")]
-    unset: Annotated[list[str], Doc("variables that it does not inherit")]
-    files: Annotated[dict[str, str], Doc("by path, the files that are written for it")]
+    tier: Annotated[str, Doc("the component's tier", Tier)]
+    user: Annotated[str | None, Doc("the user that the component runs as, if different from yrnode's")]
+    argv: Annotated[list[str], Doc("the command line, redacted")]
+    env: Annotated[dict[str, str], Doc("the environment variables, redacted")]
+    added_at_start: Annotated[
+        AdditionsJson, Doc("arguments and variables that depend on the instance and on this host")
+    ]
+    directory: Annotated[str, Doc("the working directory")]
+    unset: Annotated[list[str], Doc("environment variables that the component does not inherit")]
+    files: Annotated[dict[str, str], Doc("the files that yrnode writes for the component, keyed by path")]
     after: Annotated[
-        list[str], Doc("the components before it in the order of a start. It waits for those that it needs")
+        list[str], Doc("the components that start earlier. The component waits only for its dependencies")
     ]
 
 
 class RenderedNodeJson(TypedDict):
     node: Annotated[str, Doc("the name of the node")]
-    components: Annotated[list[RenderedComponentJson], Doc("its components")]
+    components: Annotated[list[RenderedComponentJson], Doc("the node's components")]
 
 
 class ImportNoteJson(TypedDict):
     file: Annotated[str, Doc("the script")]
-    line: Annotated[int | None, Doc("the number of the line")]
-    text: Annotated[str, Doc("its text in the script")]
-    reason: Annotated[str, Doc("why it is not in the cluster file")]
+    line: Annotated[int | None, Doc("the line number")]
+    text: Annotated[str, Doc("the text in the script")]
+    reason: Annotated[str, Doc("why the text is not in the cluster file")]
 
 
 class IntendedDifferenceJson(TypedDict):
-    text: Annotated[str, Doc("the kind of process, and its flag or variable")]
+    text: Annotated[str, Doc("the kind of process, and the flag or variable that differs")]
     reason: Annotated[str, Doc("what yrnode does instead")]
 
 
 class ImportJson(TypedDict):
     file: Annotated[str, Doc("the text of the cluster file")]
-    dropped: Annotated[list[ImportNoteJson], Doc("what is not needed with yrnode")]
-    not_read: Annotated[list[ImportNoteJson], Doc("what was not understood")]
-    unresolved: Annotated[list[ImportNoteJson], Doc("what you have to decide, with all unintended differences")]
-    read: Annotated[list[ImportNoteJson], Doc("the files that were read although they were not given")]
+    dropped: Annotated[list[ImportNoteJson], Doc("script lines that are not needed with yrnode")]
+    not_read: Annotated[list[ImportNoteJson], Doc("script lines that could not be converted")]
+    unresolved: Annotated[
+        list[ImportNoteJson], Doc("items that need your decision, including all unintended differences")
+    ]
+    read: Annotated[list[ImportNoteJson], Doc("files that were read in addition to the given scripts")]
     next: Annotated[list[str], Doc("the steps before the first start")]
     compared: Annotated[int, Doc("how many processes of the scripts were compared with those of the file")]
     intended: Annotated[list[IntendedDifferenceJson], Doc("the intended differences that occurred")]
@@ -123,20 +127,20 @@ class ImportJson(TypedDict):
 class UnknownStatusJson(ErrorJson):
     """While the daemon does not answer."""
 
-    ready: Annotated[bool, Doc("false")]
+    ready: Annotated[bool, Doc("always false")]
 
 
 class LogLineJson(TypedDict):
     name: Annotated[str, Doc("the component")]
-    line: Annotated[str, Doc("one line of its output, redacted")]
+    line: Annotated[str, Doc("one line of the component's log, redacted")]
 
 
 class RolloutJson(TypedDict):
     revision: Annotated[int, Doc("the current revision")]
-    changed: Annotated[bool, Doc("a target has restarted, or would")]
+    changed: Annotated[bool, Doc("a target has restarted, or would restart")]
     steps: Annotated[list[RolloutPlanJson], Doc("the plan for each target, in order")]
-    skipped: Annotated[list[str], Doc("targets that were left out because this revision has failed")]
-    left_out: Annotated[dict[str, list[str]], Doc("by target that was left out, the fenced nodes that it needs")]
+    skipped: Annotated[list[str], Doc("targets that were skipped because this revision has failed")]
+    left_out: Annotated[dict[str, list[str]], Doc("the fenced nodes that a skipped target needs, keyed by target")]
 
 
 _Rollout = Annotated[RolloutJson, Doc("the result of `--rollout`")]
@@ -152,8 +156,8 @@ class AppliedFileJson(AppliedJson):
 
 class LocalApplyJson(TypedDict):
     file: Annotated[str, Doc("the name of the file")]
-    changed: Annotated[bool, Doc("it differs from this node's current revision")]
-    revision: Annotated[int, Doc("the number that it has or would get")]
+    changed: Annotated[bool, Doc("the file differs from this node's current revision")]
+    revision: Annotated[int, Doc("the revision number that the file has or would get")]
     changes: Annotated[list[ChangeJson], Doc("the changed keys")]
 
 
@@ -174,63 +178,63 @@ class DrainResultJson(DrainImpactJson):
 
 class DrillResultJson(TypedDict):
     drill: Annotated[str, Doc("the injected fault")]
-    target: Annotated[str, Doc("its target")]
-    detected_ms: Annotated[float | None, Doc("the time until it was detected; null if it was not")]
+    target: Annotated[str, Doc("the target, such as a component or a group")]
+    detected_ms: Annotated[float | None, Doc("the time until the fault was detected; null if it was not detected")]
     recovered_ms: Annotated[float | None, Doc("the time until the node was ready again")]
     restarted: Annotated[list[str], Doc("the components of this node that have restarted")]
-    untouched: Annotated[list[str], Doc("its other components")]
-    passed: Annotated[bool, Doc("it is ready again, and exactly the expected components have restarted")]
-    reason: Annotated[str, Doc("why it has not passed")]
+    untouched: Annotated[list[str], Doc("the components of this node that are not affected")]
+    passed: Annotated[bool, Doc("the node is ready again, and exactly the expected components have restarted")]
+    reason: Annotated[str, Doc("why the drill failed")]
 
 
 class LeftoverJson(TypedDict):
-    kind: Annotated[str, Doc("what it is, such as processes or files")]
-    description: Annotated[str, Doc("which one")]
-    owner: Annotated[str, Doc("the component or program that it belongs to")]
-    age_s: Annotated[float | None, Doc("its age")]
-    size: Annotated[int | None, Doc("its size in bytes")]
-    status: Annotated[str, Doc("whether it can be removed", ("removable", "in use", "not ours", "unknown"))]
-    reason: Annotated[str, Doc("why")]
-    paths: Annotated[list[str], Doc("its files")]
+    kind: Annotated[str, Doc("the kind of leftover, such as processes or files")]
+    description: Annotated[str, Doc("a description of the leftover")]
+    owner: Annotated[str, Doc("the component or program that owns the leftover")]
+    age_s: Annotated[float | None, Doc("the leftover's age")]
+    size: Annotated[int | None, Doc("the leftover's size in bytes")]
+    status: Annotated[str, Doc("whether the leftover can be removed", ("removable", "in use", "not ours", "unknown"))]
+    reason: Annotated[str, Doc("the reason for `status`")]
+    paths: Annotated[list[str], Doc("the leftover's files")]
 
 
 class CleanedItemJson(LeftoverJson):
-    removed: Annotated[bool, Doc("this command has removed it")]
-    error: Annotated[str, Doc("why it could not")]
+    removed: Annotated[bool, Doc("this command removed the leftover")]
+    error: Annotated[str, Doc("why the removal failed")]
 
 
 class CleanJson(TypedDict):
     node: Annotated[str, Doc("the name of the node")]
     cluster: Annotated[str, Doc("the name of the cluster")]
     daemon: Annotated[bool, Doc("the daemon runs")]
-    dry_run: Annotated[bool, Doc("nothing was to be removed")]
+    dry_run: Annotated[bool, Doc("true for a dry run, which removes nothing")]
     items: Annotated[list[CleanedItemJson], Doc("the leftovers")]
-    stays: Annotated[int, Doc("how many of them still need attention")]
+    stays: Annotated[int, Doc("the number of leftovers that still need attention")]
 
 
 class ArchiveEntryJson(TypedDict):
     name: Annotated[str, Doc("the name in the archive")]
     bytes: Annotated[int, Doc("the size of the file")]
-    error: Annotated[str, Doc("why it is missing")]
+    error: Annotated[str, Doc("why the file is missing")]
 
 
 class ArchiveJson(TypedDict):
-    path: Annotated[str, Doc("the archive")]
-    bytes: Annotated[int, Doc("its size")]
-    files: Annotated[list[ArchiveEntryJson], Doc("its contents")]
-    gaps: Annotated[dict[str, str], Doc("with `--all`: by node, why its files are missing")]
+    path: Annotated[str, Doc("the path of the archive")]
+    bytes: Annotated[int, Doc("the size of the archive")]
+    files: Annotated[list[ArchiveEntryJson], Doc("the files in the archive")]
+    gaps: Annotated[dict[str, str], Doc("with `--all`: why a node's files are missing, keyed by node")]
 
 
 class LiveProbeJson(TypedDict):
     live: Annotated[bool, Doc("the daemon runs, and no component has failed permanently")]
-    reasons: Annotated[list[str], Doc("why not")]
+    reasons: Annotated[list[str], Doc("why the probe fails")]
 
 
 class ClusterCacheJson(TypedDict):
     cluster: Annotated[str, Doc("the name of the cluster")]
     window_s: Annotated[float, Doc("the length of the window")]
     nodes: Annotated[dict[str, CacheJson | ErrorJson], Doc("the response of each node, or why there is none")]
-    all: Annotated[HitRatesJson, Doc("all ranks together")]
+    all: Annotated[HitRatesJson, Doc("the combined hit rates of all ranks")]
 
 
 class LatenciesJson(TypedDict):
@@ -241,22 +245,24 @@ class LatenciesJson(TypedDict):
 class KvSizeJson(TypedDict):
     size: Annotated[int, Doc("the size of each value in bytes")]
     keys: Annotated[int, Doc("the number of keys")]
-    hits: Annotated[int, Doc("values that were read as written")]
+    hits: Annotated[int, Doc("values that were read back unchanged")]
     misses: Annotated[int, Doc("values that were not found")]
-    mismatches: Annotated[int, Doc("values that were read differently")]
+    mismatches: Annotated[int, Doc("values that were read back with different content")]
     errors: Annotated[int, Doc("calls that failed")]
     error: Annotated[str, Doc("the first error")]
-    set_ms: Annotated[LatenciesJson, Doc("the times of the writes")]
-    get_ms: Annotated[LatenciesJson, Doc("the times of the reads")]
+    set_ms: Annotated[LatenciesJson, Doc("the write latencies")]
+    get_ms: Annotated[LatenciesJson, Doc("the read latencies")]
 
 
 KvCheckJson = TypedDict(
     "KvCheckJson",
     {
-        "good": Annotated[bool, Doc("all values were read as written")],
-        "from": Annotated[str, Doc("the node that wrote")],
-        "to": Annotated[str, Doc("the node that read")],
-        "same_worker": Annotated[bool, Doc("the network was not used")],
+        "good": Annotated[bool, Doc("all values were read back unchanged")],
+        "from": Annotated[str, Doc("the node that wrote the values")],
+        "to": Annotated[str, Doc("the node that read the values")],
+        "same_worker": Annotated[
+            bool, Doc("one worker handled both writes and reads, so the network was not tested")
+        ],
         "sizes": Annotated[list[KvSizeJson], Doc("the result for each size")],
         "not_deleted": Annotated[int, Doc("keys that could not be deleted; they expire")],
     },
@@ -265,22 +271,24 @@ KvCheckJson = TypedDict(
 
 class VerifiedRatesJson(TypedDict):
     local: Annotated[float | None, Doc("the hit rate of the local cache, 0 to 1")]
-    external: Annotated[float | None, Doc("the share of the local misses that the external cache had")]
-    effective: Annotated[float | None, Doc("both together")]
+    external: Annotated[float | None, Doc("the external hit rate: external hits divided by local misses")]
+    effective: Annotated[float | None, Doc("the combined hit rate of both caches")]
 
 
 class VerifiedRankJson(TypedDict):
     health: Annotated[str, Doc("`ok`, or the error of the rank's `/health`")]
-    completion: Annotated[str, Doc("`ok`, or what happened to a completion")]
+    completion: Annotated[str, Doc("`ok`, or why the test completion failed")]
     local_hits: Annotated[int, Doc("tokens of the long prompts found in the local cache")]
-    local_queries: Annotated[int, Doc("tokens looked up there")]
+    local_queries: Annotated[int, Doc("tokens looked up in the local cache")]
     external_hits: Annotated[int | str, Doc("tokens found in the external cache, or `not configured`")]
-    external_queries: Annotated[int | str, Doc("tokens looked up there, or `not configured`")]
-    hit_rates: Annotated[VerifiedRatesJson, Doc("the rates of these counts")]
+    external_queries: Annotated[int | str, Doc("tokens looked up in the external cache, or `not configured`")]
+    hit_rates: Annotated[VerifiedRatesJson, Doc("the hit rates computed from these counts")]
     external_cache: Annotated[str, Doc("`ok`, `no hit for …` or `not tested, because …`; empty if it does not apply")]
     not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a connector, otherwise empty")]
     long_prompt_withheld: Annotated[str, Doc("why the rank had no room for a long prompt, or empty")]
-    logged_errors: Annotated[dict[str, str], Doc("by feature that fails, an error of the log or the breaker")]
+    logged_errors: Annotated[
+        dict[str, str], Doc("an error from the log or the circuit breaker, keyed by the failing feature")
+    ]
 
 
 class VerifiedStackJson(TypedDict):
@@ -290,19 +298,23 @@ class VerifiedStackJson(TypedDict):
 
 class VerificationJson(VerifiedStackJson):
     good: Annotated[bool, Doc("router and ranks serve, and the external cache had hits")]
-    router: Annotated[str, Doc("`ok`, `not configured`, or what happened to a completion through the router")]
-    hit_rates: Annotated[VerifiedRatesJson, Doc("all ranks together")]
+    router: Annotated[str, Doc("`ok`, `not configured`, or why the test completion through the router failed")]
+    hit_rates: Annotated[VerifiedRatesJson, Doc("the combined hit rates of all ranks")]
     ranks: Annotated[dict[str, VerifiedRankJson], Doc("the ranks of this node; with `--all`, of all nodes")]
     tested_ranks: Annotated[int, Doc("how many ranks were tested; a headless server counts as one")]
-    cluster_ranks: Annotated[int, Doc("how many the cluster has")]
-    external_cache_tested: Annotated[bool, Doc("a rank has found a prompt that another one had stored, or had to")]
-    gaps: Annotated[dict[str, str], Doc("with `--all`: by node, why it was not reached")]
+    cluster_ranks: Annotated[int, Doc("the number of ranks in the cluster")]
+    external_cache_tested: Annotated[
+        bool, Doc("a rank found, or was expected to find, a prompt that another rank had stored")
+    ]
+    gaps: Annotated[dict[str, str], Doc("with `--all`: why a node was not reached, keyed by node")]
 
 
 class DemoJson(TypedDict):
     ready: Annotated[bool, Doc("all nodes became ready")]
-    start_duration_s: Annotated[float | None, Doc("how long that took")]
-    components: Annotated[dict[str, ComponentSummaryJson], Doc("by name; with several nodes, by `NODE NAME`")]
-    verify: Annotated[VerifiedStackJson, Doc("the result of real requests")]
+    start_duration_s: Annotated[float | None, Doc("the time until all nodes were ready")]
+    components: Annotated[
+        dict[str, ComponentSummaryJson], Doc("the components, keyed by name; with several nodes, by `NODE NAME`")
+    ]
+    verify: Annotated[VerifiedStackJson, Doc("the result of the test requests")]
     left_over: Annotated[list[str], Doc("leftovers after the stop")]
     reasons: Annotated[list[str], Doc("why a node was not ready")]

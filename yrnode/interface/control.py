@@ -9,53 +9,59 @@ from yrnode.interface.doc import Doc
 
 class ImpactJson(TypedDict):
     request: Annotated[str, Doc("the request, such as `stop`")]
-    target: Annotated[str, Doc("its target")]
+    target: Annotated[str, Doc("the target, such as a component or a group")]
     components: Annotated[list[str], Doc("the components of this node that start or stop, in order")]
-    untouched: Annotated[list[str], Doc("its other components")]
-    cache_users: Annotated[list[str], Doc("those of `untouched` that use a cache worker which stops")]
-    cache_notes: Annotated[list[str], Doc("what the groups of all nodes notice while that worker is down")]
+    untouched: Annotated[list[str], Doc("the components of this node that are not affected")]
+    cache_users: Annotated[list[str], Doc("the components in `untouched` that use a cache worker which stops")]
+    cache_notes: Annotated[list[str], Doc("the impact on the cluster's groups while the cache worker is down")]
     coupled_groups: Annotated[list[str], Doc("groups that restart with the affected ones")]
-    applies_without_components: Annotated[bool, Doc("it has an effect also without a component of this node")]
+    applies_without_components: Annotated[
+        bool, Doc("the request has an effect even if it affects no component of this node")
+    ]
     groups: Annotated[list[str], Doc("groups that are affected as a whole")]
     nodes: Annotated[list[str], Doc("the affected nodes")]
-    ranks: Annotated[int, Doc("how many ranks these groups have on all nodes")]
-    typical_s: Annotated[float | None, Doc("how long such a start usually takes")]
-    unhealthy_components: Annotated[list[str], Doc("what a resume may restart at once")]
-    paused: Annotated[list[str], Doc("the targets that were paused before")]
-    revision_notes: Annotated[list[str], Doc("remarks on the revision with which it starts")]
-    obstacles: Annotated[list[str], Doc("earlier requests that limit its effect")]
-    router_hands_over: Annotated[bool, Doc("this node's router is affected, and another one serves")]
-    postponed: Annotated[bool, Doc("other nodes and groups follow only when etcd is available")]
+    ranks: Annotated[int, Doc("the number of ranks in `groups`, across all nodes")]
+    typical_s: Annotated[float | None, Doc("the typical startup time")]
+    unhealthy_components: Annotated[list[str], Doc("unhealthy components that `resume` may restart immediately")]
+    paused: Annotated[list[str], Doc("the targets that were already paused")]
+    revision_notes: Annotated[list[str], Doc("notes on the revision that the target starts with")]
+    obstacles: Annotated[list[str], Doc("earlier operator requests that limit the effect of this one")]
+    router_hands_over: Annotated[
+        bool, Doc("this node's router is affected, and a different router serves the clients")
+    ]
+    postponed: Annotated[bool, Doc("the request reaches other nodes and groups only when etcd is available again")]
     accepted: Annotated[bool, Doc("false for a dry run. An accepted request may not be carried out yet")]
-    seq: NotRequired[Annotated[int, Doc("the number of the request's event")]]
-    save_error: NotRequired[Annotated[str, Doc("why the request would be lost if yrnode restarted")]]
+    seq: NotRequired[Annotated[int, Doc("the sequence number of the request's event")]]
+    save_error: NotRequired[Annotated[str, Doc("why the request could not be saved; it is lost if yrnode restarts")]]
     unconfirmed_nodes: NotRequired[Annotated[list[str], Doc("nodes that have not confirmed a pause or resume")]]
 
 
 class ControlImpactJson(ImpactJson):
-    drained_groups: Annotated[list[str], Doc("groups that first finish their requests")]
-    drain_s: Annotated[float, Doc("for at most this time")]
-    unfinished_requests: Annotated[int | None, Doc("null if not known. Only the dry run of a stop counts them")]
+    drained_groups: Annotated[list[str], Doc("groups that are drained first")]
+    drain_s: Annotated[float, Doc("the drain timeout")]
+    unfinished_requests: Annotated[
+        int | None, Doc("the number of in-flight requests; null if unknown. Only the dry run of a stop counts them")
+    ]
 
 
 class DrainImpactJson(ImpactJson):
     others: Annotated[list[str], Doc("other nodes whose ranks stop too")]
     router: Annotated[list[str], Doc("ranks that are removed from the router")]
-    risks: Annotated[list[str], Doc("outages that the drain causes, or switching the node off afterwards")]
+    risks: Annotated[list[str], Doc("outages caused by the drain, or by powering the node off afterwards")]
 
 
 class DrillImpactJson(ImpactJson):
     drill: Annotated[str, Doc("the injected fault")]
-    detected_by: Annotated[list[str], Doc("the targets of the events that show it")]
+    detected_by: Annotated[list[str], Doc("the targets whose events show that the fault was detected")]
 
 
 class RecordedJson(TypedDict):
-    seq: Annotated[int, Doc("the number of the event")]
+    seq: Annotated[int, Doc("the sequence number of the event")]
 
 
 class LocationJson(TypedDict):
     file: NotRequired[Annotated[str, Doc("the cluster file of the daemon")]]
-    state_dir: NotRequired[Annotated[str, Doc("its `state_dir`")]]
-    log_dir: NotRequired[Annotated[str, Doc("its `log_dir`")]]
+    state_dir: NotRequired[Annotated[str, Doc("the daemon's `state_dir`")]]
+    log_dir: NotRequired[Annotated[str, Doc("the daemon's `log_dir`")]]
     cluster: Annotated[str, Doc("the name of the cluster")]
     node: Annotated[str, Doc("the name of the node")]

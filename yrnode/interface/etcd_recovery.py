@@ -8,11 +8,11 @@ from yrnode.interface.doc import Doc
 
 
 class EtcdRecoveryJson(TypedDict):
-    node: Annotated[str, Doc("where the new etcd runs")]
+    node: Annotated[str, Doc("the node that runs the new etcd")]
     revision: Annotated[int, Doc("the revision that has this node as `etcd.nodes`")]
     lost_nodes: Annotated[
-        list[str], Doc("the members that are declared powered off; empty if this node only follows")
+        list[str], Doc("the etcd members that are fenced; empty if this node only switches to the new etcd")
     ]
-    effects: Annotated[list[str], Doc("what happens, in words")]
-    next_steps: Annotated[list[str], Doc("what an operator has to do afterwards")]
+    effects: Annotated[list[str], Doc("descriptions of the recovery's effects")]
+    next_steps: Annotated[list[str], Doc("the operator's next steps")]
     done: Annotated[bool, Doc("this node uses the new etcd; false after a dry run")]

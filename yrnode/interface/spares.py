@@ -9,25 +9,31 @@ from yrnode.interface.doc import Doc
 
 class ReplacementPlanJson(TypedDict):
     old: Annotated[str, Doc("the node that loses its roles")]
-    new: Annotated[str, Doc("the spare that gets them")]
-    components: Annotated[list[str], Doc("the components that move")]
-    groups: Annotated[list[str], Doc("the groups with ranks among them")]
+    new: Annotated[str, Doc("the spare that takes over the roles")]
+    components: Annotated[list[str], Doc("the components that move to the spare")]
+    groups: Annotated[list[str], Doc("the groups whose ranks move to the spare")]
     interrupted: Annotated[list[str], Doc("serving groups that restart")]
-    has_outage: Annotated[bool, Doc("requests that succeed now fail for a while")]
-    moves_only_router: Annotated[bool, Doc("the only router moves")]
+    has_outage: Annotated[bool, Doc("the replacement causes an outage")]
+    moves_only_router: Annotated[bool, Doc("the cluster's only router moves to the spare")]
     is_present: Annotated[bool, Doc("yrnode runs on the old node")]
-    needs_drain: Annotated[bool, Doc("its ranks have to stop first; repeat the request until they have")]
+    needs_drain: Annotated[
+        bool, Doc("the old node's ranks must stop first; repeat the request until they have stopped")
+    ]
     replaced: Annotated[bool, Doc("the replacement is stored in etcd")]
 
 
 class LostNodeJson(TypedDict):
-    spare: Annotated[str, Doc("the spare that is next; empty if none is available")]
-    due_in_s: Annotated[int | None, Doc("seconds until it is replaced by itself; null if there is an obstacle")]
-    obstacle: Annotated[str, Doc("why it is not replaced by itself")]
+    spare: Annotated[str, Doc("the spare that would take over; empty if none is available")]
+    due_in_s: Annotated[int | None, Doc("seconds until the automatic failover; null if `obstacle` is set")]
+    obstacle: Annotated[str, Doc("what prevents the automatic failover")]
     can_replace: Annotated[bool, Doc("`yrnode replace` would be accepted now")]
 
 
 class SparesJson(TypedDict):
-    nodes: Annotated[dict[str, str], Doc("by spare, why it is not available; empty if it is")]
-    successors: Annotated[dict[str, str], Doc("by node of the current revision, the other node that has its roles")]
+    nodes: Annotated[
+        dict[str, str], Doc("why each spare is unavailable, keyed by spare; empty for an available spare")
+    ]
+    successors: Annotated[
+        dict[str, str], Doc("the node that took over the roles, keyed by the replaced node of the current revision")
+    ]
     lost: Annotated[dict[str, LostNodeJson], Doc("the absent nodes that have roles")]

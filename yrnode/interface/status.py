@@ -21,41 +21,41 @@ from yrnode.model.standby import StandbyState
 
 class ServicePartJson(TypedDict):
     state: Annotated[str, Doc("the condition of the group or the router", Condition)]
-    detail: Annotated[str, Doc("why")]
+    detail: Annotated[str, Doc("the reason for this state")]
 
 
 class ServiceJson(TypedDict):
-    state: Annotated[str, Doc("what requests experience", ServingState)]
+    state: Annotated[str, Doc("the service state, as clients experience it", ServingState)]
     headline: Annotated[str, Doc("the first line of `yrnode status`")]
     since: Annotated[str | None, Doc("when this state began")]
     parts: Annotated[dict[str, ServicePartJson], Doc("the groups, and the router, that cause this state")]
-    paused: Annotated[dict[str, str], Doc("by target, since when it is paused")]
+    paused: Annotated[dict[str, str], Doc("when each paused target was paused, keyed by target")]
     remaining_s: Annotated[float | None, Doc("the expected time until a start finishes")]
 
 
 class ClusterGroupJson(TypedDict):
     state: Annotated[str, Doc("the condition of the group", Condition)]
-    generation: Annotated[int | None, Doc("its generation")]
-    revision: Annotated[int | None, Doc("the revision that it runs")]
-    incident: Annotated[str | None, Doc("its open incident")]
+    generation: Annotated[int | None, Doc("the group's generation")]
+    revision: Annotated[int | None, Doc("the running revision")]
+    incident: Annotated[str | None, Doc("the name of the group's open incident")]
 
 
 class NodeJson(TypedDict):
-    state: Annotated[str, Doc("whether its daemon is present", ("up", "absent", "fenced", "unknown"))]
-    phases: Annotated[dict[str, str], Doc("by group, the phase of the node's part")]
-    problems: Annotated[list[str], Doc("the reasons of its problems")]
+    state: Annotated[str, Doc("the state of the node's daemon", ("up", "absent", "fenced", "unknown"))]
+    phases: Annotated[dict[str, str], Doc("the node's phase in each group, keyed by group")]
+    problems: Annotated[list[str], Doc("the reason codes of the node's problems")]
 
 
 class ClusterRouterJson(TypedDict):
-    state: Annotated[str, Doc("its condition", Condition)]
-    detail: Annotated[str, Doc("why it is stopped, unknown or unreachable")]
-    holds_address: Annotated[bool, Doc("its node reports that it has `router.address`")]
+    state: Annotated[str, Doc("the router's condition", Condition)]
+    detail: Annotated[str, Doc("why the router is stopped, unknown or unreachable")]
+    holds_address: Annotated[bool, Doc("the router's node reports that it holds the virtual IP (`router.address`)")]
 
 
 class ClusterStatusJson(TypedDict):
     service: Annotated[ServiceJson, Doc("whether the cluster serves")]
     incidents: Annotated[list[OpenIncidentJson], Doc("the open incidents")]
-    problems: Annotated[list[ProblemJson], Doc("what else is wrong now")]
+    problems: Annotated[list[ProblemJson], Doc("current problems other than the incidents")]
     repetitions: Annotated[list[RepetitionJson], Doc("faults that recurred in the last 24 hours, newest first")]
     single_points: Annotated[list[SinglePointJson], Doc("the single points of failure, as of now")]
     cluster_groups: Annotated[dict[str, ClusterGroupJson], Doc("all groups of the cluster")]
@@ -66,208 +66,223 @@ class ClusterStatusJson(TypedDict):
 
 class WriteRejectionJson(TypedDict):
     since: Annotated[str, Doc("since when etcd rejects writes")]
-    detail: Annotated[str, Doc("why")]
-    advice: Annotated[list[str], Doc("commands that help")]
+    detail: Annotated[str, Doc("the reason for this state")]
+    advice: Annotated[list[str], Doc("suggested commands")]
 
 
 class EtcdJson(TypedDict):
     available: Annotated[bool, Doc("etcd responds to this node")]
-    since: Annotated[str, Doc("when that last changed")]
+    since: Annotated[str, Doc("when `available` last changed")]
     write_rejection: Annotated[WriteRejectionJson | None, Doc("set while etcd rejects writes")]
-    postponed: Annotated[list[str], Doc("what waits for etcd")]
-    postponed_reason: Annotated[str, Doc("why it waits")]
-    postponed_since: Annotated[str | None, Doc("since when")]
+    postponed: Annotated[list[str], Doc("the actions that are postponed until etcd is available")]
+    postponed_reason: Annotated[str, Doc("why the actions are postponed")]
+    postponed_since: Annotated[str | None, Doc("since when the actions are postponed")]
 
 
 class CheckJson(TypedDict):
     status: Annotated[str, Doc("the last result; `unknown` also if nothing was tested", CheckStatus)]
-    is_awaited: Annotated[bool, Doc("it has neither succeeded yet, nor found that it cannot test")]
-    detail: Annotated[str, Doc("what the check has seen")]
-    age_s: Annotated[float | None, Doc("the time since its last run")]
-    duration_s: Annotated[float | None, Doc("how long that took")]
+    is_awaited: Annotated[bool, Doc("the check has neither passed yet, nor reported that it cannot test")]
+    detail: Annotated[str, Doc("details of the last result")]
+    age_s: Annotated[float | None, Doc("the time since the check last ran")]
+    duration_s: Annotated[float | None, Doc("the duration of the last run")]
     consecutive_failures: Annotated[int, Doc("failed runs since the last successful one")]
-    failing: Annotated[bool, Doc("they have reached its threshold")]
-    failure_periods: Annotated[int, Doc("how often it has begun to fail")]
-    run_count: Annotated[int, Doc("all its runs")]
-    unknown_count: Annotated[int, Doc("runs without a result")]
+    failing: Annotated[bool, Doc("`consecutive_failures` has reached the check's threshold")]
+    failure_periods: Annotated[int, Doc("how many times the check has started failing")]
+    run_count: Annotated[int, Doc("the total number of runs")]
+    unknown_count: Annotated[int, Doc("the number of runs with the result `unknown`")]
 
 
 class UnprovenJson(TypedDict):
-    feature: Annotated[str, Doc("what the cluster file enables, such as `external cache`")]
-    error: Annotated[str, Doc("a recent error for it, or empty")]
-    error_age_s: Annotated[float | None, Doc("the time since the last one")]
-    is_lasting: Annotated[bool, Doc("the errors began with the start, or have been repeated")]
+    feature: Annotated[str, Doc("a feature that the cluster file enables, such as `external cache`")]
+    error: Annotated[str, Doc("a recent error of the feature, or empty")]
+    error_age_s: Annotated[float | None, Doc("the time since the last error")]
+    is_lasting: Annotated[bool, Doc("the errors are persistent: they began at startup, or have recurred")]
 
 
 class ProgressJson(TypedDict):
-    operation: Annotated[str, Doc("what is in progress", ("start", "stop", "clean"))]
-    elapsed_s: Annotated[float, Doc("for how long")]
-    typical_s: Annotated[float | None, Doc("how long a start usually takes")]
-    activity: Annotated[str, Doc("what a starting rank does")]
-    percent: Annotated[int | None, Doc("how much of that is done")]
-    is_slow: Annotated[bool, Doc("it takes much longer than usual")]
+    operation: Annotated[str, Doc("the operation in progress", ("start", "stop", "clean"))]
+    elapsed_s: Annotated[float, Doc("the time since the operation began")]
+    typical_s: Annotated[float | None, Doc("the typical startup time")]
+    activity: Annotated[str, Doc("the current activity of a starting rank")]
+    percent: Annotated[int | None, Doc("the progress of `activity`, in percent")]
+    is_slow: Annotated[bool, Doc("the operation is taking much longer than usual")]
 
 
 class StandbyJson(TypedDict):
-    state: Annotated[str, Doc("whether it can become the rank", StandbyState)]
-    pid: Annotated[int | None, Doc("its process")]
-    memory_bytes: Annotated[int | None, Doc("the memory that it uses")]
+    state: Annotated[str, Doc("whether the standby process is ready to become the rank", StandbyState)]
+    pid: Annotated[int | None, Doc("the PID of the standby process")]
+    memory_bytes: Annotated[int | None, Doc("the memory usage of the standby process")]
 
 
 class LastFailureJson(TypedDict):
-    at: Annotated[str, Doc("when it failed")]
+    at: Annotated[str, Doc("when the component failed")]
     reason: Annotated[str, Doc("the reason, as in events")]
-    message: Annotated[str, Doc("what happened")]
-    detail: Annotated[str, Doc("what was seen, such as the last line of a log")]
+    message: Annotated[str, Doc("a description of the fault")]
+    detail: Annotated[str, Doc("diagnostic details, such as the last log line")]
 
 
 class ComponentSummaryJson(TypedDict):
-    tier: Annotated[str, Doc("the layer of the component", Tier)]
-    state: Annotated[str, Doc("its state", ComponentState)]
-    generation: Annotated[int, Doc("the generation of its group with which it started")]
-    restarts: Annotated[int, Doc("how often it has restarted")]
-    reason: Annotated[str, Doc("why it is in this state, and what it waits for")]
-    start_duration_s: Annotated[float | None, Doc("how long its last start took")]
+    tier: Annotated[str, Doc("the component's tier", Tier)]
+    state: Annotated[str, Doc("the component's state", ComponentState)]
+    generation: Annotated[int, Doc("the group generation in which the component started")]
+    restarts: Annotated[int, Doc("the component's restart count")]
+    reason: Annotated[str, Doc("why the component is in this state, and what it is waiting for")]
+    start_duration_s: Annotated[float | None, Doc("the duration of the last start")]
 
 
 class ComponentJson(ComponentSummaryJson):
-    pid: Annotated[int | None, Doc("its main process")]
+    pid: Annotated[int | None, Doc("the PID of the main process")]
     instance: Annotated[str, Doc("an ID that is new at each start")]
-    since: Annotated[str, Doc("when its state began")]
-    failures: Annotated[int, Doc("its failure count")]
-    checks: Annotated[dict[str, CheckJson], Doc("its checks")]
-    not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a part of it, otherwise empty")]
-    unproven: Annotated[list[UnprovenJson], Doc("the features of a rank that have not been seen to work, or fail")]
-    group: Annotated[str | None, Doc("its group")]
-    standby: Annotated[StandbyJson | None, Doc("the process that is prepared to replace it")]
-    should_run: Annotated[bool, Doc("no operator has stopped it")]
-    waiting_for: Annotated[list[str], Doc("what prevents its start")]
-    typical_start_s: Annotated[float | None, Doc("how long its start usually takes")]
-    progress: Annotated[ProgressJson | None, Doc("its start or stop in progress")]
-    last_failure: Annotated[LastFailureJson | None, Doc("its last failure")]
+    since: Annotated[str, Doc("when the component entered its state")]
+    failures: Annotated[int, Doc("the failure count, which determines the restart backoff")]
+    checks: Annotated[dict[str, CheckJson], Doc("the component's health checks, keyed by name")]
+    not_tested: Annotated[
+        str, Doc("`not tested, because …` if a part of the component is unknown to yrnode, otherwise empty")
+    ]
+    unproven: Annotated[list[UnprovenJson], Doc("a rank's features that are failing, or not yet confirmed to work")]
+    group: Annotated[str | None, Doc("the name of the group")]
+    standby: Annotated[StandbyJson | None, Doc("the standby process for the rank's next start")]
+    should_run: Annotated[bool, Doc("false if stopped by an operator")]
+    waiting_for: Annotated[list[str], Doc("the conditions that block the component's start")]
+    typical_start_s: Annotated[float | None, Doc("the typical startup time")]
+    progress: Annotated[ProgressJson | None, Doc("the progress of an ongoing start or stop")]
+    last_failure: Annotated[LastFailureJson | None, Doc("the component's last failure")]
 
 
 class WeightsJson(TypedDict):
     size_bytes: Annotated[int, Doc("the size of the weights")]
-    resident_bytes: Annotated[int | None, Doc("how much of them is in the page cache")]
-    limit_bytes: Annotated[int | None, Doc("how much the last start could read ahead")]
-    is_reading: Annotated[bool, Doc("they are being read ahead")]
-    error: Annotated[str, Doc("why they cannot be read")]
+    resident_bytes: Annotated[int | None, Doc("the size of the weights that are in the page cache")]
+    limit_bytes: Annotated[int | None, Doc("the read-ahead limit of the last start")]
+    is_reading: Annotated[bool, Doc("the weights are being read ahead into the page cache")]
+    error: Annotated[str, Doc("why the weights cannot be read")]
 
 
 class GroupJson(TypedDict):
     generation: Annotated[int, Doc("the generation of the group")]
-    state: Annotated[str, Doc("the state of its record", GroupState)]
-    phases: Annotated[dict[str, str], Doc("by node, the phase of its part")]
-    cause: Annotated[str, Doc("why it does not serve")]
-    waiting_for: Annotated[list[str], Doc("what it needs until it is ready")]
-    members: Annotated[list[str], Doc("its components on this node")]
-    weights: Annotated[WeightsJson | None, Doc("its weights on this node")]
-    lost_ranks: Annotated[list[str], Doc("ranks without which it continues after a recovery")]
-    should_run: Annotated[bool, Doc("no operator has stopped it")]
-    failures: Annotated[int, Doc("its failure count")]
+    state: Annotated[str, Doc("the state in the group record", GroupState)]
+    phases: Annotated[dict[str, str], Doc("each node's phase in the group, keyed by node")]
+    cause: Annotated[str, Doc("why the group is not serving")]
+    waiting_for: Annotated[list[str], Doc("what the group is waiting for to become ready")]
+    members: Annotated[list[str], Doc("the group's components on this node")]
+    weights: Annotated[WeightsJson | None, Doc("the group's weights on this node")]
+    lost_ranks: Annotated[list[str], Doc("failed ranks that the group runs without after a recovery")]
+    should_run: Annotated[bool, Doc("false if stopped by an operator")]
+    failures: Annotated[int, Doc("the failure count, which determines the restart backoff")]
     backoff_s: Annotated[float, Doc("the delay before this generation starts")]
-    typical_start_s: Annotated[float | None, Doc("how long its start usually takes")]
-    progress: Annotated[ProgressJson | None, Doc("its start or stop in progress")]
+    typical_start_s: Annotated[float | None, Doc("the typical startup time")]
+    progress: Annotated[ProgressJson | None, Doc("the progress of an ongoing start or stop")]
 
 
 class PeerJson(TypedDict):
     up: Annotated[bool | None, Doc("the node is registered; null while etcd is unavailable")]
-    absent_since: Annotated[str | None, Doc("since when it is not")]
-    connection: Annotated[str | None, Doc("while it is absent, the result of connecting to its ranks")]
-    fenced: Annotated[bool, Doc("an operator has declared it powered off")]
-    version: Annotated[str | None, Doc("its version of yrnode")]
-    api: Annotated[str | None, Doc("the address of its HTTP API")]
-    differences: Annotated[list[str], Doc("how it differs from this node")]
-    clock_offset_s: Annotated[float | None, Doc("how far its clock is from this node's")]
+    absent_since: Annotated[str | None, Doc("since when the node has been absent")]
+    connection: Annotated[str | None, Doc("for an absent node, the result of connecting to its ranks")]
+    fenced: Annotated[bool, Doc("an operator has declared the node powered off")]
+    version: Annotated[str | None, Doc("the node's yrnode version")]
+    api: Annotated[str | None, Doc("the address of the node's HTTP API")]
+    differences: Annotated[list[str], Doc("how the peer differs from this node")]
+    clock_offset_s: Annotated[float | None, Doc("how far the peer's clock is ahead of this node's")]
 
 
 class OperatorCommandJson(TypedDict):
     verb: Annotated[str, Doc("`stop` or `drain`")]
-    note: Annotated[str, Doc("the text of its `--reason`")]
+    note: Annotated[str, Doc("the text of the command's `--reason`")]
 
 
 class OperatorRequestJson(TypedDict):
     should_run: Annotated[bool, Doc("false after a stop")]
     paused: Annotated[bool, Doc("automatic starts, stops and restarts are suspended")]
     requested_by: Annotated[str, Doc("the user that made the request")]
-    reason: Annotated[str, Doc("the reason given for it")]
-    requested_at: Annotated[str, Doc("when it was made")]
-    command: Annotated[OperatorCommandJson | None, Doc("set if a stop or a drain of 0.4.0 or later has made it")]
+    reason: Annotated[str, Doc("the reason given for the request")]
+    requested_at: Annotated[str, Doc("when the request was made")]
+    command: Annotated[
+        OperatorCommandJson | None,
+        Doc("the `stop` or `drain` command that made the request; only from 0.4.0 or later"),
+    ]
 
 
 class BackendJson(TypedDict):
     rank: Annotated[str, Doc("the name of the rank")]
-    group: Annotated[str, Doc("its group")]
-    node: Annotated[str, Doc("its node")]
-    url: Annotated[str, Doc("its address")]
-    role: Annotated[str, Doc("which requests it gets", Role)]
-    state: Annotated[str, Doc("whether the router uses it", ("in", "leaving", "out"))]
-    desired: Annotated[str, Doc("whether the router should", Desired)]
-    reason: Annotated[str, Doc("why")]
+    group: Annotated[str, Doc("the name of the group")]
+    node: Annotated[str, Doc("the rank's node")]
+    url: Annotated[str, Doc("the rank's URL")]
+    role: Annotated[str, Doc("the rank's role, which determines the requests that it receives", Role)]
+    state: Annotated[str, Doc("whether the router sends requests to the rank", ("in", "leaving", "out"))]
+    desired: Annotated[str, Doc("whether the router should send requests to the rank", Desired)]
+    reason: Annotated[str, Doc("the reason for the backend's state")]
 
 
 class RouterJson(TypedDict):
     kind: Annotated[str, Doc("`router.kind` of the cluster file")]
     url: Annotated[str, Doc("the address of the router")]
-    backends: Annotated[list[BackendJson], Doc("the ranks behind it")]
-    unknown_backends: Annotated[list[str], Doc("what it lists beyond those of the cluster file")]
-    error: Annotated[str, Doc("why its backends cannot be read or changed")]
+    backends: Annotated[list[BackendJson], Doc("the ranks behind the router")]
+    unknown_backends: Annotated[
+        list[str], Doc("backends that the router lists, but that are not in the cluster file")
+    ]
+    error: Annotated[str, Doc("why the router's backends cannot be read or changed")]
 
 
 class DrainJson(TypedDict):
     since: Annotated[str, Doc("when the drain began")]
     remaining_s: Annotated[float, Doc("the time until unfinished requests are aborted")]
     deregistered: Annotated[bool, Doc("the router has removed the ranks")]
-    unfinished_requests: Annotated[int | None, Doc("null if a rank does not report them")]
-    detail: Annotated[str, Doc("why one of these two is not known")]
+    unfinished_requests: Annotated[
+        int | None, Doc("the number of in-flight requests; null if a rank does not report it")
+    ]
+    detail: Annotated[str, Doc("why the deregistration or the number of in-flight requests is unknown")]
     command: Annotated[OperatorCommandJson | None, Doc("set if a command of 0.4.0 or later drains the whole node")]
 
 
 class FailedTaskJson(TypedDict):
     count: Annotated[int, Doc("consecutive failures of the task")]
-    at: Annotated[str, Doc("when it last failed")]
+    at: Annotated[str, Doc("when the task last failed")]
     error: Annotated[str, Doc("the error in one line")]
 
 
 class VersionsJson(TypedDict):
     reached: Annotated[str, Doc("the version that all nodes have run together. No node may be downgraded below it")]
-    reached_at: Annotated[str | None, Doc("when that was first so")]
-    nodes: Annotated[dict[str, list[str]], Doc("the present nodes by their version, the lowest one first")]
+    reached_at: Annotated[str | None, Doc("when all nodes first ran that version")]
+    nodes: Annotated[dict[str, list[str]], Doc("the registered nodes, keyed by version, the lowest version first")]
     waits_for: Annotated[list[str], Doc("during an upgrade, the nodes that are absent or run an older version")]
-    postponed: Annotated[list[str], Doc("what waits for these nodes, or for the next start of a group")]
+    postponed: Annotated[
+        list[str], Doc("changes that are postponed until these nodes are upgraded, or a group next starts")
+    ]
 
 
 class StatusJson(ClusterStatusJson):
-    node: Annotated[str, Doc("the node that responds")]
+    node: Annotated[str, Doc("the node that sent this response")]
     cluster: Annotated[str, Doc("the name of the cluster")]
     version: Annotated[str, Doc("this node's version of yrnode")]
-    started_at: Annotated[str, Doc("when its daemon started")]
-    startup_settings: Annotated[dict[str, str], Doc("by key, the values that change only when the daemon restarts")]
+    started_at: Annotated[str, Doc("when this node's daemon started")]
+    startup_settings: Annotated[dict[str, str], Doc("the settings that take effect only when the daemon restarts")]
     at: Annotated[str, Doc("the time of this status")]
     ready: Annotated[bool, Doc("this node's components are ready, and its groups are served")]
-    reasons: Annotated[list[str], Doc("why it is not ready")]
+    reasons: Annotated[list[str], Doc("why the node is not ready")]
     unready: Annotated[dict[str, str], Doc("`reasons` by component or group. The empty name is the node itself")]
-    config: Annotated[ConfigJson, Doc("the current revision, and what runs it")]
-    versions: Annotated[VersionsJson, Doc("which node runs which yrnode")]
-    shutting_down: Annotated[bool, Doc("the daemon is ending")]
+    config: Annotated[ConfigJson, Doc("the current revision, and the rollout state of each target")]
+    versions: Annotated[VersionsJson, Doc("the yrnode versions of the nodes")]
+    shutting_down: Annotated[bool, Doc("the daemon is shutting down")]
     etcd: Annotated[EtcdJson, Doc("this node's connection to etcd")]
     components: Annotated[dict[str, ComponentJson], Doc("the components of this node")]
-    component_nodes: Annotated[dict[str, list[str]], Doc("by component of the cluster, the nodes that have it")]
+    component_nodes: Annotated[
+        dict[str, list[str]], Doc("the nodes that run each component of the cluster, keyed by component")
+    ]
     groups: Annotated[dict[str, GroupJson], Doc("the groups with a member on this node")]
     node_checks: Annotated[dict[str, CheckJson], Doc("checks of the node itself")]
     peers: Annotated[dict[str, PeerJson], Doc("the other nodes")]
     network_timeout_s: Annotated[float, Doc("`network.timeout` of the cluster file")]
-    operator_requests: Annotated[dict[str, OperatorRequestJson], Doc("by target, the stops and pauses in effect")]
+    operator_requests: Annotated[
+        dict[str, OperatorRequestJson], Doc("the stops and pauses in effect, keyed by target")
+    ]
     router: Annotated[RouterJson | None, Doc("the router, if this node manages it")]
     pending_restarts: Annotated[list[str], Doc("groups whose requested restart has not begun")]
-    drain: Annotated[DrainJson | None, Doc("the drain that this node carries out")]
+    drain: Annotated[DrainJson | None, Doc("the drain in progress on this node")]
     failed_tasks: Annotated[dict[str, FailedTaskJson], Doc("failing background tasks of the daemon")]
-    traffic: NotRequired[Annotated[TrafficJson, Doc("the requests of clients. Over HTTP only with `traffic=1`")]]
+    traffic: NotRequired[Annotated[TrafficJson, Doc("client traffic statistics. Over HTTP only with `traffic=1`")]]
 
 
 class PageStatusJson(StatusJson):
-    cards: Annotated[dict[str, list[CardJson]], Doc("by language, `en` or `zh`: what the web page shows as cards")]
+    cards: Annotated[dict[str, list[CardJson]], Doc("the web page's cards, keyed by language (`en` or `zh`)")]
 
 
 class ErrorJson(TypedDict):
@@ -280,14 +295,14 @@ class LivenessJson(TypedDict):
 
 class ReadinessJson(TypedDict):
     ready: Annotated[bool, Doc("this node's components are ready, and its groups are served")]
-    reasons: Annotated[list[str], Doc("why it is not ready")]
+    reasons: Annotated[list[str], Doc("why the node is not ready")]
 
 
 class RouterProbeJson(TypedDict):
-    serving: Annotated[bool, Doc("this node's router is ready, has enough backends, and passes its test")]
-    reasons: Annotated[list[str], Doc("why not")]
+    serving: Annotated[bool, Doc("this node's router is ready, has enough backends, and passes its test request")]
+    reasons: Annotated[list[str], Doc("why the router is not serving")]
 
 
 class LogFilesJson(TypedDict):
     name: Annotated[str, Doc("the component")]
-    paths: Annotated[list[str], Doc("its log files, oldest first")]
+    paths: Annotated[list[str], Doc("the component's log files, oldest first")]

@@ -8,58 +8,60 @@ from yrnode.interface.doc import Doc
 
 
 class TrafficFiguresJson(TypedDict):
-    requests_per_s: Annotated[float | None, Doc("completed requests. Each figure is null if it is not known")]
-    tokens_per_s: Annotated[float | None, Doc("output tokens")]
-    errors_per_s: Annotated[float | None, Doc("requests that have failed at a rank")]
-    running: Annotated[int | None, Doc("requests that the engines compute")]
-    waiting: Annotated[int | None, Doc("the other requests that the ranks have")]
+    requests_per_s: Annotated[float | None, Doc("completed requests per second. Each figure is null if unknown")]
+    tokens_per_s: Annotated[float | None, Doc("output tokens per second")]
+    errors_per_s: Annotated[float | None, Doc("requests per second that failed at a rank")]
+    running: Annotated[int | None, Doc("requests that are running in the engines")]
+    waiting: Annotated[int | None, Doc("requests that the ranks have received, but are not running")]
     first_token_s: Annotated[float | None, Doc("the median time to first token (TTFT)")]
     per_token_s: Annotated[
-        float | None, Doc("the mean time between two tokens, or two steps of speculative decoding")
+        float | None, Doc("the mean time per output token (TPOT), or per step with speculative decoding")
     ]
     kv_cache_usage: Annotated[float | None, Doc("usage of the fullest KV cache, from 0 to 1")]
 
 
 class EndpointJson(TypedDict):
     url: Annotated[str, Doc("the base URL for an OpenAI client")]
-    models: Annotated[list[str], Doc("the model names that it accepts")]
+    models: Annotated[list[str], Doc("the model names that the endpoint accepts")]
 
 
 class RelayCountsJson(TypedDict):
     answered: Annotated[int, Doc("requests with a complete response, which may be a rejection by vLLM")]
     delayed: Annotated[int, Doc("completed requests that waited or were retried before their response began")]
     resumed: Annotated[int, Doc("completed streams that were resumed after an interruption")]
-    refused: Annotated[int, Doc("rejected because of a limit, or as poison requests")]
+    refused: Annotated[int, Doc("requests rejected because of a limit, or as poison requests")]
     lost: Annotated[int, Doc("streams that could not continue, and requests that only got errors")]
-    waiting: Annotated[int, Doc("those that wait now")]
+    waiting: Annotated[int, Doc("requests that are waiting in the relay")]
 
 
 Relays = Annotated[
-    dict[str, RelayCountsJson], Doc("by node that was reached: the counts since the start of its relay")
+    dict[str, RelayCountsJson], Doc("request counts since each relay started, keyed by reachable node")
 ]
 
 
 ErrorResponses = Annotated[
     float | None,
-    Doc("the errors that clients have got, counted at the relays. Null unless each active relay reports them"),
+    Doc("error responses to clients per second; null unless every active relay reports them"),
 ]
 
 
 class TrafficJson(TypedDict):
     endpoints: Annotated[list[EndpointJson], Doc("where clients send their requests")]
-    window_s: Annotated[float, Doc("the period of the rates and times")]
-    total: Annotated[TrafficFiguresJson, Doc("all groups. A request through prefill and decode counts once")]
-    groups: Annotated[dict[str, TrafficFiguresJson], Doc("by group")]
+    window_s: Annotated[float, Doc("the time window of the rates and latencies")]
+    total: Annotated[
+        TrafficFiguresJson, Doc("the total of all groups. A request through prefill and decode counts once")
+    ]
+    groups: Annotated[dict[str, TrafficFiguresJson], Doc("the figures of each group")]
     error_responses_per_s: ErrorResponses
     relays: Relays
-    missing_nodes: Annotated[dict[str, str], Doc("by node whose ranks are not counted, why not")]
+    missing_nodes: Annotated[dict[str, str], Doc("why a node's ranks are not counted, keyed by node")]
 
 
 class TrafficStepJson(TypedDict):
     age_s: Annotated[float, Doc("how long ago the step began")]
-    requests_per_s: Annotated[float, Doc("completed requests")]
-    tokens_per_s: Annotated[float, Doc("output tokens")]
-    errors_per_s: Annotated[float, Doc("requests that have failed at a rank")]
+    requests_per_s: Annotated[float, Doc("completed requests per second")]
+    tokens_per_s: Annotated[float, Doc("output tokens per second")]
+    errors_per_s: Annotated[float, Doc("requests per second that failed at a rank")]
     error_responses_per_s: ErrorResponses
 
 
@@ -68,5 +70,5 @@ class TrafficHistoryJson(TrafficJson):
 
 
 class ScrapeTargetJson(TypedDict):
-    targets: Annotated[list[str], Doc("its address and port")]
+    targets: Annotated[list[str], Doc("the scrape target's address and port")]
     labels: Annotated[dict[str, str], Doc("`job`, `node`, and for a rank `group`, `rank` and `role`")]

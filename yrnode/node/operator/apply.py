@@ -1,4 +1,4 @@
-"""Make a text the current revision. That stops and restarts nothing."""
+"""Make a text the current revision. This does not start a rollout."""
 
 from __future__ import annotations
 
@@ -70,10 +70,10 @@ class ApplyRequest:
     """Either the text of a file, or the number of an earlier revision."""
 
     text: Annotated[str, Doc("the new cluster file")] = ""
-    file: Annotated[Text, Doc("its name, for messages")] = ""
+    file: Annotated[Text, Doc("the file name to show in messages")] = ""
     number: Annotated[Count, Doc("the previous revision to apply again")] = 0
     compared: Annotated[Name | None, Doc("apply only while the revision with this ID is current")] = None
-    dry_run: Annotated[bool, Doc("only compare")] = False
+    dry_run: Annotated[bool, Doc("only compare the file with the current revision")] = False
 
 
 async def apply_revision(

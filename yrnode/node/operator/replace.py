@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 class ReplaceRequest:
     old: Annotated[Name, Doc("the node that loses its roles")]
     new: Annotated[Name, Doc("the spare; by default the first one that is available")] = ""
-    drain_s: Annotated[Delay, Doc("how long the ranks of a running node may finish their requests")] = 300.0
+    drain_s: Annotated[Delay, Doc("the drain timeout, if the old node is running")] = 300.0
     force: Annotated[
         bool, Doc("replace even if the spare rejects the revision, or ranks run without their daemon")
     ] = False

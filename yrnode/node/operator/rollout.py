@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 @dataclass(frozen=True)
 class RolloutStep:
     target: Annotated[Name, Doc("a group, `cache`, `router`, `etcd` or `service/<name>`")]
-    node: Annotated[Name, Doc("the node, for a member of etcd, a service or one of several routers")] = ""
+    node: Annotated[Name, Doc("the node, for an etcd member, a service or one of several routers")] = ""
     revision: Annotated[Name, Doc("restart only while the revision with this ID is current")] = ""
-    drain_s: Annotated[Delay, Doc("how long ranks may finish their requests")] = 60.0
+    drain_s: Annotated[Delay, Doc("the drain timeout")] = 60.0
     force: Annotated[bool, Doc("ignore the results of the checks")] = False
     allow_outage: Annotated[bool, Doc("restart even if no other group serves meanwhile")] = False
     reason: Annotated[Text, Doc("the reason, which is recorded in the events")] = ""

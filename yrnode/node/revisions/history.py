@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class HistoryRequest:
-    numbers: Annotated[tuple[Count, ...], Doc("none for the history, one for its text, two for their changes")] = ()
+    numbers: Annotated[tuple[Count, ...], Doc("revisions: none for the history, one for a text, two for a diff")] = ()
 
 
 async def list_revisions(sync: RevisionSync) -> list[Revision]:
