@@ -92,7 +92,7 @@ def advise(error: str, reason: Reason = R.START_FAILED, create: Any = stopping, 
         ("ValueError: Model architectures ['A'] are not supported", "install releases"),
         ("RuntimeError: HCCL_BUFFSIZE is too SMALL", "raise HCCL_BUFFSIZE"),
         ("AssertionError: Decode KV pooling requires HDK 26.1.0 or later", "install the HDK"),
-        (OWN, "correct what the exception names"),
+        (OWN, "fix the setting named in the exception"),
     ],
 )
 def test_a_start_that_no_restart_cures_asks_for_the_operator(

@@ -37,7 +37,7 @@ _RATES = ("local_win", "ext_win", "eff_win", "local_total", "ext_total", "eff_to
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_time_option(parser, "--window", "60s", "the period of the recent hit rates, from 10s to 15m")
+    add_time_option(parser, "--window", "60s", "the time window for the recent hit rates, from 10s to 15m")
     parser.add_argument("--all", action="store_true", help="query all nodes of the cluster, and sum their hit rates")
 
 

@@ -100,7 +100,8 @@ class PeerClient:
         # One certificate may be valid for all nodes.
         name = response.headers.get("Yrnode-Node")
         if name != f"{self._cluster.cluster}/{node}":
-            raise PeerError(node, f"{name or 'another program than yrnode'} responds on its api.peer_port")
+            responder = f"the yrnode of {name}" if name else "a program other than yrnode"
+            raise PeerError(node, f"{responder} responds on its api.peer_port; check the node's address and port")
         if response.status == 404:
             raise PeerError(node, "its yrnode is too old for this request; run the command there")
         if response.status != 200:

@@ -91,7 +91,7 @@ START_REJECTED = KnownError(
     r"|CompilationError|torch\._dynamo\.exc\.",
     ("vLLM cannot start with this model and these arguments", "vLLM 无法以当前模型和参数启动"),
     (
-        "correct what the exception names, or install a release that supports the model",
+        "fix the setting named in the exception, or install a vLLM release that supports the model",
         "按异常信息修正配置，或安装支持该模型的版本",
     ),
     prevents_start=True,

@@ -99,7 +99,7 @@ def test_a_remaining_node_times_the_drain() -> None:
 
 
 @pytest.mark.parametrize(
-    ("router", "reasons"), [("a", {}), ("c", {"blue": "blue has lost all its ranks on this node"})]
+    ("router", "reasons"), [("a", {}), ("c", {"blue": "blue continues without its ranks on this node"})]
 )
 def test_a_node_without_ranks_stays_ready_if_it_has_the_router(router: str, reasons: list[str]) -> None:
     assert list_unready_reasons(without("a", both={"router.node": router}).create_snapshot()) == reasons

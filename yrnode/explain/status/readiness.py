@@ -52,7 +52,7 @@ def explain_idle_node(snapshot: Snapshot) -> Cause:
         is_spare = snapshot.node_name in snapshot.revisions.spares.machines
         return Cause(Reason.OPERATOR, "this node is a spare" if is_spare else "no component runs on this node")
     if group := find_vacated_group(snapshot):
-        return Cause(Reason.SCALED_DOWN, f"{group} has lost all its ranks on this node")
+        return Cause(Reason.SCALED_DOWN, f"{group} continues without its ranks on this node")
     requester = "yrnode deploy" if snapshot.node_name in snapshot.deploy_stops else "an operator"
     return Cause(Reason.OPERATOR, f"all {'groups' if snapshot.groups else 'components'} are stopped by {requester}")
 

@@ -64,7 +64,9 @@ class ServiceSections:
         urls = dict.fromkeys(f"http://{host}:{port or CLIENT_PORT}" for host, port in used if is_address(host))
         members = self._select_etcd_members({host for host, _ in used if is_address(host)})
         if not members and urls:
-            reason = "no script starts it, so yrnode does not manage it; if it should, import run_etcd.sh too"
+            reason = (
+                "no script starts this etcd, so it stays external; to let yrnode manage it, also import run_etcd.sh"
+            )
             self.notes.unresolved.add(workers[0].source, f"etcd at {', '.join(urls)}", reason)
             return {"external": list(urls)}
         first = members[0] if members else None

@@ -19,7 +19,7 @@ CHECKS = (
         name="health",
         added_in=SECOND_VERSION,
         create=service_checks.create_health_check,
-        passes_if="the port or URL of its `check` responds; without one, the process has run for 1 s",
+        passes_if="the port or URL in the service's `check` responds; without `check`, the process has run for 1 s",
     ),
 )
 PROGRAM = Program(

@@ -25,26 +25,32 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
 CHECKS = (
     PROCESS,
     CheckDescription(
-        name="liveness", create=WorkerLivenessCheck, passes_if="its liveness file is not older than the timeout"
+        name="liveness",
+        create=WorkerLivenessCheck,
+        passes_if="the worker has updated its liveness file within the timeout",
     ),
     CheckDescription(
-        name="registration", create=WorkerRegistrationCheck, passes_if="its key in etcd has the state `ready`"
+        name="registration",
+        create=WorkerRegistrationCheck,
+        passes_if="the worker is registered in etcd with the state `ready`",
     ),
     CheckDescription(
         name="ring",
         create=WorkerRingCheck,
-        passes_if="it is in the ring. If it is not, all workers restart, in every mode",
+        passes_if="the worker is in the hash ring. If not, all workers restart, regardless of the check's `mode`",
     ),
-    CheckDescription(name="kv", create=WorkerKvCheck, passes_if="a key is written and read with the SDK"),
+    CheckDescription(
+        name="kv", create=WorkerKvCheck, passes_if="a test key can be written and read back with the SDK"
+    ),
     CheckDescription(
         name="sockets",
         create=WorkerSocketsCheck,
-        passes_if="the files of its sockets exist, through which new clients get shared memory",
+        passes_if="the worker's socket files exist. New clients need them to get shared memory",
     ),
     CheckDescription(
         name="peers",
         create=WorkerPeersCheck,
-        passes_if="with several nodes: the keys of the other workers work. If not, it names the node",
+        passes_if="with several nodes: test keys on other workers can be written and read. A failure names the node",
     ),
 )
 PROGRAM = Program(

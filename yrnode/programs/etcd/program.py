@@ -19,15 +19,13 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
 
 CHECKS = (
     PROCESS,
-    CheckDescription(
-        name="quorum", create=EtcdQuorumCheck, passes_if="with several members: enough of them are available"
-    ),
+    CheckDescription(name="quorum", create=EtcdQuorumCheck, passes_if="with several members: etcd has a quorum"),
     CheckDescription(
         name="read",
         create=EtcdReadCheck,
-        passes_if="a linearizable read succeeds. A member that only lacks its quorum does not count as failed",
+        passes_if="a linearizable read succeeds. A lost quorum alone does not fail this check",
     ),
-    CheckDescription(name="write", create=EtcdWriteCheck, passes_if="a value is written and read back"),
+    CheckDescription(name="write", create=EtcdWriteCheck, passes_if="a test value can be written and read back"),
     CheckDescription(
         name="alarms", create=EtcdAlarmCheck, passes_if="etcd has no alarm, and its database is not nearly full"
     ),

@@ -104,7 +104,7 @@ PROGRAM = Program(
         CheckDescription(
             name="health",
             create=RelayHealthCheck,
-            passes_if="each of its processes takes the state of the groups and reports its requests, "
+            passes_if="each relay process accepts a cluster state update and reports its request counts, "
             "or is [busy](../explanation/relay.md#overload)",
             added_in=THIRD_VERSION,
         ),

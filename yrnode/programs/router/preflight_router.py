@@ -41,7 +41,7 @@ def check_router_imports(context: PreflightContext) -> list[Finding]:
     script = locate_word(program[-1], program, spec.env)
     # Missing programs are reported by another check.
     if not python or not os.path.isfile(script):
-        return [Finding.not_applicable(IMPORTS, "the router is not a Python script on this host")]
+        return [Finding.not_applicable(IMPORTS, "skipped: no Python script for the router was found on this host")]
     try:
         error = run_query(replace(QUERY, must_avoid_npus=context.is_trial), python, spec, script=script)
     except NoResult as e:

@@ -38,13 +38,13 @@ CHECKS = (
     CheckDescription(
         name="health",
         create=RouterHealthCheck,
-        passes_if="its health URL responds; also with 503 after the start, or while a group is not ready",
+        passes_if="the router's health URL responds. Status 503 passes after startup, or while a group is not ready",
     ),
     CheckDescription(
         name="relay",
         create=RelayHealthCheck,
-        passes_if="with `kind: relay`, instead of `health`: each process takes the list of ranks and reports, "
-        "or is [busy](../explanation/relay.md#overload)",
+        passes_if="with `kind: relay`, instead of `health`: each relay process accepts a cluster state update and "
+        "reports its request counts, or is [busy](../explanation/relay.md#overload)",
         added_in=FOURTH_VERSION,
     ),
     CheckDescription(
@@ -60,7 +60,7 @@ CHECKS = (
     CheckDescription(
         name="models",
         create=OtherModelsCheck,
-        passes_if="a request for each [further model](../guides/replicas.md#several-models) gets a valid response",
+        passes_if="a request for each [additional model](../guides/replicas.md#several-models) gets a valid response",
         added_in=SECOND_VERSION,
         sends_requests=True,
         off_with="completion",

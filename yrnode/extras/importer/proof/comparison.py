@@ -218,12 +218,15 @@ class _Comparison:
         first = script.settings.get("PATH", "").partition(":")[0]
         is_searched = "/" not in program and not rendered.settings[PROGRAM].startswith(f"{first}/")
         if is_searched and _OWN_INSTALLATION.fullmatch(first):
-            reason = f"yrnode does not look for {program} in {first}; if it is there, set its path in the file"
+            reason = (
+                f"yrnode does not search {first} for {program}; to use that copy, set its path in the cluster file"
+            )
             self._report_setting(script, "PATH", reason)
         config = script.settings.get("--config") if script.kind == VLLM else None
         if config and script.config is None:
             reason = (
-                "cannot be read, and yrnode's flags may override it; put a copy beside the script, and import again"
+                "cannot be read, so yrnode's flags may override its settings; "
+                "copy the file to the script's directory, and run yrnode import again"
             )
             self._report_setting(script, "--config", f"{self._format_value('--config', config)} {reason}")
 

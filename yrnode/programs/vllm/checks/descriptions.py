@@ -83,7 +83,7 @@ CHECKS = (
     CheckDescription(
         name="progress",
         create=EngineProgressCheck,
-        passes_if="while it has requests, the engine works, and those of clients are neither stuck nor failing",
+        passes_if="an engine with requests makes progress, and client requests are neither stuck nor failing",
         has_stall_timeout=True,
     ),
     CheckDescription(
@@ -96,12 +96,12 @@ CHECKS = (
         name="sleep",
         added_in=SECOND_VERSION,
         create=SleepCheck,
-        passes_if="It never fails. With sleep mode or `VLLM_SERVER_DEV_MODE`, it reports whether the rank is asleep",
+        passes_if="always. With sleep mode or `VLLM_SERVER_DEV_MODE`, the check reports whether the rank is asleep",
     ),
     CheckDescription(
         name="canary",
         create=_create_canary,
-        passes_if="the smallest request of its [kind](#test-requests) is answered, within 30 s the first time",
+        passes_if="a minimal [test request](#test-requests) gets a response. The first one may take 30 s",
         sends_requests=True,
         # A frozen engine is still restarted if its requests do not move.
         acts_when_off=True,
@@ -110,14 +110,14 @@ CHECKS = (
     _describe_prompts(
         name="cache",
         create=partial(create_for_each_engine, CacheRetrievalCheck),
-        passes_if="with an external cache: a [long prompt](#test-requests) that another rank has stored is answered",
+        passes_if="with an external cache: a [long prompt](#test-requests) stored by another rank gets a response",
         configure=_configure_cache,
     ),
     _describe_prompts(
         name="answers",
         added_in=SECOND_VERSION,
         create=partial(create_for_each_engine, AnswersCheck),
-        passes_if="easy prompts that the model has passed before get right answers",
+        passes_if="the model responds correctly to easy prompts that it has passed before",
         configure=_configure_answers,
     ),
     _describe_prompts(
@@ -137,7 +137,8 @@ CHECKS = (
         name="release",
         added_in=FIFTH_VERSION,
         create=BlockReleaseCheck,
-        passes_if="for the same ranks: the engine has yrnode's plug-in, and prefill reaches the decode ranks' ports",
+        passes_if="for the same ranks as `rank.handoff`: the engine has yrnode's plug-in, "
+        "and prefill can reach the decode ranks' ports",
     ),
     _describe_prompts(
         name="resume",
@@ -149,7 +150,7 @@ CHECKS = (
         name="template",
         added_in=SECOND_VERSION,
         create=ChatTemplateCheck,
-        passes_if="after a rollout, a chat has the same tokens as with the good revision",
+        passes_if="after a rollout, a test chat is tokenized as it was with the last good revision",
         configure=_configure_without_urgency,
     ),
 )
