@@ -1,4 +1,4 @@
-"""Write the generated parts of the reference pages: commands, API, events, metrics and checks.
+"""Write the generated parts of the reference pages: commands, API, events, metrics, alerts and checks.
 
 `make docs` runs it. A part is the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->`, and `PARTS` says what
 writes it. tests/docs fails if a page is outdated.
@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from pathlib import Path
 from typing import Any
+
+from ruamel.yaml import YAML
 
 from docs import api_reference
 from docs.markdown_table import format_table
@@ -46,6 +48,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "packaging/tools"))
 import manual
 
 DOCS = Path(__file__).parent
+ALERT_RULES = DOCS.parent / "packaging/prometheus/alerts.yaml"
 STATES = {
     ComponentState.STOPPED: "no process runs, and none should run now",
     ComponentState.CLEANING: "leftovers are removed. Then it may wait for dependencies, its group, or free memory",
@@ -94,6 +97,7 @@ EXAMPLE_ROUTERS = (
 )
 """With one of them or the other, the first node of the example has every check."""
 _PART = re.compile(r"(<!-- ([a-z-]+): begin -->\n).*?(<!-- \2: end -->)", re.DOTALL)
+_ALERT_LABEL = re.compile(r"\{\{ \$labels\.(\w+) \}\}")
 _ENUM_LINE = re.compile(r" {4}(?:# (?P<heading>.+)|(?P<name>[A-Z_0-9]+) = [^#]*(?:# (?P<comment>.+))?)$")
 
 
@@ -192,6 +196,17 @@ def format_labels() -> str:
         ("kind", "of an incident or problem: its [reason](events.md#reasons); of leftovers: as in `yrnode clean`"),
     )
     return format_table(("label", "values"), ((f"`{name}`", text) for name, text in rows))
+
+
+def format_alerts() -> str:
+    """The critical alerts come first. A label in a summary becomes a placeholder, such as `NODE`."""
+    rules = [rule for group in YAML(typ="safe").load(ALERT_RULES)["groups"] for rule in group["rules"]]
+    rows = []
+    for rule in sorted(rules, key=lambda rule: rule["labels"]["severity"] != "critical"):
+        link = f"[{rule['alert']}](../runbook.md#{rule['alert'].lower()})"
+        summary = _ALERT_LABEL.sub(lambda label: f"`{label[1].upper()}`", rule["annotations"]["summary"])
+        rows.append((link, rule["labels"]["severity"], rule.get("for", "none"), summary))
+    return format_table(("alert", "severity", "delay", "summary"), rows)
 
 
 def _list_values(enum: type[Enum]) -> str:
@@ -354,6 +369,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "reasons": format_reasons,
     "metrics": format_metrics,
     "labels": format_labels,
+    "alerts": format_alerts,
     "states": format_states,
     "checks": format_checks,
     "blockers": lambda: format_blockers(blockers.REDUCIBLE),
