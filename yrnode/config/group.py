@@ -137,8 +137,8 @@ class Group(Model):
     kv_connector: KvConnector = KvConnector()
     """KV connectors."""
     start_timeout: PositiveDuration = Field(default="30m", validate_default=True)
-    """How long the group may take to become ready. When left out, a larger `VLLM_ENGINE_READY_TIMEOUT_S` of its ranks
-    counts. A start that was still working then gets twice the time at its next attempt, up to 8 times this."""
+    """How long the group may take to become ready. If unset, the ranks' `VLLM_ENGINE_READY_TIMEOUT_S` applies when it
+    exceeds the default. If a start times out while making progress, the timeout doubles, up to 8 times this value."""
     standby: bool = False
     """Keep a process with vLLM already imported for the next start of each rank. Each needs up to 1 GB of memory."""
     restart_with: Annotated[Seq[str], Effect.NOW] = ()
