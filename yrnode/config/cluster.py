@@ -173,7 +173,8 @@ class Cluster(Model):
     bin: Programs = Programs()
     """Programs to run."""
     env_from: Seq[FilePath] = ()
-    """Shell scripts that yrnode sources once. Ranks, routers and services get the variables that they export."""
+    """Shell scripts whose exported variables go to ranks, routers and services. Each node sources its own copies when
+    its daemon starts and for each new revision, not when a component restarts. `deploy` does not copy them."""
     env: Env = Field(default={})
     """Environment variables of every rank. `"/a:${LD_LIBRARY_PATH}"` extends the value without any `env`."""
     etcd: Etcd = Etcd()
