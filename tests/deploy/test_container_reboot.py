@@ -15,6 +15,7 @@ RUNTIMES = [pytest.param("docker", marks=images.needs_docker), "podman"]
 RANK = "rank/on-npu1/0"
 SPARE_NPU = "/dev/davinci1"
 """The container has it, but no rank uses it."""
+LOG_OPTIONS = ("--log-driver=json-file", "--log-opt=max-size=100m", "--log-opt=max-file=3")
 REPLACED_ONCE = {"yrnode": f"{NEW_IMAGE} true no", "yrnode-previous": f"{IMAGE} false no"}
 
 
@@ -27,7 +28,8 @@ class ContainerNode:
         add_runtime = images.add_docker if runtime == "docker" else images.add_podman
         self.host = add_runtime(site.add_host("systemd"))
         self.add_spare_npu()
-        site.write_file({"deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
+        options = [*LIMITS, *LOG_OPTIONS] if runtime == "docker" else list(LIMITS)
+        site.write_file({"deploy": {"image": IMAGE, "container_options": options}})
         self._output = site.deploy(program=program)
 
     def add_spare_npu(self):
@@ -123,6 +125,14 @@ class TestLifeOfAContainer:
         node.deploy_image(NEW_IMAGE)
         assert node.is_serving()
         assert node.list_containers() == REPLACED_ONCE
+
+    def test_a_script_rolls_the_image_back(self, node):
+        node.deploy_image(IMAGE, code=1)
+        assert node.list_containers() == REPLACED_ONCE
+        node.site.operate("apply", "--yes")
+        node.site.deploy()
+        assert node.is_serving()
+        assert node.list_containers()["yrnode"] == f"{IMAGE} true no"
 
     def test_a_reboot_with_a_late_npu(self, node):
         containers = node.list_containers()
