@@ -142,6 +142,23 @@ async def test_decode_refuses_another_prompt(stages):
     assert (await stream).parts["text"] == "Today is Monday. text"
 
 
+async def test_decode_never_submits_a_handoff_that_has_expired_on_its_way(stages, monkeypatch):
+    monkeypatch.setattr(stages.prefill.package.prefill, "USABLE_LEASE", -1)
+    stream = stages.relay.stream(prompt="text")
+    await until(lambda: stages.prefill.released or stages.decode.submitted)
+    assert not stages.decode.submitted
+    monkeypatch.undo()
+    assert (await stream).parts["text"] == "text"
+
+
+@pytest.mark.parametrize("handoff_id", ["", "0" * 31, "0" * 32 + "/../escaped"])
+async def test_the_id_of_a_handoff_cannot_name_another_file(stages, handoff_id):
+    claims = stages.decode.package.claims
+    with pytest.raises(ValueError, match="invalid"):
+        claims.add_claim(handoff_id)
+    assert claims.read_claim(handoff_id) is claims.ClaimState.UNKNOWN
+
+
 @pytest.mark.parametrize("is_stream", [True, False])
 async def test_a_preempted_request_passes_prefill_again(stages, is_stream):
     stages.decode.is_paused = True
