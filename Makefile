@@ -231,9 +231,6 @@ bench: $(VENV)/.dev etcd $(ASCEND)/0.23.0.post1/.installed
 else ifeq ($(ONLY),cache)
 bench: $(VENV)/.dev etcd $(NEWEST_LAB)
 	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.cache $(ARGS)
-else ifeq ($(ONLY),deploy)
-bench: $(VENV)/.dev etcd $(VENV)/wheels/.done
-	@$(PY) -m bench.deploy
 else ifeq ($(ONLY),wrong-answers)
 # Downloads a model of 270 MB, and takes about 40 minutes. `ARGS="--probes 100 --faults nan"` shortens it.
 bench: $(VENV)/.dev etcd $(VLLM)/env.sh
