@@ -45,8 +45,6 @@ jobs:
         run: .ci/run
         timeout-minutes: 90
       - if: matrix.part != 'change'
-        uses: mamba-org/setup-micromamba@v2
-      - if: matrix.part != 'change'
         run: make test-all ARGS="-m '${{ matrix.part }}'"
         env:
           YRNODE_TEST_DEADLINE_FACTOR: 2

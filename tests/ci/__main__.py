@@ -1,6 +1,7 @@
 """Run a suite of tests. Further arguments go to pytest. The Makefile installs what each suite needs."""
 
 import argparse
+import signal
 import subprocess
 import sys
 import time
@@ -12,7 +13,7 @@ from tests.ci import timing
 from tests.ci.job_queue import PYTEST, collect_tests, run_queue
 from tests.ci.results import read_results, summarize_results
 from tests.ci.schedule import DEFAULT_SLOTS, plan_jobs
-from tests.ci.suites import LARGE_INSTALLATIONS, SUITES
+from tests.ci.suites import LARGE_INSTALLATIONS, SUITES, list_names
 
 PASSED = pytest.ExitCode.OK
 FAILED = pytest.ExitCode.TESTS_FAILED
@@ -30,6 +31,10 @@ def run_queued_tests(arguments, options):
     code, tests = collect_tests(arguments)
     if code != PASSED:
         return code
+    required = () if options.is_partial else SUITES[options.suite].queued.required
+    if missing := set(required).difference(*(list_names(test.id) for test in tests)):
+        print(*(f"FAILED: no test matches {name}" for name in sorted(missing)), sep="\n")
+        return FAILED
     if options.install and not install_programs(tests):
         return FAILED
     finished = run_queue(plan_jobs(tests, timing.read_durations()), arguments, options.jobs or DEFAULT_SLOTS)
@@ -73,6 +78,7 @@ def main():
     parser.add_argument("--jobs", type=int, help="run at most this many files at once")
     parser.add_argument("--install", action="store_true", help="install the large programs that the tests need")
     options, arguments = parser.parse_known_args()
+    options.is_partial = bool(options.marks or set(arguments) - {"--no-skips"})
     codes = set(run_parts(options, arguments)) - {NO_TESTS}
     if not options.results:
         return codes == {PASSED}
@@ -81,12 +87,15 @@ def main():
     print(*summarize_results(results), sep="\n")
     has_passed = bool(results) and codes <= {PASSED}
     # Arguments may have selected only some tests, and the others still need the file.
-    if has_passed and not (arguments or options.marks):
+    if has_passed and not options.is_partial:
         options.results.unlink()
     return has_passed
 
 
 if __name__ == "__main__":
+    # As an interrupt, so that the simulations end too, which have their own sessions.
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
     try:
         sys.exit(0 if main() else 1)
     except KeyboardInterrupt:

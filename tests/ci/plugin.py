@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.ci.results import Result, add_result, read_results
-from tests.ci.suites import KINDS, RELEASE_PATHS, SCENARIO_TESTS
+from tests.ci.suites import KINDS, RELEASE_PATHS, SCENARIO_TESTS, list_names
 from tests.support.ascend_releases import RELEASES
 
 WORST_FIRST = ("failed", "xfailed", "skipped", "passed")
@@ -78,9 +78,7 @@ def derive_marks(item):
         yield "heavy"
     if "foreign" in marks or (item.nodeid.startswith(RELEASE_PATHS) and marks.intersection(KINDS)):
         yield "release"
-    file = item.nodeid.partition("::")[0]
-    function = item.nodeid.partition("[")[0]
-    if any(name in SCENARIO_TESTS for name in (file, function, item.nodeid)):
+    if list_names(item.nodeid).intersection(SCENARIO_TESTS):
         yield "scenario"
 
 

@@ -37,6 +37,8 @@ LARGE_INSTALLATIONS = {
 class Selection(NamedTuple):
     marks: str
     arguments: tuple = ()
+    required: tuple = ()
+    """Unless the user selects a part, each of these names must match a test."""
 
 
 class Suite(NamedTuple):
@@ -45,6 +47,11 @@ class Suite(NamedTuple):
     fast: Selection | None = None
     queued: Selection | None = None
     fast_jobs: int = 4
+
+
+def list_names(test_id):
+    """Return the names that select a test: that of its file, that of its function, and its own."""
+    return {test_id.partition("::")[0], test_id.partition("[")[0], test_id}
 
 
 def _by_default(paths):
@@ -60,7 +67,7 @@ SUITES = {
     "quick": Suite(Selection(_FAST, _by_default(QUICK_PATHS)), fast_jobs=3),
     "acceptance": Suite(
         Selection(_FAST, tuple(f"--ignore={path}" for path in QUICK_PATHS)),
-        Selection(f"{_NOT_FAST} and scenario", _by_default(_SCENARIO_FILES)),
+        Selection(f"{_NOT_FAST} and scenario", _by_default(_SCENARIO_FILES), SCENARIO_TESTS),
     ),
     "all": Suite(Selection(_FAST), Selection(f"{_NOT_FAST} and not release")),
     "release": Suite(queued=Selection("release")),

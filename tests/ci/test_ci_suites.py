@@ -90,6 +90,16 @@ def test_a_part_installs_only_what_it_needs(run_suite, tmp_path, selection):
     assert (tmp_path / "installed").exists()
 
 
+def test_a_scenario_that_matches_no_test_fails(run_suite, tmp_path):
+    (tmp_path / "tests/deploy").mkdir(parents=True)
+    (tmp_path / "tests/deploy/test_trial.py").write_text("import pytest\n@pytest.mark.long\ndef test_trial(): pass\n")
+    done = run_suite("", "acceptance", "--no-skips")
+    assert done.returncode == 1
+    assert "no test matches tests/deploy/test_first_day.py::test_two_commands" in done.stdout
+    assert "no test matches tests/deploy/test_trial.py" not in done.stdout
+    assert run_suite("", "acceptance", "tests/deploy").returncode == 0
+
+
 MEETING = """
 from tests.support.ports import allocate_ports, TEST_PORTS
 from tests.support.waiting import wait_until
