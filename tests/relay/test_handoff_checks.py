@@ -86,6 +86,14 @@ async def test_what_also_fails_for_a_proxy_is_not_blamed_on_the_hook(pair):
     assert result.detail.startswith("not tested, because the ranks also fail without")
 
 
+@both_roles
+async def test_prefill_computes_nothing_for_a_dead_decode_rank(pair, role):
+    await pair.decode.stop()
+    result = await pair.create("handoff", role).probe(READY)
+    assert result.detail.startswith("not tested, because the ranks also fail without")
+    assert not pair.prefill.submitted
+
+
 @pytest.mark.parametrize(("deaths", "statuses"), [(1, ["ok"]), (2, ["fail", "ok"])])
 async def test_a_proof_that_has_ended_two_servers_is_left_out_of_the_next_start(pair, deaths, statuses):
     async def start_and_prove():

@@ -144,6 +144,8 @@ class StageRank:
 
     async def _serve_api(self, scope, receive, send):
         asgi = self.package.asgi
+        if scope["path"] == "/health":
+            return await asgi.send_response(send, 200, {}, b"")
         if scope["method"] != "POST":
             return await asgi.send_error(send, 405, "wrong method")
         body = json.loads((await asgi.read_body(receive))["body"])

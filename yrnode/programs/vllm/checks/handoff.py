@@ -119,6 +119,9 @@ class HandoffCheck(PromptCheck):
     async def _works_without_hook(self, pair: StagePair) -> bool:
         http = self.context.http
         timeout_s = self._request_timeout_s / 2
+        if not await self.is_alive(pair.decode):
+            # Prefill would hold the block of the prompt until the connector's timeout.
+            return False
         try:
             prompt = await handshake.prefill_prompt(http, pair.prefill, timeout_s)
             result = await run_with_timeout(completion.request_token(http, pair.decode, prompt), timeout_s)

@@ -141,9 +141,10 @@ class PromptCheck(RankCheck):
         is_incomplete = subject.is_ready and self.shared.describe_other_unready_nodes(self.params["group"])
         return self.get_activity(subject).may_be_probed and not is_incomplete
 
-    async def is_alive(self) -> bool:
+    async def is_alive(self, server: ModelServer | None = None) -> bool:
+        """`server`: by default, that of this rank."""
         with contextlib.suppress(*READ_ERRORS):
-            request = send_request(self.context.http, "GET", f"{self.server.url}/health")
+            request = send_request(self.context.http, "GET", f"{(server or self.server).url}/health")
             status, _ = await run_with_timeout(request, READ_TIMEOUT_S)
             return status == 200
         return False
