@@ -28,6 +28,17 @@ def build_stage(role, faults):
     return build_fake_stage(role, args, env={"VLLM_API_KEY": KEYS[role]})
 
 
+def wait_for_proofs(node):
+    """They follow the start. A rank that dies during its proof of resumption then serves without it."""
+
+    def is_proved(group):
+        handoff = node.component(f"rank/{group}/0")["checks"]["handoff"]["detail"]
+        resumes = group in ROUTER["prefill"] or node.get_proof(group) == "an interrupted test stream was resumed"
+        return resumes and handoff.startswith("a prompt was handed")
+
+    node.wait("the proofs of all ranks", lambda: all(map(is_proved, ROLES)))
+
+
 def slow_down_transfers(directory):
     """It lasts until a rank restarts, so that the checks of a start are quick."""
     for group in ROUTER["decode"]:
@@ -50,6 +61,7 @@ async def test_cancels_and_kills_lose_no_stream_and_no_block(tmp_path):
             load = Load(clients=20, stream_s=TRANSFER_S + 1, expect_text=count_on)
             faults = StageFaults(node, TextClient(http, node.url, options), load)
             for victims in ROUNDS:
+                wait_for_proofs(node)
                 slow_down_transfers(tmp_path)
                 await faults.run_round(50, victims)
             node.wait("a resumed stream", lambda: node.read_counts()["resumed"])
