@@ -29,7 +29,7 @@ def build_stage(role, faults):
 
 
 def wait_for_proofs(node):
-    """They follow the start. A rank that dies during its proof of resumption then serves without it."""
+    """Proofs may still run when the cluster serves, and a rank that dies during one restarts without resumption."""
 
     def is_proved(group):
         handoff = node.component(f"rank/{group}/0")["checks"]["handoff"]["detail"]
