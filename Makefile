@@ -14,7 +14,6 @@ NEWEST_LAB := $(lastword $(LABS))
 ROUTER := .vllm-router
 ROUTER_RELEASE := vllm-router==0.1.17
 AGENT_RELEASES := @anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.4 opencode-ai@1.19.5
-PEERS := .bench-peers
 VERSIONS := .versions
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
 # An etcd in PATH comes before Debian's, and yrnode takes that of the wheel last.
@@ -48,7 +47,7 @@ endef
 .PHONY: test quick-suite test-acceptance test-all test-release
 .PHONY: etcd parts systemd-python chromium podman docker qemu
 .PHONY: vllm-lab ascend-labs arm-package other-versions coding-agents
-.PHONY: bench outages week soak growth
+.PHONY: bench outages week
 demo: $(VENV)/.demo etcd
 	@$(VENV)/bin/yrnode demo $(or $(ARGS),--relay)
 
@@ -195,16 +194,9 @@ other-versions: $(OTHER_VERSIONS:%=$(VERSIONS)/%/.done)
 arm-package: $(VENV)/.packages qemu
 	$(if $(YRNODE_ARM_PACKAGE),,$(PY) packaging/tools/packages.py --arch arm64 --out build/arm/dist)
 
-# Other supervisors, which the benchmarks compare with yrnode.
-$(PEERS)/.done:
-	$(USABLE_PYTHON) -m venv $(PEERS)
-	$(PEERS)/bin/python -m pip install -q --disable-pip-version-check supervisor==4.3.0 circus==0.19.0
-	@touch $@
-
-ifneq ($(filter serve-again-ascend%,$(ONLY)),)
-# Recovery with the newest vllm-ascend alone.
-bench: $(VENV)/.dev etcd $(NEWEST_LAB)
-	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
+ifeq ($(ONLY),idle)
+bench: $(VENV)/.dev etcd
+	@$(PY) -m bench.idle
 else ifeq ($(ONLY),relay)
 # The cost of a chunk, beside vllm-router and the sample proxy.
 bench: $(VENV)/.dev etcd $(ROUTER)/bin/vllm-router $(NEWEST_LAB)
@@ -231,19 +223,13 @@ bench: $(VENV)/.dev etcd $(ASCEND)/0.23.0.post1/.installed
 else ifeq ($(ONLY),cache)
 bench: $(VENV)/.dev etcd $(NEWEST_LAB)
 	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.cache $(ARGS)
-else ifeq ($(ONLY),wrong-answers)
-# Downloads a model of 270 MB, and takes about 40 minutes. `ARGS="--probes 100 --faults nan"` shortens it.
-bench: $(VENV)/.dev etcd $(VLLM)/env.sh
-	@$(WITH_VLLM) $(PY) -m bench.wrong_answers $(ARGS)
-else ifneq ($(filter serve-again%,$(ONLY)),)
-# Recovery with a real vLLM. `ONLY=serve-again-hang` measures one row, `ARGS="--pairs 1"` shortens the comparisons.
-bench: $(VENV)/.dev etcd $(VLLM)/env.sh $(ROUTER)/bin/vllm-router $(if $(filter serve-again,$(ONLY)),$(NEWEST_LAB))
-	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(WITH_ROUTER) $(WITH_VLLM) $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
+else ifeq ($(ONLY),serve-again)
+# Restarts of the newest vllm-ascend, and of vLLM on CPU. `ARGS=--help` lists the options.
+bench: $(VENV)/.dev etcd $(NEWEST_LAB) $(VLLM)/env.sh
+	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(WITH_VLLM) $(PY) -m bench.serve_again $(ARGS)
 else
-# Takes 10 to 20 minutes on two idle cores, and writes bench.json after each row. `make bench ONLY=respawn` measures one.
-bench: $(VENV)/.dev etcd
-	@$(MAKE) -s $(PEERS)/.done 1>&2 || echo "bench: other supervisors cannot be installed, and are not measured" 1>&2
-	@YRNODE_BENCH_PEERS=$(CURDIR)/$(PEERS)/bin $(PY) -m bench --only "$(ONLY)" $(ARGS)
+bench:
+	$(error name a benchmark of bench/README.md, as in: make bench ONLY=idle)
 endif
 
 # Faults under yrnode and two simple probers, judged by clients: bench/outages/README.md. `ARGS=--help` lists the options.
@@ -254,17 +240,8 @@ outages: $(VENV)/.dev etcd
 week: $(VENV)/.dev $(ROUTER)/bin/vllm-router parts
 	@YRNODE_TEST_PARTS=$(PARTS) $(WITH_ROUTER) $(PY) -m bench.week --only "$(ONLY)" $(KIND:%=--kind %) $(ARGS)
 
-# Random faults on a real stack for MINUTES, with a report: bench/README.md.
-MINUTES ?= 20
-soak: $(VENV)/.dev etcd
-	@$(PY) -m bench.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(ARGS)
-
-# How times, memory and the load of etcd grow with components and nodes. Fails if they grow faster than linearly.
-growth: $(VENV)/.dev etcd
-	@$(PY) -m bench.growth $(ARGS)
-
 lock:
 	packaging/requirements/lock.sh
 
 clean:
-	rm -rf $(VENV) $(VLLM) $(ASCEND) $(ROUTER) $(PEERS) $(VERSIONS) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(VLLM) $(ASCEND) $(ROUTER) $(VERSIONS) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

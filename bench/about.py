@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import yrnode
-from bench import peers
 from tests.support.etcd import ETCD, read_version
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -31,7 +30,6 @@ def describe_environment() -> dict[str, Any]:
         "etcd": read_version(ETCD),
         "datasystem": _version("openyuanrong-datasystem"),
         "aiohttp": _version("aiohttp"),
-        "peers": {**{name: peers.version(name) for name in peers.PACKAGES}, "systemd": _systemd()},
         "load_before": list(os.getloadavg()),
     }
 
@@ -41,10 +39,6 @@ def _version(package: str) -> str | None:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
         return None
-
-
-def _systemd() -> str | None:
-    return next(iter(_run_command("systemctl", "--version").splitlines()), None)
 
 
 def _cpu() -> str:
@@ -60,9 +54,3 @@ def _run_command(*argv: str) -> str:
     except OSError:
         return ""
     return done.stdout.strip()
-
-
-def describe_load() -> str:
-    """A warning if other programs use the CPUs, otherwise an empty string."""
-    load, cores = os.getloadavg()[0], len(os.sched_getaffinity(0))
-    return f"load {load:.1f} on {cores} CPUs: the measured times are upper limits" if load > cores / 2 else ""

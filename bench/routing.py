@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import math
 import multiprocessing
 import statistics
 import sys
@@ -22,7 +23,6 @@ from aiohttp import web
 
 from bench.affinity import is_healthy
 from bench.relay import build_earlier_command, run_program
-from bench.result import percentile
 from bench.routing_model import AgentTurn, RoutingScenario, simulate_agents
 from tests.support.ports import allocate_ports
 from tests.support.relay import RunningRelay, accepts_connections, build_command, create_settings, open_client
@@ -143,8 +143,13 @@ async def measure_round(options: argparse.Namespace, scenario: RoutingScenario, 
         return await simulate_agents(scenario, carrier, seed, options.turns)
 
 
+def find_percentile(samples: Sequence[float], percent: int) -> float:
+    """By nearest rank."""
+    return sorted(samples)[math.ceil(percent * len(samples) / 100) - 1]
+
+
 def compute_p95(rounds: Rounds) -> float:
-    return percentile(list(chain(*rounds)), 0.95)
+    return find_percentile(list(chain(*rounds)), 95)
 
 
 def measure_scenario(options: argparse.Namespace, scenario: RoutingScenario) -> dict[str, Rounds]:
@@ -166,7 +171,7 @@ def report_scenario(scenario: RoutingScenario, results: dict[str, Rounds]) -> bo
         ttfts = list(chain(*rounds))
         overall = f"{len(ttfts)} | {statistics.mean(ttfts):.2f} | {compute_p95(rounds):.2f}"
         by_round = ", ".join(f"{compute_p95([each]):.1f}" for each in rounds)
-        print(f"| {name} | {overall} | {by_round} | {percentile(ttfts, 0.99):.1f} |")
+        print(f"| {name} | {overall} | {by_round} | {find_percentile(ttfts, 99):.1f} |")
     best_policy = min(POLICIES, key=lambda name: compute_p95(results[name]))
     limits = {EARLIER: MAX_SHORT_RATIO if scenario.first_tokens == SHORT_TOKENS else 1.0, best_policy: 1.0}
     ratios = {name: compute_p95(results[RELAY]) / compute_p95(results[name]) for name in limits}

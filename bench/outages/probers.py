@@ -11,10 +11,10 @@ import os
 import subprocess
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 import aiohttp
 
-from bench import peers
 from bench.outages.deployment import Deployment
 from bench.outages.judge import MODEL
 from bench.outages.processes import end_sessions, find_worker, is_running, list_shared_memory
@@ -24,6 +24,16 @@ PERIOD_S, HEALTH_TIMEOUT_S, HEALTH_FAILURES = 5.0, 5.0, 3
 """As for yrnode's own check of /health. The guides specify no period."""
 POLL_PERIOD_S = 0.25
 CHAT = {"model": MODEL, "messages": [{"role": "user", "content": "hello"}], "max_tokens": 2}
+LIVENESS_TIMEOUT_S = 30
+
+
+def is_worker_alive(liveness: Path) -> bool:
+    """The guides' check of a worker: the text of its liveness file, and its age in whole seconds."""
+    try:
+        text, changed_at = liveness.read_text(errors="replace"), int(liveness.stat().st_mtime)
+    except OSError:
+        return False
+    return "liveness check success" in text and int(time.time()) - changed_at <= LIVENESS_TIMEOUT_S
 
 
 class Prober:
@@ -140,7 +150,7 @@ class Prober:
     async def _is_healthy(self, name: str) -> bool:
         spec = self._specs[name]
         if spec.kind == "worker":
-            return not peers.is_stale_by_guides(spec.working_dir / "liveness")
+            return is_worker_alive(spec.working_dir / "liveness")
         base = spec.url or spec.argv[spec.argv.index("--advertise-client-urls") + 1]
         url = base + ("/healthcheck" if spec.kind == "router" else "/health")
         try:

@@ -1,7 +1,6 @@
-"""`make bench ONLY=serve-again`: how soon a real vLLM answers again after a fault.
+"""`make bench ONLY=serve-again`: how soon a real vLLM answers again after its engine was killed.
 
-The rows and their targets are `SERVE_AGAIN` in bench/contract.py. `ONLY=serve-again-hang` measures one row,
-`ONLY=serve-again-ascend` those of vllm-ascend, and `ARGS="--pairs 1"` shortens the comparisons.
+The nodes of a program and its bare start share their compiled files, which the first start has created.
 """
 
 from __future__ import annotations
@@ -9,56 +8,62 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
-from collections.abc import Callable, Iterator, Sequence, Set
-from functools import partial
+import tempfile
 from pathlib import Path
 
-from bench.__main__ import report_rows, run_measurements
-from bench.contract import SERVE_AGAIN
-from bench.result import Row
-from bench.serve_again import ascend, compilation, restarts, weights
-from bench.serve_again.engine_recovery import RETRY, SCALE_DOWN, measure_retry, measure_scale_down
-from bench.serve_again.lab import Measurements
-from tests.support import vllm
+from bench.serve_again.restarts import PLAIN, Restart, compare_starts
+from tests.support import ascend, vllm
+from tests.support.ascend_releases import NEWEST
+from tests.support.cluster_file import node_file
 
-ALL, LEFTOVERS = "serve-again", "serve-again-shm"
-Measure = Callable[[Measurements, Set[str]], Iterator[Row]]
-MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
-    (restarts.measure, restarts.NAMES),
-    (weights.measure_loading, tuple(weights.VARIABLES)),
-    (compilation.measure_compilation, (compilation.NAME,)),
-    (measure_retry, (RETRY,)),
-    (measure_scale_down, (SCALE_DOWN,)),
-    (ascend.measure, ascend.NAMES),
-)
-"""The measurements in their order, with the names of their rows."""
+ASCEND_FLAGS = {"served-model-name": "tiny", "quantization": "ascend", "max-model-len": 8192}
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Return 0 if all rows were measured and no shared memory was left, otherwise 1."""
-    names = [name for name in SERVE_AGAIN if name != LEFTOVERS]
-    sets = {ALL: set(names), ascend.ALL: set(ascend.NAMES)}
-    parser = argparse.ArgumentParser(prog=f"make bench ONLY={ALL}")
-    parser.add_argument("--only", default=ALL, choices=(*sets, *names))
-    parser.add_argument("--pairs", type=int, default=5, metavar="N", help="repetitions of a comparison (default: 5)")
-    parser.add_argument("--out", type=Path, default=Path("bench-serve-again.json"))
-    args = parser.parse_args(argv)
-    selected = sets.get(args.only, {args.only})
-    needs_cpu_vllm = not selected <= sets[ascend.ALL]
-    if needs_cpu_vllm and not vllm.LAB:
-        parser.error("YRNODE_VLLM_LAB is not set; use make")
-    lab = Measurements(vllm.lab_env() if needs_cpu_vllm else {}, args.pairs)
-    code = report_rows(_measure_rows(lab, selected), args.out)
-    return 1 if any(lab.leftovers) else code
+def list_cpu_restarts(directory: Path) -> dict[str, Restart]:
+    """Two data-parallel ranks of vLLM on CPU."""
+    lab = vllm.lab_env()
+    return {
+        PLAIN: Restart(vllm.real(lab, model="tiny-moe", ranks=2), target=1.1),
+        "standby": Restart(vllm.real(lab, model="tiny-moe", ranks=2, standby=True), target=0.85),
+    }
 
 
-def _measure_rows(lab: Measurements, names: Set[str]) -> Iterator[Row]:
-    yield from run_measurements([(partial(measure, lab), provided) for measure, provided in MEASURES], names)
-    paths = sorted(path for left in lab.leftovers for path in left)
-    yield Row(LEFTOVERS, tuple(map(len, lab.leftovers)), note=", ".join(paths))
+def list_ascend_restarts(directory: Path) -> dict[str, Restart]:
+    """One rank of the newest vllm-ascend, in the lab without an NPU."""
+    lab = ascend.create_lab(NEWEST, directory)
+
+    def build(target: float, *, standby: bool, **variables: str) -> Restart:
+        changes = {
+            "bin.vllm": lab.vllm,
+            "groups.serve.model": lab.get_model(),
+            "groups.serve.env": ascend.RANK_ENV | ascend.STANDBY_ENV | variables,
+            "groups.serve.standby": standby,
+            "restarts.compile_dir": lab.dir / "compiled",
+        }
+        return Restart(node_file(ranks=1, args=ASCEND_FLAGS).changed(changes), target)
+
+    return {
+        PLAIN: build(1.0, standby=False),
+        "standby": build(0.3, standby=True),
+        "fork": build(0.1, standby=True, VLLM_WORKER_MULTIPROC_METHOD="fork"),
+    }
+
+
+PROGRAMS = {"ascend": list_ascend_restarts, "cpu": list_cpu_restarts}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="make bench ONLY=serve-again")
+    parser.add_argument("--only", choices=PROGRAMS, help="measure one of the programs")
+    parser.add_argument("--rounds", type=int, default=3, metavar="N", help="default: %(default)s")
+    options = parser.parse_args()
+    for name in [options.only] if options.only else PROGRAMS:
+        print(f"== {name}", flush=True)
+        with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
+            print(*compare_starts(PROGRAMS[name](Path(directory)), options.rounds), sep="\n")
 
 
 if __name__ == "__main__":
     # An exception, so that everything that was started is also ended.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(1))
-    sys.exit(main())
+    main()

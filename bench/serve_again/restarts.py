@@ -1,7 +1,6 @@
-"""Restarts of two data-parallel ranks: after a killed engine, with and without standby, and after a hang.
+"""Restarts after a killed engine, beside a bare start.
 
-Each round has one bare start among the restarts, whose order alternates. The nodes are idle meanwhile. Their
-first start has filled the caches, which the bare start uses too.
+Each round has one bare start among the restarts, whose order alternates. The other nodes are idle meanwhile.
 """
 
 from __future__ import annotations
@@ -12,12 +11,10 @@ import os
 import signal
 import statistics
 import time
-from collections.abc import Iterator, Mapping, Sequence, Set
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-from bench.result import Row
 from bench.serve_again.bare_start import Times, measure_bare_start, wait_for_answers
-from bench.serve_again.lab import Measurements
 from tests.support import vllm
 from tests.support.cluster_file import ClusterFile
 from tests.support.keys import reset_failures
@@ -26,39 +23,32 @@ from yrnode.model.rank_start import StartPhase
 from yrnode.process.process_table import ProcessInfo, is_running
 from yrnode.programs.vllm.checks.engine_processes import TITLE
 
-NAMES = KILLED, STANDBY, HANG = "serve-again-killed", "serve-again-standby", "serve-again-hang"
 BARE = "bare start"
+PLAIN = "restart"
+"""The one without a standby, whose ranks the bare start copies."""
 PHASES = ("detect", "stop", "clean", *(phase.value for phase in StartPhase), "total")
 
 
-def measure(lab: Measurements, names: Set[str]) -> Iterator[Row]:
-    with lab.run_node(vllm.real(lab.env, model="tiny-moe", ranks=2)) as node:
-        if names & {KILLED, STANDBY}:
-            file = vllm.real(lab.env, model="tiny-moe", ranks=2, standby=True)
-            yield from compare_starts(lab, names, (KILLED, node), {STANDBY: file})
-        if HANG in names:
-            yield _measure_hang(node)
+class Restart(NamedTuple):
+    file: ClusterFile
+    target: float
+    """As a share of the bare start."""
 
 
-def compare_starts(
-    lab: Measurements, names: Set[str], plain: tuple[str, vllm.RealNode], standbys: Mapping[str, ClusterFile]
-) -> Iterator[Row]:
-    """`plain`: the row and the node whose ranks the bare start copies. `standbys`: cluster files by row."""
-    nodes = dict([plain])
-    times: dict[str, list[Times]] = {name: [] for name in (plain[0], BARE, *standbys) if name in (BARE, *names)}
+def compare_starts(restarts: Mapping[str, Restart], rounds: int) -> list[str]:
+    """Return the lines of a table."""
+    times: dict[str, list[Times]] = {name: [] for name in (BARE, *restarts)}
     with contextlib.ExitStack() as stack:
-        for name in sorted(names & standbys.keys()):
-            nodes[name] = stack.enter_context(lab.run_node(standbys[name]))
-        for pair in range(lab.pairs):
-            for name in reversed(times) if pair % 2 else times:
-                for other in nodes.keys() & standbys.keys():
+        nodes = {name: stack.enter_context(vllm.running(restart.file)) for name, restart in restarts.items()}
+        for number in range(rounds):
+            for name in reversed(times) if number % 2 else times:
+                for other in nodes.keys() - {PLAIN}:
                     _wait_for_standbys(nodes[other])
                 if name == BARE:
-                    times[name].append(measure_bare_start(list(_list_ranks(plain[1]).values())))
+                    times[name].append(measure_bare_start(list(_list_ranks(nodes[PLAIN]).values())))
                 else:
                     times[name].append(_measure_kill(nodes[name]))
-                    lab.leftovers.append(nodes[name].shm.left())
-            yield from _build_rows(times)
+    return _format_times(times, restarts)
 
 
 def _list_ranks(node: vllm.RealNode) -> dict[str, int]:
@@ -76,20 +66,19 @@ def _wait_for_standbys(node: vllm.RealNode) -> None:
     node.wait("standbys", are_waiting, vllm.READY_S)
 
 
-def _build_rows(times: Mapping[str, Sequence[Times]]) -> list[Row]:
-    """The last row has the table of the phases as its note."""
-    medians = [
+def _format_times(times: Mapping[str, Sequence[Times]], restarts: Mapping[str, Restart]) -> list[str]:
+    """The medians of the rounds. The phases are those of rank 0, in seconds."""
+
+    def compute_share(runs: Sequence[Times]) -> float:
+        return statistics.median(run["total"] / bare["total"] for run, bare in zip(runs, times[BARE], strict=True))
+
+    rows = [
         (phase, *(f"{statistics.median(run.get(phase, 0.0) for run in runs):.1f}" for runs in times.values()))
         for phase in PHASES
     ]
-    table = format_table(("phase", *times), medians)
-    note = "\n  ".join(("median seconds from the fault to the answers of all ranks; phases of rank 0", *table))
-    ratios = {
-        name: tuple(run["total"] / bare["total"] for run, bare in zip(runs, times[BARE], strict=True))
-        for name, runs in times.items()
-        if name != BARE
-    }
-    return [Row(name, samples, note=note if name == [*ratios][-1] else "") for name, samples in ratios.items()]
+    rows.append(("share", *(f"{compute_share(runs):.2f}" for runs in times.values())))
+    rows.append(("target", "", *(f"{restart.target:.2f}" for restart in restarts.values())))
+    return list(format_table(("phase", *times), rows))
 
 
 def _prepare_fault(node: vllm.RealNode) -> tuple[list[str], list[ProcessInfo], int]:
@@ -99,7 +88,6 @@ def _prepare_fault(node: vllm.RealNode) -> tuple[list[str], list[ProcessInfo], i
     node.wait("all processes", lambda: all(_has_found_engines(node, rank) for rank in ranks))
     reset_failures(node)
     leaders = set(ranks.values())
-    node.shm.leaders |= leaders
     processes = [process for leader in leaders for process in vllm.session(leader)]
     return [vllm.url(node, rank) for rank in ranks], processes, vllm.member(node, max(ranks), "EngineCor").pid
 
@@ -138,18 +126,3 @@ def _measure_kill(node: vllm.RealNode) -> Times:
     # As in the bare start, it ends with the answer to this client instead of the one to yrnode.
     times.pop("first-answer", None)
     return {**times, "first-answer": max(0.0, total_s - sum(times.values())), "total": total_s}
-
-
-def _measure_hang(node: vllm.RealNode) -> Row:
-    """With requests in flight, so that the other rank waits for the frozen one and cannot shut down by itself."""
-    urls, processes, engine = _prepare_fault(node)
-    with ThreadPoolExecutor(4) as pool:
-        for url in 2 * urls:
-            pool.submit(vllm.ask, url, 120, max_tokens=450)
-        node.wait("requests in flight", lambda: all(map(vllm.load, urls)))
-        frozen_at = time.time()
-        os.kill(engine, signal.SIGSTOP)
-        gone_at = _wait_until_gone(node, processes)
-    detected_at, _ = _wait_for_restart(node, frozen_at)
-    note = f"{len(processes)} processes; detected {detected_at - frozen_at:.1f} s after the engine was frozen"
-    return Row(HANG, (gone_at - detected_at,), note=note)

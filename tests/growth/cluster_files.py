@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 
 from yrnode.cli.main import main
-from yrnode.config.redacted_text import redact_yaml
 from yrnode.config.yaml import compose_text
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState, NodeRegistration, StoredRecord
@@ -23,7 +22,7 @@ from yrnode.node.operator import apply
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
-from yrnode.programs.known_secrets import KnownSecrets, create_redactor
+from yrnode.programs.known_secrets import KnownSecrets
 
 SHAPES = ("one group", "groups of 4", "prefill and decode")
 """The last one has groups of 4 nodes too, half for each role."""
@@ -67,13 +66,9 @@ def write_cluster_file(nodes: int, shape: str, directory: Path) -> Path:
     return file
 
 
-def create_command(*words: str) -> Callable[[int, str, Path], Work]:
-    """The work of a command without the start of Python and the imports."""
-
-    def create(nodes: int, shape: str, directory: Path) -> Work:
-        return partial(_run_command, *words, "--config", str(write_cluster_file(nodes, shape, directory)))
-
-    return create
+def create_render(nodes: int, shape: str, directory: Path) -> Work:
+    """The work of `render --all`, without the start of Python and the imports."""
+    return partial(_run_command, "render", "--all", "--config", str(write_cluster_file(nodes, shape, directory)))
 
 
 def _run_command(*argv: str) -> None:
@@ -85,45 +80,8 @@ def _run_command(*argv: str) -> None:
         raise RuntimeError(f"yrnode {argv[0]} has exited with {code}: {errors.getvalue()[:2000]}")
 
 
-def create_import(nodes: int, shape: str, directory: Path) -> Work:
-    """One script for each node, in a folder with its address."""
-    size = nodes if shape == SHAPES[0] else 4
-    scripts = [directory / _get_address(number) / "start.sh" for number in range(nodes)]
-    for number, script in enumerate(scripts):
-        group, rank = divmod(number, size)
-        words = ["vllm serve /models/m --host 0.0.0.0 --port 7100 --tensor-parallel-size 8"]
-        words.append(f"--data-parallel-size {size} --data-parallel-rank {rank} --data-parallel-rpc-port 7000")
-        words.append(f"--data-parallel-address {_get_address(group * size)}")
-        if shape == SHAPES[2]:
-            role = "kv_consumer" if group % 2 else "kv_producer"
-            words.append(f"""--kv-transfer-config '{{"kv_connector": "NixlConnector", "kv_role": "{role}"}}'""")
-        script.parent.mkdir(exist_ok=True)
-        script.write_text(f"export OMP_NUM_THREADS={number + 1}\n{' '.join(words)} &\n")
-    urls = [f"http://{_get_address(number)}:7100" for number in range(nodes)]
-    servers = f"--worker-urls {' '.join(urls)}"
-    if shape == SHAPES[2]:
-        flags = (f"--{'decode' if number // size % 2 else 'prefill'} {url}" for number, url in enumerate(urls))
-        servers = f"--vllm-pd-disaggregation {' '.join(flags)}"
-    router = scripts[0].with_name("router.sh")
-    router.write_text(f"vllm-router --host {_get_address(0)} --port 8000 {servers}\n")
-    return partial(_run_command, "import", *map(str, scripts), str(router))
-
-
 def _get_address(node: int) -> str:
     return f"10.{100 + node // 100}.0.{100 + node % 100}"
-
-
-def create_show(nodes: int, shape: str, directory: Path) -> Work:
-    """The daemon's work for `config show`."""
-    library = _create_serving_node(write_cluster_file(nodes, shape, directory))
-    revision = library.current.revision
-
-    def show() -> object:
-        compose_text.cache_clear()
-        redact = create_redactor(library.renderer.parse_revision(revision), library.renderer.file, ())
-        return redact_yaml(redact_yaml(revision.text, redact), library.node_state.redact)
-
-    return show
 
 
 def create_preview(nodes: int, shape: str, directory: Path) -> Work:
@@ -173,11 +131,4 @@ def _create_serving_node(file: Path) -> RevisionLibrary:
     return library
 
 
-WORK = {
-    "render": create_command("render", "--node", NODE),
-    "render --all": create_command("render", "--all"),
-    "check": create_command("check", "--node", NODE),
-    "config show": create_show,
-    "apply --dry-run": create_preview,
-    "import": create_import,
-}
+WORK = {"render --all": create_render, "apply --dry-run": create_preview}

@@ -162,9 +162,3 @@ def create_routing(w: NodeState) -> Callable[[], object]:
     ranks = {n: f"rank/{GROUP}/{i}" for i, n in enumerate(names)}
     routes = [Backend(ranks[n], GROUP, n, Role.REGULAR, f"http://{n}", names) for n in names]
     return lambda: backends.evaluate_backends(routes, s)
-
-
-def measure_keys(w: NodeState) -> int:
-    """The size of all keys of the cluster in etcd, in bytes. Every node reads each of them once."""
-    peers = sum(len(codec.encode(node)) for node in w.cluster.nodes.values())
-    return peers + sum(len(codec.encode(m)) for m in w.cluster.phase_reports(GROUP).values())

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import cProfile
+import math
+import statistics
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -12,7 +14,8 @@ from typing import ClassVar
 
 import pytest
 
-from bench.growth_clusters import (
+from tests.growth.cluster_files import SHAPES, WORK
+from tests.growth.clusters import (
     STAGES,
     STATUS_STAGES,
     create_reconcile,
@@ -21,8 +24,6 @@ from bench.growth_clusters import (
     create_update,
     make,
 )
-from bench.growth_files import SHAPES, WORK
-from bench.slopes import steepest
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.policy.plan import decide_actions
@@ -42,6 +43,12 @@ class Name(str):
     def __eq__(self, other: object) -> bool:
         Name.compared += 1
         return str.__eq__(self, other)
+
+
+def steepest(points: list[tuple[int, int]]) -> float:
+    """The k of y = c · x^k in the upper half of the points. A constant part hides the growth in the lower half."""
+    sizes, counts = zip(*points[len(points) // 2 :], strict=True)
+    return statistics.linear_regression([*map(math.log, sizes)], [*map(math.log, counts)]).slope
 
 
 def operations(work: Callable[[], object]) -> int:
@@ -112,7 +119,7 @@ def test_each_simulated_cluster_needs_the_expected_operations(
     assert found == operations
 
 
-# The preview tests each prefill group with each decode group.
+# The preview tests each prefill group with each decode group, so that shape is quadratic.
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "shape"), [*product(["render --all"], SHAPES), *product(["apply --dry-run"], SHAPES[:2])]
