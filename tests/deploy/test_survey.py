@@ -1,5 +1,6 @@
 """What `yrnode init` reads on a host, and the length that `deploy` reads there at its end."""
 
+import getpass
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -85,6 +86,17 @@ def test_the_installed_vllm_decides_on_auto(survey, source, has_auto):
     packages = "lib/python3.11/site-packages"
     files = {f"{packages}/vllm-1.dist-info/METADATA": "", f"{packages}/vllm/engine/arg_utils.py": source}
     assert survey({"bin/vllm": "import vllm.entrypoints", **files}).has_auto_length == has_auto
+
+
+def test_a_vllm_that_only_a_login_finds_is_named(survey, tmp_path, monkeypatch):
+    files = {"conda/vllm": "#!/bin/sh", ".bash_profile": f"PATH={tmp_path}/conda"}
+    assert survey(files).programs == {}
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/bash").symlink_to("/bin/bash")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("yrnode.extras.deploy.on_host.environment.SERVICE_PATH", str(tmp_path / "bin"))
+    found = survey_host(SurveyRequest(tmp_path, getpass.getuser(), is_in_image=False))
+    assert found.programs == {"vllm": str(tmp_path / "conda/vllm")}
 
 
 class ModelList(BaseHTTPRequestHandler):

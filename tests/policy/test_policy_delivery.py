@@ -240,6 +240,11 @@ def test_a_frozen_mount_excuses_for_a_limited_time(seconds: float, restarts: boo
 SILENT = replace(create(RANK), state=ComponentState.UNHEALTHY, cause=Cause(WAITS, "answers nothing", component=RANK))
 
 
+def test_a_rank_that_answers_nothing_ends_serving_before_its_restart() -> None:
+    states = [get_status(s)["service"]["state"] for s in (cluster(), cluster(None, SILENT))]
+    assert states == ["serving", "not-serving"]
+
+
 @pytest.mark.parametrize(
     ("s", "green", "desired"),
     [
