@@ -1,6 +1,6 @@
 import pytest
 
-from tests.support.ssh_site import SshSite, install_wheel
+from tests.support.ssh_site import VENV, SshSite, install_wheel
 
 
 @pytest.fixture(scope="session")
@@ -9,6 +9,7 @@ def installed(tmp_path_factory):
 
 
 @pytest.fixture
-def site(installed):
-    with SshSite(installed) as created:
+def site():
+    """Its operator uses the checkout, because an installation takes ten seconds."""
+    with SshSite(VENV / "bin/yrnode") as created:
         yield created

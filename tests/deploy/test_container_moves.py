@@ -9,6 +9,7 @@ import pytest
 from tests.deploy.test_image import ENTRY_POINT
 from tests.support.images import IMAGE, LIMITS, NEW_IMAGE, add_podman, build_image, needs_podman
 from tests.support.ssh_site import MODEL, SshSite
+from yrnode.config.paths import PROGRAMS_DIR
 from yrnode.extras.deploy.connection import AgentConnection
 from yrnode.extras.deploy.container import find_container
 from yrnode.extras.deploy.container_state import NAMES, ContainerRequest, Move, list_return_moves
@@ -17,6 +18,7 @@ from yrnode.extras.deploy.shell import Shell
 from yrnode.model.errors import CommandFailed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), needs_podman]
+DSCLI_LINK = PROGRAMS_DIR / "dscli"
 
 
 @pytest.fixture
@@ -50,11 +52,13 @@ def test_the_old_container_keeps_its_files_and_does_not_start_after_a_reboot(hos
     host.sh("podman stop --all; podman start --all --filter restart-policy=always")
     assert host.sh("podman ps --format '{{.Names}} {{.Image}}'") == f"yrnode localhost/{NEW_IMAGE}"
 
+    host.sh(f"ln -s copied {DSCLI_LINK}")
     revived = carry_out(find(host, IMAGE))
     assert shell.run("cat", "/patch") == "mine"
-    host.sh("ln -sfn venvs/second /usr/lib/yrnode/venv")
+    host.sh(f"ln -sfn venvs/second /usr/lib/yrnode/venv; rm {DSCLI_LINK}")
     carry_out(revived, list_return_moves(revived.read_containers()))
     assert shell.run("sh", "-c", "echo $RELEASE; readlink /usr/lib/yrnode/venv") == "2\nvenvs/first"
+    assert host.sh(f"readlink {DSCLI_LINK}") == "copied"
     assert host.sh("podman cp yrnode-previous:/patch /tmp/patch; cat /tmp/patch") == "mine"
 
     for name in NAMES:

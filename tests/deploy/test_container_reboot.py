@@ -11,7 +11,7 @@ from tests.support.ssh_site import SshSite
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), images.needs_podman]
-RUNTIMES = [pytest.param("docker", marks=images.needs_docker), "podman"]
+RUNTIMES = [pytest.param("docker", marks=[images.needs_docker, pytest.mark.release]), "podman"]
 RANK = "rank/on-npu1/0"
 SPARE_NPU = "/dev/davinci1"
 """The container has it, but no rank uses it."""
@@ -116,24 +116,6 @@ class TestLifeOfAContainer:
             node.host.systemctl("start", "docker")
             node.wait_until_serving()
 
-    def test_a_new_image(self, node):
-        # test_image.py has the rollback with podman.
-        if node.runtime == "docker":
-            assert "this image is broken" in node.deploy_image(BROKEN_IMAGE, code=1)
-            assert node.list_containers() == {"yrnode": f"{IMAGE} true no"}
-            node.wait_until_serving()
-        node.deploy_image(NEW_IMAGE)
-        assert node.is_serving()
-        assert node.list_containers() == REPLACED_ONCE
-
-    def test_a_script_rolls_the_image_back(self, node):
-        node.deploy_image(IMAGE, code=1)
-        assert node.list_containers() == REPLACED_ONCE
-        node.site.operate("apply", "--yes")
-        node.site.deploy()
-        assert node.is_serving()
-        assert node.list_containers()["yrnode"] == f"{IMAGE} true no"
-
     def test_a_reboot_with_a_late_npu(self, node):
         containers = node.list_containers()
         orderly_stops = node.count_events("etcd", "stopped")
@@ -164,6 +146,26 @@ class TestLifeOfAContainer:
         assert (node.host.show("LoadState"), node.host.show("ActiveState")) == ("not-found", "inactive")
         assert node.host.sh("find /etc/systemd /usr/lib/systemd /usr/libexec -name 'yrnode*'") == ""
         assert node.list_containers() == {}
+
+
+@pytest.mark.release
+@images.needs_docker
+def test_docker_returns_from_a_broken_image_and_from_a_good_one(site):
+    """test_image.py has both with podman."""
+    node = ContainerNode(site, "docker")
+    assert "this image is broken" in node.deploy_image(BROKEN_IMAGE, code=1)
+    assert node.list_containers() == {"yrnode": f"{IMAGE} true no"}
+    node.wait_until_serving()
+    node.deploy_image(NEW_IMAGE)
+    assert node.is_serving()
+
+    # A script has to apply the earlier file first.
+    node.deploy_image(IMAGE, code=1)
+    assert node.list_containers() == REPLACED_ONCE
+    site.operate("apply", "--yes")
+    site.deploy()
+    assert node.is_serving()
+    assert node.list_containers()["yrnode"] == f"{IMAGE} true no"
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)

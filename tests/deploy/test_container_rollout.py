@@ -38,6 +38,7 @@ class ReplacedHost:
         self.machine.connection.renew_lease = self._renew_lease
         self.lost_after = None
         self.status = {"node": name, "operator_requests": {}, "components": {}, "groups": {}, "cluster_groups": {}}
+        self.status["drain"] = None
 
     def _renew_lease(self):
         if self.lost_after in self._actions:
@@ -73,8 +74,8 @@ class SimulatedReplacement:
     def read_health(self, *_):
         return replace(HEALTHY, **self.lost) if len(self.actions) >= self.lost_after else HEALTHY
 
-    def run(self, joined=()):
-        rounds = plan_rounds(list(map(NodeChange, self.hosts)), HEALTHY, joined)
+    def run(self, joined=(), changes=()):
+        rounds = plan_rounds(changes or list(map(NodeChange, self.hosts)), HEALTHY, joined)
         scope = ReplacementScope(rounds, ignored=dict.fromkeys(self.hosts, ()))
         replacement.ContainerRollout(scope, list(self.hosts.values()), print).run(timeout_s=0.0)
 
@@ -146,6 +147,12 @@ def test_an_interrupted_replica_that_serves_again_waits_for_the_other_one(rollou
     with pytest.raises(CommandFailed, match="no replica serves in place of blue"):
         rollout.run()
     assert rollout.actions == []
+
+
+def test_a_host_that_an_interrupted_run_has_replaced_keeps_its_ranks(rollout):
+    rollout.hosts["a"].is_interrupted = True
+    rollout.run(changes=[NodeChange("a", has_begun=True, has_moves=False)])
+    assert rollout.actions == ["keep a"]
 
 
 def test_a_total_outage_changes_and_rolls_back_all_hosts_at_once(rollout):

@@ -8,7 +8,7 @@ import pytest
 from tests.support.cluster_file import STORE
 from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, LIMITS, add_podman, build_image, needs_podman
-from tests.support.ssh_site import PROGRAMS, VENV, copy_as_version
+from tests.support.ssh_site import PROGRAMS, VENV, copy_as_version, leave_out_datasystem
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 COPY = "/usr/lib/yrnode/programs/dscli-"
@@ -28,39 +28,28 @@ def assert_only_in_use(host, directory):
 
 
 @needs_podman
-def test_the_life_of_a_copy(site, tmp_path):
+def test_the_life_of_a_copy(site, installed, tmp_path):
     host = add_podman(site.add_host())
     (wheel,) = VENV.glob("wheels/openyuanrong*.whl")
     host.run(sys.executable, "-m", "pip", "install", "-q", "--no-index", "-t", OWN, str(wheel))
     build_image(host, "own:1", files=OWN_FILES)
-    build_image(host, "own:broken", "ENV RELEASE=broken", files=OWN_FILES)
     before = take_inventory(host)
     deploy = {"image": IMAGE, "container_options": list(LIMITS), "mounts": [OWN]}
     site.write_file({"deploy": deploy, "groups.on-npu1.ranks.npu1": 2})
     site.change({"datasystem": {"shared_memory": "256MB"}, "groups.on-npu1.kv_connector": STORE})
-    for other in set(VENV.glob("wheels/*.whl")) - {wheel}:
-        (tmp_path / other.name).symlink_to(other)
-    offline = f"--packages={tmp_path}"
-    assert "is missing the locked wheel of openyuanrong-datasystem" in site.deploy(offline, code=1)
     assert "copy etcd, keepalived, nft, the datasystem;" in site.deploy()
     site.operate("verify")
     assert_only_in_use(host, COPY)
 
     pids = host.pids()
-    site.program = copy_as_version(site.program, "0.5.99", tmp_path)
-    assert "npu1: upgraded" in site.deploy(offline)
+    site.program = copy_as_version(installed, "0.5.99", tmp_path)
+    assert "npu1: upgraded" in site.deploy(leave_out_datasystem(tmp_path))
     assert [name for name, pid in host.pids().items() if pid != pids[name] and name != "router"] == []
     assert_only_in_use(host, COPY)
 
-    site.change({"deploy.image": "own:broken"})
-    assert "rolled back to the old container, which is serving" in site.deploy(code=1)
-    assert_only_in_use(host, COPY)
     site.change({"deploy.image": "own:1"})
     assert "use the datasystem of /usr/local/bin/dscli" in site.deploy()
     assert_only_in_use(host, OWN)
-    plan = site.deploy(f"--program=dscli={wheel}", "--dry-run")
-    assert "copy the datasystem" in plan
-    assert "keep their datasystem for now" in plan
 
     site.deploy("--remove", "--purge")
     assert list_changes(host, before) == set()

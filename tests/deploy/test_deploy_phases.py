@@ -6,11 +6,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.deploy.test_deploy_plan import EDIT, LISTEN, SEED, observe_site
+from tests.deploy.test_deploy_plan import BASE, EDIT, LISTEN, SEED, observe_site
+from tests.node.revisions.test_fenced_nodes import FLAGS
+from tests.node.revisions.test_revision_status import read_status, report, return_green
+from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.commands import call_yrnode
 from yrnode.config.layout import get_startup_settings
 from yrnode.extras.deploy import phases, planning, steps
 from yrnode.extras.deploy.deploy_run import DeployRun
+from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.preflight.finding import Finding
 
 
@@ -66,6 +70,34 @@ def test_only_a_switch_accepts_busy_ports(pretend_hosts, monkeypatch):
     assert "add --switch" in refused.stdout
     done = call_yrnode("deploy", "cluster.yaml", "--yes", "--switch")
     assert (done.returncode, runs[0].is_switch, runs[0].warnings) == (0, True, [])
+
+
+def test_a_plan_needs_a_confirmation(pretend_hosts, monkeypatch):
+    pretend_hosts(observe_site(EDIT, [{}, {SEED: 1}]))
+    monkeypatch.setattr(phases, "CHANGES", [phases.DeployPhase(change := Mock(), "")])
+    done = call_yrnode("deploy", "cluster.yaml")
+    assert (done.returncode, change.called) == (2, False)
+    assert f"undoes revision 2 in {SEED}" in done.stdout
+    assert done.stderr.endswith("pass --yes to confirm\n")
+
+
+def test_a_rollout_that_has_failed_is_planned_and_fails_again(pretend_hosts):
+    return_green(two := TwoRevisions(EDIT, BASE))
+    pretend_hosts(observe_site({}, status=(status := read_status(two))))
+    assert "left pending: green" in call_yrnode("deploy", "cluster.yaml", "--dry-run").stdout
+    node = Mock(read_status=lambda: status)
+    with pytest.raises(CommandFailed, match="green failed with this file"):
+        steps.roll_out(DeployRun(Mock(select=lambda _: [node]), Mock(), 0.0, None))
+    assert node.run_yrnode.call_args.args[:2] == ("rollout", "--yes")
+
+
+def test_a_rollout_skips_the_group_of_a_sick_host():
+    report(two := TwoRevisions(FLAGS, BASE), "c", "no model")
+    node = Mock(read_status=lambda: read_status(two))
+    site = Mock(select=lambda _: [node], nodes=[], left_out={"c": "it is sick"})
+    steps.roll_out(DeployRun(site, Mock(), 0.0, None))
+    assert site.report.call_args.args[0].startswith("skipping green: node c rejects revision 2")
+    assert node.run_yrnode.call_args.args[:3] == ("rollout", "blue", "--yes")
 
 
 def test_a_removal_is_not_a_switch():

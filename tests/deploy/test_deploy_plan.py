@@ -6,13 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from tests.node.revisions.test_fenced_nodes import let_return
 from tests.node.revisions.test_revision_status import read_status
 from tests.node.revisions.two_revisions import TwoRevisions, load
 from yrnode import __version__
 from yrnode.config.declarations import walk_keys
 from yrnode.config.layout import get_startup_settings
 from yrnode.extras.deploy.on_host.inspection import (
+    InspectionRequest,
     UsedRevision,
+    _check_unused_copies,
     check_listen_address,
     compare_with_history,
     parse_for_host,
@@ -89,7 +92,7 @@ def test_the_rounds_of_a_new_image(observed, rounds, has_begun):
 @pytest.mark.parametrize(
     ("edits", "of_c", "problem"),
     [
-        ({}, {"version": "99.0.0"}, "c: it has yrnode 99.0.0"),
+        ({}, {"version": "99.0.0"}, f"c: it has yrnode 99.0.0, and this is the older {__version__}"),
         ({}, {"revision": UsedRevision(1, "other")}, "c: its revision 1 differs from that of a"),
         ({"etcd.client_port": 2479}, {}, "cannot change while the cluster runs"),
     ],
@@ -181,3 +184,36 @@ def test_a_half_replaced_replica_needs_an_image(observed, changed, has_begun):
             build_plan(site, is_unattended=True)
     else:
         assert build_plan(site, is_unattended=True).members == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("of_nodes", "of_site", "warning"),
+    [
+        ({}, {}, ""),
+        ({}, {"unused_ca_dir": Path("ca")}, "the hosts keep their certificates, which were signed by a different CA"),
+        ({"new_programs": ["dscli"]}, {}, "a, b, c: its worker and ranks keep their datasystem for now"),
+        ({"new_programs": ["dscli"], "container": NEW_IMAGE}, {}, ""),
+    ],
+)
+def test_the_warnings_of_a_plan(of_nodes, of_site, warning):
+    site = replace(observe_site({}, **of_nodes), **of_site)
+    site.status["components"]["worker"] = {"group": "cache", "state": "ready", "should_run": True}
+    plan = build_plan(site, is_unattended=True)
+    assert [line[: len(warning)] for line in plan.warnings] == ([warning] if warning else [])
+    assert plan.has_work is bool(of_nodes)
+
+
+def test_a_fenced_host_that_has_missed_an_image_gets_it_alone():
+    """Its group cannot start before the fence ends, so the round does not wait for it."""
+    site = observe_site({}, status=read_status(let_return(TwoRevisions({}, BASE))))
+    site.nodes[0] = replace(site.nodes[0], container=NEW_IMAGE)
+    (planned,) = build_plan(site, is_unattended=True).replacement.rounds
+    assert (planned.nodes, planned.groups) == (("a",), ())
+
+
+@pytest.mark.parametrize(("etcd", "count"), [("/opt/site/etcd", 1), ("etcd", 0)])
+def test_a_path_in_the_file_hides_the_copy_of_a_program(etcd, count):
+    request = InspectionRequest("", "a", {}, {"etcd": Path("/stage/etcd")}, is_in_image=False, is_quick=True)
+    found = _check_unused_copies(load(1, {"bin.etcd": etcd}).cluster, request)
+    problem = f"the copy of etcd is not used, because bin.etcd is {etcd}"
+    assert [finding.message.partition(";")[0] for finding in found] == [problem] * count

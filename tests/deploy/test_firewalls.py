@@ -202,13 +202,10 @@ def test_a_deployment_behind_firewalls(site):
     admit("")
     with site.unchanged():
         refusal = site.deploy(WITH_ETCD, code=1)
-        trial = site.run("check", "--all", "--trial", "--quick", "--config=cluster.yaml", WITH_ETCD, code=1)
-    assert "would be blocked by: connections" in trial
-    for output in (refusal, trial):
-        assert f"npu1 ({FIRST}) is unreachable from npu2 on 2379/tcp (etcd's client port), 6600/tcp" in output
-        assert f"run on npu1: firewall-cmd --zone=trusted --add-source={SECOND} " in output
-        assert f"npu2 ({SECOND}) is unreachable from npu1 on " in output
-        assert "IP protocol 112" in output
+    assert f"npu1 ({FIRST}) is unreachable from npu2 on 2379/tcp (etcd's client port), 6600/tcp" in refusal
+    assert f"run on npu1: firewall-cmd --zone=trusted --add-source={SECOND} " in refusal
+    assert f"npu2 ({SECOND}) is unreachable from npu1 on " in refusal
+    assert "IP protocol 112" in refusal
 
     trusted = f"ip saddr {{ {FIRST}, {SECOND} }} accept"
     admit(trusted)

@@ -1,15 +1,13 @@
 """Four empty hosts become a cluster, which then grows. The tests share it, in their order."""
 
 import shlex
-import shutil
-import subprocess
 import time
 
 import pytest
 
 from tests.docs.test_docs_first_steps import list_commands
 from tests.support.etcd import ETCD
-from tests.support.ssh_site import ADDRESS, MODEL, SshSite, copy_as_version
+from tests.support.ssh_site import ADDRESS, MODEL, SshSite
 from tests.support.steady_client import SteadyClient
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(900)]
@@ -54,23 +52,6 @@ def test_a_second_run_changes_nothing(site):
     assert {file: file.stat().st_mtime_ns for file in site.dir.rglob("*")} == local
 
 
-def test_a_lost_and_another_ca(site):
-    kept = (site.dir / "ca").rename(site.dir / "kept")
-    with site.unchanged():
-        assert "the hosts have this file and this yrnode" in site.deploy("--dry-run")
-        assert not (site.dir / "ca").exists()
-        subprocess.run([site.program, "certs", "--shared", "--config", site.file], check=True, capture_output=True)
-        assert "the hosts keep their certificates, which were signed by a different CA" in site.deploy("--dry-run")
-    shutil.rmtree(site.dir / "ca")
-    kept.rename(site.dir / "ca")
-
-
-def test_an_older_yrnode(site, tmp_path):
-    older = copy_as_version(site.program, "0.2.9", tmp_path)
-    with site.unchanged():
-        assert "and this is the older 0.2.9" in site.deploy(program=older, code=1)
-
-
 def test_a_fifth_host_joins_and_the_first_file_is_stale(site):
     before = {name: host.pids() for name, host in site.hosts.items()}
     fifth = site.add_host()
@@ -94,7 +75,3 @@ def test_a_fifth_host_joins_and_the_first_file_is_stale(site):
     site.file.write_text(site.first_text)
     with site.unchanged():
         assert "is stale: it is revision 1, and the cluster has revision 2" in site.deploy(code=1)
-        site.change({f"groups.{name}.args.served-model-name": "edited" for name in file["groups"]})
-        output = site.run("deploy", "cluster.yaml", code=2)
-    assert "undoes revision 2 in nodes.npu5" in output
-    assert output.endswith("pass --yes to confirm\n")

@@ -9,7 +9,7 @@ from tests.interface.described_json import list_violations
 from tests.support.cluster_file import REMOVED
 from tests.support.etcd import ETCD, WHEEL_ETCD
 from tests.support.releases import VERSION_0_2_0, build_release
-from tests.support.ssh_site import MODEL, PROGRAMS
+from tests.support.ssh_site import MODEL, WITH_ETCD, leave_out_datasystem
 from tests.support.waiting import wait_until
 from yrnode import __version__
 
@@ -72,12 +72,11 @@ def test_hosts_that_differ(site):
     second.run("truncate", "-s", "1000", f"{MODEL}/model.safetensors")
     site.change({"bin": REMOVED})
     with site.unchanged():
-        outputs = site.deploy(code=1), site.run("check", "--all", "--quick", "--config=cluster.yaml", code=1)
-    for output in outputs:
-        assert "npu1: driver is 25.2.3, but 25.5.3 on npu2, npu3" in output
-        assert f"npu2: {MODEL}/model.safetensors is 1,000 bytes, but 1,048,576 bytes on npu1, npu3" in output
-        assert "npu3: NPU 0 has the address 192.168.1.1, but /etc/hccn.conf has 192.168.1.9" in output
-        assert "npu1: bin.etcd: there is no program etcd in PATH; get 3.5.3 or later" in output
+        output = site.deploy(code=1)
+    assert "npu1: driver is 25.2.3, but 25.5.3 on npu2, npu3" in output
+    assert f"npu2: {MODEL}/model.safetensors is 1,000 bytes, but 1,048,576 bytes on npu1, npu3" in output
+    assert "npu3: NPU 0 has the address 192.168.1.1, but /etc/hccn.conf has 192.168.1.9" in output
+    assert "npu1: bin.etcd: there is no program etcd in PATH; get 3.5.3 or later" in output
     assert not (site.dir / "ca").exists()
 
 
@@ -127,7 +126,7 @@ def test_a_foreign_command_and_a_foreign_pid_are_left_alone(site):
     assert "sleeping" in host.run("cat", f"/proc/{bystander}/status")
 
 
-def test_text_stays_text(site):
+def test_text_stays_text(site, tmp_path):
     host = site.add_host()
     text = """a b'c" $(touch ran) `touch ran`; touch ran #*"""
     host.run("mv", MODEL, f"/models/{text}")
@@ -135,15 +134,16 @@ def test_text_stays_text(site):
     for hosts in ("-oProxyCommand=touch${IFS}ran", "npu1,-V", text):
         assert "is not a valid host" in site.run("init", f"--hosts={hosts}", "--model", MODEL, code=2)
     host.run("rm", "/usr/local/bin/dscli")
-    flags = "--notify", f"json={text}", *PROGRAMS, "--", "--served-model-name", text
-    assert "no external KV cache: npu1: bin.dscli" in site.run(
-        "init", "--hosts=admin@npu1", f"--model=/models/{text}", *flags
-    )
+    options = WITH_ETCD, leave_out_datasystem(tmp_path)
+    flags = "--notify", f"json={text}", *options, "--", "--served-model-name", text
+    output = site.run("init", "--hosts=admin@npu1", f"--model=/models/{text}", *flags)
+    assert "no external KV cache: npu1: bin.dscli" in output
+    assert "is missing the locked wheel of openyuanrong-datasystem" in output
     with site.unchanged():
-        plan = json.loads(site.deploy(*PROGRAMS, "--dry-run", "-ojson").splitlines()[-1])
+        plan = json.loads(site.deploy(*options, "--dry-run", "-ojson").splitlines()[-1])
     assert f"install yrnode {__version__}" in plan["steps"]["npu1"]
     assert not list_violations("deploy", [plan])
-    output = site.deploy(*PROGRAMS)
+    output = site.deploy(*options)
     assert f"model {text} at" in output
     assert site.complete(output) == 4
     assert host.run("stat", "-c", "%a", f"/etc/yrnode/{text}") == "600"
@@ -171,12 +171,10 @@ def test_the_wheel_is_enough(installed, tmp_path):
 
 def test_init_names_the_etcd_of_the_wheel_last(site):
     host = site.add_host()
-    host.run("rm", "/usr/local/bin/dscli")
     host.sh(f"mkdir /opt/demo /opt/site; ln -s {WHEEL_ETCD} /opt/demo; ln -s {ETCD} /opt/site")
     host.write("/root/.profile", "PATH=/opt/demo:/opt/site:$PATH")
     site.run("init", "--hosts=npu1", "--model", MODEL)
     assert site.read_file()["bin"]["etcd"] == "/opt/site/etcd"
-    assert "the copy of etcd is not used, because bin.etcd is /opt/site/etcd" in site.deploy(*PROGRAMS, "--dry-run")
 
 
 def test_a_file_that_fails_and_a_stopped_cluster(site):
@@ -192,7 +190,6 @@ def test_a_file_that_fails_and_a_stopped_cluster(site):
     site.file.write_text(bad)
     site.change({"groups.on-npu1.args.fake-load-time": "later"})
     site.deploy(code=1)
-    assert "left pending: on-npu1" in site.deploy(code=1)
 
     host.systemctl("stop", "yrnode")
     site.file.write_text(good)

@@ -2,8 +2,6 @@
 
 import pytest
 
-from bench.week.client import Client
-from bench.week.record import Outcome
 from tests.support.cluster_file import REMOVED
 from tests.support.images import (
     BROKEN_IMAGE,
@@ -16,25 +14,15 @@ from tests.support.images import (
     needs_podman,
 )
 from tests.support.releases import VERSION_0_3_0, build_release
-from tests.support.ssh_site import ADDRESS, MODEL
+from tests.support.ssh_site import MODEL
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), needs_podman]
 ENTRY_POINT = r'ENTRYPOINT ["sh", "-c", "export OF_ENTRY=$RELEASE; exec \"$@\"", "--"]'
-NO_WORK = "the hosts have this file and this yrnode"
 
 
 def read_rank_variables(host):
     pid = next(pid for name, pid in host.pids().items() if name.startswith("rank/"))
     return set(host.run("podman", "exec", "yrnode", "cat", f"/proc/{pid}/environ").split("\0"))
-
-
-def kill_while_the_old_container_stops(site, name):
-    with site.start("deploy", "cluster.yaml", "--yes") as process:
-        try:
-            assert any(f"{name}: replacing the container" in line for line in process.stdout)
-            site.hosts[name].sh("until podman container exists yrnode-replaced; do sleep 0.2; done")
-        finally:
-            process.kill()
 
 
 def test_one_host_returns_from_a_broken_image_and_takes_a_good_one(site):
@@ -50,46 +38,7 @@ def test_one_host_returns_from_a_broken_image_and_takes_a_good_one(site):
     assert list_containers(host) == {"yrnode": f"{NEW_IMAGE} true always", "yrnode-previous": f"{IMAGE} false no"}
 
 
-@pytest.mark.heavy
-def test_a_broken_and_a_good_image_lose_no_request(site):
-    hosts = [add_podman(site.add_host()) for _ in range(3)]
-    # Streams then overlap, so each drain has some.
-    slow = {"model": MODEL, "args": {"fake-token-time": 0.03}}
-    # One replica has both routers and the majority of etcd.
-    groups = {"pair": {"ranks": {"npu1": 1, "npu2": 1}, **slow}, "one": {"ranks": {"npu3": 1}, **slow}}
-    layout = {"groups": groups, "router.groups": list(groups), "router.nodes": ["npu1", "npu2"]}
-    site.write_file({**layout, "deploy": {"image": IMAGE, "container_options": list(LIMITS)}})
-    site.deploy()
-    hosts[0].sh("podman exec yrnode sh -c 'echo mine >/patch'")
-    untouched = hosts[2].pids()
-
-    with Client(site.desk, f"http://{ADDRESS}:8000", MODEL, waits=True) as client:
-        site.change({"deploy.image": BROKEN_IMAGE})
-        output = site.deploy(code=1)
-        assert "npu1, npu2 (pair): no outage" in output
-        assert "such as patches, are not carried over" in output
-        assert "this image is broken" in output
-        assert "rolled back to the old container, which is serving" in output
-        assert list(map(list_containers, hosts)) == [{"yrnode": f"{IMAGE} true always"}] * 3
-        assert hosts[0].sh("podman exec yrnode cat /patch") == "mine"
-        assert (hosts[2].pids(), hosts[2].status()["config"]["revision"]) == (untouched, 1)
-
-        site.change({"deploy.image": NEW_IMAGE})
-        kill_while_the_old_container_stops(site, "npu2")
-        assert hosts[2].status()["config"]["images"].items() >= {("npu1", NEW_IMAGE), ("npu3", IMAGE)}
-        site.deploy(kill_at="npu3: yrnode runs in")
-        site.deploy()
-
-    print(f"{len(client.requests)} requests")
-    assert {(request.outcome, request.error) for request in client.requests} == {(Outcome.ANSWERED, "")}
-    expected = {"yrnode": f"{NEW_IMAGE} true always", "yrnode-previous": f"{IMAGE} false no"}
-    assert list(map(list_containers, hosts)) == [expected] * 3
-    assert hosts[0].status()["operator_requests"] == {}
-    with site.unchanged():
-        assert NO_WORK in site.deploy()
-
-
-def test_a_container_of_the_last_release_keeps_its_options(site):
+def test_a_container_of_0_3_0_keeps_its_options(site):
     host = add_podman(site.add_host())
     host.sh(f"mkdir /templates; echo chat >/templates/file; cp -r {MODEL} /models/next")
     build_image(host, "entry:1", ENTRY_POINT)

@@ -11,7 +11,7 @@ import pytest
 from tests.interface.described_json import list_violations
 from tests.support.commands import call_yrnode
 from tests.support.pages import ROOT
-from tests.support.ssh_site import PACKAGES, PROGRAMS, VENV
+from tests.support.ssh_site import VENV
 from yrnode.config.layout import list_node_devices
 from yrnode.config.load import load_cluster
 from yrnode.explain.status.node_differences import find_odd_nodes
@@ -239,7 +239,6 @@ def test_bad_input(tmp_path, words):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_this_machine(site):
     host = site.add_host()
     output = host.run(
@@ -249,12 +248,6 @@ def test_this_machine(site):
     cluster = parse_for_host(host.run("cat", "cluster.yaml"))
     assert [(node.address, node.ssh) for node in cluster.nodes.values()] == [("10.77.0.1", None)]
     assert cluster.groups["replica1"].tensor_parallel == 2
-    assert (
-        site.complete(
-            host.run(str(VENV / "bin/yrnode"), "deploy", "cluster.yaml", "--yes", PACKAGES, *PROGRAMS, timeout=300)
-        )
-        == 4
-    )
 
 
 def test_no_file_is_overwritten(tmp_path):

@@ -11,7 +11,6 @@ from tests.support.commands import call_yrnode
 from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, add_podman, needs_podman
 from tests.support.pages import ROOT
-from tests.support.ssh_site import VENV, SshSite
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.own_files import INSTALLATION, list_data_entries
 from yrnode.extras.deploy.record import HostRecord
@@ -138,12 +137,6 @@ def test_wrong_options(tmp_path, monkeypatch, words, problem):
     done = call_yrnode("deploy", str(tmp_path / "cluster.yaml"), *words)
     assert done.returncode == 2
     assert problem in done.stderr
-
-
-@pytest.fixture
-def site():
-    with SshSite(VENV / "bin/yrnode") as created:
-        yield created
 
 
 def write_deployed_files(site, name):

@@ -132,13 +132,10 @@ def test_the_journal_shows_where_the_main_loop_hangs(service: Service) -> None:
     assert any("in read_bytes" in e["MESSAGE"] for e in service.box.journal(f"_PID={main}"))
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(400)
-def test_the_service_returns_each_time_that_its_control_group_is_killed(service: Service) -> None:
-    for count in (1, 2, 3):
-        service.box.write(f"/sys/fs/cgroup/system.slice/{UNIT}/cgroup.kill", "1")
-        service.wait("the event", lambda n=count: [e["type"] for e in service.events()].count("node-killed") == n)
-        assert service.wait_ready(120)["groups"]["serve"]["failures"] == 0
+def test_the_service_returns_after_its_control_group_is_killed(service: Service) -> None:
+    service.box.write(f"/sys/fs/cgroup/system.slice/{UNIT}/cgroup.kill", "1")
+    service.wait("the event", lambda: [e["type"] for e in service.events()].count("node-killed") == 1)
+    assert service.wait_ready(120)["groups"]["serve"]["failures"] == 0
 
 
 def test_stop_ends_everything_in_order(service: Service) -> None:

@@ -56,19 +56,6 @@ def run_once(*args: str, seconds: float = 110) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_once_verifies_the_stack_and_removes_it() -> None:
-    result = run_once()
-    assert result["ready"] is True
-    assert result["start_duration_s"] > 0
-    assert set(result["components"]) == {"etcd", "worker", "rank/serve/0", "rank/serve/1"}
-    assert all(c["state"] == "ready" and c["start_duration_s"] > 0 for c in result["components"].values())
-    assert result["verify"]["completion"] is True
-    assert result["verify"]["external_cache_hits"] > 0
-    assert result["left_over"] == []
-    assert list_demo_directories() == set()
-
-
-@pytest.mark.long
 @pytest.mark.timeout(300 + HEALTHY_S)
 def test_the_healthy_demo_shows_no_problem() -> None:
     stack = DemoStack(has_relay=True)
@@ -84,10 +71,18 @@ def test_the_healthy_demo_shows_no_problem() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.heavy
-def test_two_demos_run_at_the_same_time() -> None:
+def test_two_demos_at_the_same_time_verify_their_stacks_and_remove_them() -> None:
     with ThreadPoolExecutor() as pool:
         demos = [pool.submit(run_once, seconds=200) for _ in range(2)]
-    assert all(demo.result()["ready"] for demo in demos)
+    for result in (demo.result() for demo in demos):
+        assert result["ready"] is True
+        assert result["start_duration_s"] > 0
+        assert set(result["components"]) == {"etcd", "worker", "rank/serve/0", "rank/serve/1"}
+        assert all(c["state"] == "ready" and c["start_duration_s"] > 0 for c in result["components"].values())
+        assert result["verify"]["completion"] is True
+        assert result["verify"]["external_cache_hits"] > 0
+        assert result["left_over"] == []
+    assert list_demo_directories() == set()
 
 
 @pytest.mark.long
