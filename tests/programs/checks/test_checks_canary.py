@@ -241,6 +241,18 @@ async def test_requests_that_are_stuck_while_canaries_are_answered(rank: Rank) -
     assert "12 s (2 in flight)" in result.detail
 
 
+async def test_a_request_that_others_overtake_is_reported_after_a_minute(rank: Rank) -> None:
+    rank.load, rank.running, rank.waiting = 2, 1, 1
+    results = []
+    for count in range(40):
+        rank.tokens += 10
+        rank.successes += 1
+        rank.metrics_fault = PAGE.format(rank) + f'vllm:time_to_first_token_seconds_sum{{engine="0"}} {count / 10}\n'
+        results.append(await rank.checks.probe_progress())
+    assert (results[29].status, results[-1].status) == (OK, FAIL)
+    assert results[-1].detail == "a request is stuck for at least 74 s (2 in flight), but others are answered"
+
+
 async def test_a_queue_that_changes_behind_held_blocks_is_a_stall(rank: Rank) -> None:
     rank.running, rank.usage = 0, 0.99
     for count in range(10):
