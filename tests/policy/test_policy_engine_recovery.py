@@ -70,6 +70,14 @@ CASES = {
     "too many in a row": (create(EngineRecovery(15, 5, 5), [WAITING]), f"restart: {EXCEPTION}"),
     "as many, long ago": (replace(create(EngineRecovery(15, 5, 5), [WAITING]), now=700.0), f"recover: {EXCEPTION}"),
     "death": (create(NONE, [], KILLED), f"recover: {DIED}"),
+    "another death during an attempt": (
+        create(replace(ATTEMPT, losses=without("n2").losses), [], KILLED),
+        f"recover: {DIED}",
+    ),
+    "a node of an idle group is off": (
+        lose(create(NONE, [HEALTHY] * 2), "n2", probed_at=99.0),
+        "recover: node n2 did not answer for 45 s",
+    ),
     "death before 0.34": (create(NONE, [], KILLED, can_scale_down=False), f"restart: {DIED}"),
     "death during the start": (change_group(create(NONE, [], KILLED), ready_since=None), f"restart: {DIED}"),
     "drill": (create(NONE, [], replace(KILLED, fault_injected=True)), f"restart: {DIED}"),
