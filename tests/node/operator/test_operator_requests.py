@@ -42,6 +42,7 @@ from yrnode.node.routing.draining import Draining
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.cluster import operator_requests as policy
+from yrnode.policy.components.component import should_run
 from yrnode.policy.routing.backends import evaluate_backends
 from yrnode.policy.routing.ladder import Change
 from yrnode.process import json_file
@@ -243,6 +244,13 @@ async def test_a_stop_or_drain_outlasts_the_stop_of_deploy(lab: RequestedNode, t
     assert (request.should_run, request.is_deploy_stop) == (False, False)
 
 
+@pytest.mark.parametrize("target", ["n0", "all"])
+async def test_a_stop_of_a_node_or_of_all_leaves_etcd_and_the_worker(lab: RequestedNode, target: str) -> None:
+    await lab.request("stop", target)
+    s = lab.node_state.create_snapshot(0.0)
+    assert {name for name, component in s.components.items() if should_run(component, s)} == {"etcd", "worker"}
+
+
 async def test_deploy_does_not_take_over_the_drain_of_an_operator(lab: RequestedNode) -> None:
     await lab.node.request_drain("n0", ROOT, "new fans", 5.0, False)
     await lab.node.request_drain("n0", ROOT, REQUEST_MARK, 5.0, False)
@@ -387,6 +395,39 @@ async def test_only_the_event_of_a_request_has_the_full_identity(lab: RequestedN
     await lab.request("stop", "serve")
     assert lab.node_state.operator_requests["serve"].reason.endswith("root on n0")
     assert ROOT.identity in lab.events.list_events_after(0)[-1].message
+
+
+@pytest.mark.parametrize(
+    ("verb", "target", "drained"),
+    [
+        ("stop", "serve", {"serve"}),
+        ("stop", "all", {"serve"}),
+        ("stop", "n0", {"n0"}),
+        ("restart", "serve", {"serve"}),
+        ("restart", "local", {"serve"}),
+    ],
+)
+async def test_a_stop_or_restart_takes_effect_when_the_requests_have_finished(
+    serving: RequestedNode, monkeypatch: pytest.MonkeyPatch, verb: str, target: str, drained: set[str]
+) -> None:
+    state = serving.node_state
+    monkeypatch.setattr(draining, "count_unfinished_requests", count := AsyncMock(return_value=1))
+    monkeypatch.setattr("yrnode.policy.operator.impact.is_before", lambda *_: False)
+    if verb == "stop":
+        serving.draining.count_requests.return_value = 1
+        assert (await serving.request(verb, target, dry_run=True))["unfinished_requests"] == 1
+    answer = await serving.node.request_control(verb, target, ROOT, "", False, 60.0)
+    assert "serve" in answer["drained_groups"]
+    for count.return_value, has_finished in ((1, False), (0, True)):
+        for _ in range(10):
+            await serving.draining._continue_drains()
+        events = serving.events.list_events_after(0)
+        assert {event.target for event in events if event.type.value == "drained"} == (
+            drained if has_finished else set()
+        )
+        is_stopped = any(not request.should_run for request in state.operator_requests.values())
+        is_restarting = state.groups["serve"].restart_request is not None
+        assert (is_stopped, is_restarting) == (has_finished and verb == "stop", has_finished and verb == "restart")
 
 
 @pytest.mark.parametrize("end", ["next generation", "etcd away", "pause"])
