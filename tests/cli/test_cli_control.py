@@ -96,6 +96,21 @@ def test_a_request_that_an_earlier_one_blocks_fails(run_request: RunRequest, ver
     assert (code, "all stays paused" in out) == (1, True)
 
 
+@pytest.mark.parametrize(
+    ("line", "timeout_s"), [("restart serve", 60), ("restart serve --drain 2s", 2), ("stop serve", None)]
+)
+def test_only_a_restart_drains_by_default(
+    run_request: RunRequest, monkeypatch: pytest.MonkeyPatch, line: str, timeout_s: int | None
+) -> None:
+    bodies: list[dict[str, Any]] = []
+    post = FakeClient.post
+    monkeypatch.setattr(
+        FakeClient, "post", lambda client, path, body: bodies.append(body) or post(client, path, body)
+    )
+    assert run_request(*line.split())[0] == 0
+    assert bodies[-1].get("timeout_s") == timeout_s
+
+
 def test_help_offers_a_node_only_where_it_is_accepted() -> None:
     helps = {verb: create_parser(verb)._actions[1].help or "" for verb in ("start", "stop", "restart", "pause")}
     assert {verb for verb, text in helps.items() if "a node" in text} == {"start", "stop"}

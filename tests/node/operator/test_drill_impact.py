@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -189,6 +191,26 @@ async def test_an_injected_fault_emits_an_event_and_does_not_count(lab: DrillTar
     message = lab.events.list_events_after(0)[0].message
     assert all(part in message for part in ("kill", "root (uid 0)", "a test"))
     assert (answer["seq"], answer["accepted"], lab.node_state.wake.is_set()) == (lab.events.last_seq, True, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "number", "expected"),
+    [
+        ("kill", signal.SIGKILL, ["main"]),
+        ("hang", signal.SIGSTOP, ["engine"]),
+        ("freeze", signal.SIGSTOP, ["main", "engine"]),
+    ],
+)
+async def test_which_processes_get_which_signal(
+    lab: DrillTarget, monkeypatch: pytest.MonkeyPatch, name: str, number: int, expected: list[str]
+) -> None:
+    (real,) = lab.instance.list_processes()
+    processes = {"main": replace(real, comm="vllm"), "engine": replace(real, pid=2**30, comm="VLLM::EngineCor")}
+    monkeypatch.setattr(lab.instance, "list_processes", lambda: list(processes.values()))
+    monkeypatch.setattr(drill, "signal_processes", send := Mock(return_value=True))
+    await lab.inject(name, "rank/serve/0")
+    send.assert_called_once_with([processes[each] for each in expected], number)
+    assert lab.node_state.components["rank/serve/0"].fault_injected
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
