@@ -32,6 +32,7 @@ def write_page(tests, clients, probes):
     """A test has one token at once. A client has ten, and waits for the first one between 1 and 3 s."""
     return f"""vllm:num_requests_running{{engine="0"}} 0
 vllm:generation_tokens_total{{engine="0"}} {tests + 10 * (clients + probes)}
+vllm:prompt_tokens_total{{engine="0"}} {1500 * clients}
 vllm:request_success_total{{engine="0",finished_reason="length"}} {tests + clients + probes}
 vllm:request_params_max_tokens_bucket{{engine="0",le="1.0"}} {tests}
 vllm:request_params_max_tokens_bucket{{engine="0",le="10.0"}} {tests + clients + probes}
@@ -64,6 +65,10 @@ def test_the_tests_of_ranks_and_routers_are_subtracted(clients, routers):
     rates = measure(clients, routers, routers)
     assert (rates.requests, rates.tokens) == pytest.approx((clients / 10, clients))
     assert rates.estimate_first_token_s() == (2 if clients else None)
+
+
+def test_the_tokens_of_prompts_are_counted():
+    assert measure(20, short_requests=0, routers=0).prompt_tokens == pytest.approx(2 * 1500)
 
 
 def test_requests_for_one_token_count_beyond_the_rate_of_the_routers():
@@ -110,6 +115,14 @@ def test_a_request_through_prefill_and_decode_counts_once():
         "all 1 50 0 3 4 2.1 s 20 ms 90 %",
     ]
     assert [step["requests_per_s"] for step in build_history(CLUSTER, {"a": PREFILL, "b": DECODE})] == [1]
+
+
+@pytest.mark.parametrize(("router", "shown_s"), [(b"kind: vllm-router", 0.1), (b"script: /proxy.py", None)])
+def test_the_time_to_the_first_token_is_unknown_if_the_router_sends_each_request_twice(router, shown_s):
+    text = SPLIT.partition(b"router:")[0] + b"router: {node: a, groups: [p, d], %b}" % router
+    traffic = build_traffic(parse_cluster_file(text, "c.yaml", Path("/")).cluster, {"b": DECODE})
+    assert traffic["total"]["requests_per_s"] == 1
+    assert traffic["total"]["first_token_s"] == traffic["groups"]["d"]["first_token_s"] == shown_s
 
 
 def test_figures_that_need_a_missing_node_are_unknown():

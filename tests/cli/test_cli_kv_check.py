@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from unittest.mock import AsyncMock
 
+import pytest
+
 from tests.support.commands import call_yrnode
 from yrnode.cli.kv_check import format_text
 from yrnode.programs.datasystem.kv_benchmark import KvBenchmark, SizeResult
@@ -21,13 +23,18 @@ def test_each_size_has_a_row_with_its_counts_and_latencies() -> None:
     assert ["timeout" in errors[0], "3 keys" in errors[1], result] == [True, True, "FAILED"]
 
 
-def test_a_spare_is_neither_chosen_nor_accepted(tmp_path, monkeypatch):
+@pytest.fixture
+def file(tmp_path):
     file = tmp_path / "cluster.yaml"
     file.write_text(
-        f"cluster: c\nstate_dir: {tmp_path}/state\n"
+        f"cluster: c\nstate_dir: {tmp_path}/state\ndatasystem: {{shared_memory: 256MB}}\n"
         "nodes: {a: {address: 127.0.0.2}, b: {address: 127.0.0.3}, s: {address: 127.0.0.4}}\n"
         "etcd: {nodes: [a]}\nspares: [s]\ngroups: {serve: {model: /m, ranks: {a: 1, b: 1}}}\n"
     )
+    return file
+
+
+def test_a_spare_is_neither_chosen_nor_accepted(file, monkeypatch):
     monkeypatch.setattr(KvBenchmark, "run", AsyncMock(return_value=([], 0)))
     command = ("kv-check", "--config", file, "--node", "b")
     chosen = call_yrnode(*command, "-o", "json")
@@ -36,3 +43,23 @@ def test_a_spare_is_neither_chosen_nor_accepted(tmp_path, monkeypatch):
     refused = call_yrnode(*command, "--to", "s")
     assert refused.returncode == 2
     assert "s is a spare and has no worker" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (("--to", "n9"), "a, b"),
+        (("--sizes", "1MB", "--count", "65"), "256 MB"),
+        (("--sizes", "1MB,"), "--sizes"),
+        (("--sizes", "0B"), "1B"),
+        (("--sizes", "1KB,1024B"), "--sizes"),
+        (("--count", "0"), "--count"),
+        (("--concurrency", "33"), "32"),
+    ],
+)
+def test_invalid_arguments_are_explained(file, monkeypatch, arguments, message):
+    monkeypatch.setattr(KvBenchmark, "run", AsyncMock(return_value=([], 0)))
+    done = call_yrnode("kv-check", "--config", file, "--node", "a", *arguments)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert message in done.stderr
+    assert done.stderr.count("\n") == 1

@@ -1,13 +1,19 @@
 """Which differences between replicas are a problem."""
 
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from tests.policy.incident_snapshots import add_health, cluster
+from tests.policy.incident_snapshots import add_health, cluster, get_status
 from tests.policy.replica_snapshots import add_replica
+from yrnode.config.load import parse_cluster_file
 from yrnode.explain.status.uneven_replicas import find_uneven_replicas
-from yrnode.model.traffic import Flow, Traffic
+from yrnode.model.traffic import MAX_GAP_S, Flow, NodeTraffic, Traffic
+from yrnode.node import traffic_watch
+from yrnode.node.state import NodeState
 
 UNEQUAL = add_replica(cluster())
 EQUAL = replace(UNEQUAL, group_layouts=dict.fromkeys(("serve", "green"), UNEQUAL.group_layouts["green"]))
@@ -46,3 +52,35 @@ CASES = {
 def test_the_comparison(green, other, s, kinds):
     found = find_uneven_replicas({"green": green, "serve": other}, s)
     assert [(cause.reason.value, cause.component) for cause in found] == [(kind, "green") for kind in kinds]
+
+
+REPLICAS = b"""
+cluster: c
+nodes: {g: {address: 192.0.2.1}, n0: {address: 192.0.2.2}}
+groups: {green: {ranks: {g: 1}, model: m}, serve: {ranks: {n0: 1}, model: m}}
+"""
+
+
+async def test_the_node_with_the_queue_reports_an_idle_replica_while_that_lasts(monkeypatch):
+    clock = Mock()
+    monkeypatch.setattr(traffic_watch, "time", clock)
+    monkeypatch.setattr(NodeState, "create_snapshot", lambda *_: EQUAL)
+    state, history = NodeState({}, node_name="n0"), Mock()
+    peers = SimpleNamespace(
+        read_reports=AsyncMock(return_value={"g": NodeTraffic({"green": traffic(requests=0)}, {})})
+    )
+    file = parse_cluster_file(REPLICAS, "c.yaml", Path("/"))
+    watch = traffic_watch.TrafficWatch(state, None, lambda: file.cluster, history, peers)
+
+    async def observe(now, waiting):
+        clock.monotonic.return_value = now
+        history.sum_groups.return_value = {"serve": traffic(waiting=waiting)}
+        await watch.observe()
+        problems = get_status(replace(EQUAL, problems=state.problems))["problems"]
+        return [(p["kind"], p["component"], p["advice"]["action_needed"]) for p in problems]
+
+    lasted_s = traffic_watch.UNEVEN_S
+    assert await observe(0, waiting=5) == await observe(lasted_s - 1, waiting=5) == []
+    assert await observe(lasted_s, waiting=5) == [("idle-replica", "green", False)]
+    assert await observe(lasted_s + MAX_GAP_S - 1, waiting=0) == [("idle-replica", "green", False)]
+    assert await observe(lasted_s + MAX_GAP_S, waiting=0) == []

@@ -302,6 +302,14 @@ def test_a_rank_loses_its_connection_to_the_cache(results: dict[str, Any], text:
     assert (found is None) if text is None else (found is not None and text in found)
 
 
+def test_the_cache_is_only_a_hint_for_stuck_requests_if_no_test_has_lost_a_prompt() -> None:
+    progress = replace(backlog(180, stalled_s=180), detail="check the KV transfer from group prefill")
+    found = find(create_cached(RANKS[0], cache=unknown("not tested"), progress=progress), create_cached(RANKS[1]))
+    assert found is not None
+    assert found.startswith("hangs: several requests have not finished")
+    assert found.endswith(f"[{progress.detail}; they may wait for the external cache]")
+
+
 def test_the_worker_is_the_culprit_if_all_ranks_lose_their_connection() -> None:
     one = find(create_cached(RANKS[0], **LOST_CONNECTION), create_cached(RANKS[1]))
     assert one is not None

@@ -20,6 +20,7 @@ from yrnode.programs.base.spec.python_programs import find_script_python
 from yrnode.programs.datasystem.worker_spec import has_secondary_cache
 from yrnode.programs.etcd import etcd_spec
 from yrnode.programs.registry import PROGRAMS
+from yrnode.programs.vllm.checks.engine_progress import OVERTAKEN_PERIODS
 
 BIN = Path(sys.executable).parent
 
@@ -370,6 +371,11 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
 def test_wrong_answers_restart_only_with_mode_act(create_host: HostOf, settings: str, restarts: bool) -> None:
     rank = by_name(create_host(f"{BASE}checks: {{rank.answers: {{{settings}}}}}\n"))["rank/serve/0"]
     assert next(c for c in rank.checks if c.name == "answers").triggers_restart is restarts
+
+
+def test_the_default_limits_for_a_stall_and_for_a_stuck_request(create_host: HostOf) -> None:
+    progress = next(c for c in by_name(create_host(BASE))["rank/serve/0"].checks if c.name == "progress")
+    assert (progress.params["stall_timeout_s"], OVERTAKEN_PERIODS * progress.period_s) == (180, 60)
 
 
 def test_the_cluster_file_configures_a_check(create_host: HostOf) -> None:

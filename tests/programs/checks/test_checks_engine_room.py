@@ -3,9 +3,13 @@
 from dataclasses import replace
 
 import pytest
+from aiohttp import web
 
+from tests.programs.checks.test_checks_answers import AnsweringServers
+from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.engine_metrics import EngineReading, parse_engine_metrics
 from yrnode.programs.vllm.client.own_requests import NoRoom, OwnRequests
+from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS
 
 BUSY = EngineReading(True, running=4, cache_usage=0.5, has_waiting_reasons=True)
 OLD = replace(BUSY, waiting=3, has_waiting_reasons=False)
@@ -35,6 +39,23 @@ def test_a_long_prompt_needs_room(name):
     except NoRoom as e:
         refusal = str(e)
     assert reason in refusal if reason else not refusal
+
+
+@pytest.mark.parametrize("check", ["cache", "answers"])
+@pytest.mark.parametrize(("usage", "waiting", "has_room"), [(0.1, 0, True), (0.95, 0, False), (0.1, 2, False)])
+async def test_the_checks_read_the_metrics_before_a_long_prompt(
+    http, serve, tmp_path, monkeypatch, check, usage, waiting, has_room
+):
+    async def get_metrics(_):
+        gauges = {"num_requests_running": 8, "num_requests_waiting": waiting, "kv_cache_usage_perc": usage}
+        return web.Response(text="".join(f'vllm:{name}{{engine="0"}} {value}\n' for name, value in gauges.items()))
+
+    monkeypatch.setattr(cache_counters, "COUNT_DELAYS_S", (0.0,))
+    lab = AnsweringServers(http, tmp_path / "answers.json")
+    lab.url = await serve(web.get("/own/metrics", get_metrics), web.post("/{name}/{path:.*}", lab.handle))
+    await lab.run(lab.create(check), 3)
+    lengths = [len(body.get("prompt", "").split()) for _, body in lab.requests]
+    assert any(length >= FIRST_WORDS for length in lengths) is has_room
 
 
 @pytest.mark.parametrize(
