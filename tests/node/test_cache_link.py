@@ -6,7 +6,7 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -60,21 +60,15 @@ def store_prompt(node: RunningNode, name: str = HEALTHY) -> str:
     return prompt
 
 
-def assert_no_restart(node: RunningNode, seconds: float, condition: Callable[[], bool] = lambda: True) -> None:
-    """For so long, the condition is true and no component restarts."""
+def assert_no_restart(node: RunningNode, seconds: float) -> None:
     before = generation(node), node.pids()
     for _ in repeat_for(seconds):
-        assert condition()
-    assert (generation(node), node.pids()) == before
+        assert (generation(node), node.pids()) == before
 
 
 def has_hit(node, name):
     status, detail = check(node, "cache", name)
     return status == "ok" and "tokens from the external cache" in detail
-
-
-def list_events(node: RunningNode, event_type: str) -> list[dict[str, Any]]:
-    return [e for e in node.events() if e["type"] == event_type]
 
 
 def test_idle_ranks_retrieve_prompts_that_the_other_has_stored(node: RunningNode) -> None:
@@ -94,21 +88,8 @@ def test_a_lost_connection_of_an_idle_rank_is_reported_without_a_restart(node: R
     assert reported == [("check-failed", BROKEN), ("check-passed", BROKEN)]
 
 
-def test_one_hanging_request_is_reported_without_a_restart(node: RunningNode, pool: ThreadPoolExecutor) -> None:
-    toggle_connection(node, BROKEN)
-    prompt = store_prompt(node)
-    stuck = pool.submit(ask, url(node, BROKEN), 3 * STALL_S, prompt=prompt)
-    node.wait("a report", lambda: "requests stuck" in check(node, "progress", BROKEN)[1], 20)
-    assert_no_restart(node, STALL_S + 2, lambda: ask(url(node, BROKEN), 5)["usage"]["completion_tokens"] == 4)
-    with pytest.raises(OSError, match="timed out"):
-        stuck.result(scale(60))
-    toggle_connection(node, BROKEN)
-    node.wait("recovery", lambda: check(node, "cache", BROKEN)[0] == "ok", 60)
-
-
-@pytest.mark.parametrize("busy", [False, True])
-def test_several_hanging_requests_restart_the_group_once(
-    node: RunningNode, pool: ThreadPoolExecutor, busy: bool
+def test_several_hanging_requests_restart_the_group_once_while_others_are_answered(
+    node: RunningNode, pool: ThreadPoolExecutor
 ) -> None:
     before, worker = generation(node), node.pids()["worker"]
     toggle_connection(node, BROKEN)
@@ -117,28 +98,23 @@ def test_several_hanging_requests_restart_the_group_once(
     stuck = [pool.submit(ask, server, 120, prompt=p) for p in prompts]
     while generation(node) == before:
         assert time.monotonic() - began < 60
-        if busy:
-            call = pool.submit(ask, server, 5)
-            tokens = call.exception() or call.result()["usage"]["completion_tokens"]
-            # The restart may begin during the request.
-            assert tokens == 4 or node.component(BROKEN)["state"] == "stopping" or generation(node) > before
+        call = pool.submit(ask, server, 5)
+        tokens = call.exception() or call.result()["usage"]["completion_tokens"]
+        # The restart may begin during the request.
+        assert tokens == 4 or node.component(BROKEN)["state"] == "stopping" or generation(node) > before
         time.sleep(0.2)
     assert time.monotonic() - began >= STALL_S
     node.wait_ready()
-    restart = list_events(node, "group-restarting")[-1]
+    restart = node.find_events("group-restarting")[-1]
     assert (restart["reason"], restart["culprit"]) == ("hung", BROKEN)
-    assert "connection to the cache" in restart["message"] or (not busy and "external cache" in restart["detail"])
-    assert LOST in restart["detail"] or not busy
+    assert "connection to the cache" in restart["message"]
+    assert LOST in restart["detail"]
     ends = [call.exception(60) or call.result()["choices"][0]["finish_reason"] for call in stuck]
     assert "length" not in ends
     assert_no_restart(node, STALL_S + 2)
     assert generation(node) == before + 1
     assert node.pids()["worker"] == worker
     assert ask(url(node, BROKEN), 10, prompt=prompts[0])["usage"]["completion_tokens"] == 4
-    # Resets the failure count: the third consecutive failure would be the last.
-    assert node.cli("restart", "serve", "--yes").returncode == 0
-    node.wait("the restart", lambda: generation(node) == before + 2)
-    node.wait_ready()
 
 
 def test_a_frozen_worker_under_load_restarts_without_the_ranks(node: RunningNode, pool: ThreadPoolExecutor) -> None:

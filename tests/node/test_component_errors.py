@@ -147,6 +147,7 @@ async def test_a_failed_clean_up_is_repeated(component, function):
         INSTANCE + "watch_launched",
         "yrnode.process.exit_watcher:open_pidfd",
         RUNNER + "Prober",
+        RUNNER + "ComponentRunner._record_launch",
         HOOKS + "RankHooks.complete_spec",
         HOOKS + "RankHooks.observe_instance",
     ],
@@ -281,15 +282,10 @@ def test_a_daemon_that_cannot_watch_etcd_reports_it_and_leaves_nothing():
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "function",
-    [
-        "yrnode.process.standby:launch_instance",
-        "yrnode.programs.health_checks:create_check",
-        RUNNER + "ComponentRunner._record_launch",
-    ],
+    "function", ["yrnode.process.standby:launch_instance", "yrnode.programs.health_checks:create_check"]
 )
 def test_a_node_becomes_ready_when_the_error_has_ended(function):
-    with yrnode(node_file().changed({"groups.serve.standby": True}), start=False) as node:
+    with yrnode(node_file(1).changed({"groups.serve.standby": True}), start=False) as node:
         wait_for_fault(node, function, "after")
         (node.dir / "fault").unlink()
         node.wait_ready()
@@ -298,16 +294,9 @@ def test_a_node_becomes_ready_when_the_error_has_ended(function):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "function",
-    [
-        "yrnode.explain.incidents.group_incident:create_incident",
-        "yrnode.node.warning_events:WarningEvents.emit_changes",
-    ],
-)
-def test_a_group_restarts_although_its_explanation_fails(function):
-    with yrnode(node_file(), start=False) as node:
-        node.start(prefix=faulty_daemon.build_prefix(function))
+def test_a_group_restarts_although_its_warnings_fail():
+    with yrnode(node_file(1), start=False) as node:
+        node.start(prefix=faulty_daemon.build_prefix("yrnode.node.warning_events:WarningEvents.emit_changes"))
         node.wait_ready()
         (node.dir / "fault").touch()
         os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)

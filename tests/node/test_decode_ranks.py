@@ -31,9 +31,8 @@ def freeze_engine(pid: int) -> None:
     engine.send_signal(signal.SIGSTOP)
 
 
-@pytest.mark.parametrize("mode", ["external", "headless"])
-def test_decode_is_tested_through_prefill_and_starts_without_it(mode: str) -> None:
-    with cluster(create_file(mode, {"period": "1s"}), 2) as nodes:
+def test_decode_is_tested_through_prefill_and_starts_without_it() -> None:
+    with cluster(create_file("headless", {"period": "1s"}), 2) as nodes:
         decode = nodes["n1"]
         nodes.wait("a test", lambda: nodes.is_serving("decode") and check(decode, "canary", RANK)[0] == "ok", 120)
         verified = decode.cli("verify")

@@ -1,15 +1,12 @@
-"""Drops, repeated failures and changes of the host become problems."""
+"""Drops and repeated failures become problems."""
 
-import sys
 from types import SimpleNamespace
 
 import pytest
 
 from tests.policy.snapshots import snapshot
 from tests.programs.checks.conftest import SUBJECT, create_context
-from tests.support.cluster_file import node_file
 from tests.support.etcd import free_port
-from tests.support.node import yrnode
 from yrnode import setbacks
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
@@ -126,25 +123,3 @@ def test_problems_that_are_not_published_are_counted():
     problems = (Problem(Cause(Reason.CHECK_WARNING, ""), NodeTime()),) * 8
     assert limit_problems(problems[:5], "a") == problems[:5]
     assert limit_problems(problems, "a")[5].cause.message.endswith(": 3")
-
-
-@pytest.mark.long
-@pytest.mark.windows({"yrnode.node.incidents.host_watch.PERIOD_S": 3, "yrnode.setbacks.LASTING_S": 3})
-def test_refused_tests_and_a_removed_program_are_problems(tmp_path):
-    program = tmp_path / "vllm"
-    program.write_text(f'#!/bin/sh\nexec {sys.executable} -m yrnode.fake_vllm "$@" --api-key unknown-to-yrnode\n')
-    program.chmod(0o755)
-    file = node_file(ranks=1, bin={"vllm": program}, checks={"rank.canary": {"period": "2s"}})
-    with yrnode(file, ready=True) as node:
-
-        def find(kind):
-            return next((problem for problem in node.status()["problems"] if problem["kind"] == kind), None)
-
-        pids = node.pids()
-        program.rename(tmp_path / "gone")
-        assert str(program) in node.wait("the missing program", lambda: find("host-changed"), 120)["text"]
-        assert "HTTP 401" in node.wait("the refusals", lambda: find("degraded"), 120)["detail"]
-        print(node.cli("status").stdout)
-        (tmp_path / "gone").rename(program)
-        node.wait("its return", lambda: not find("host-changed"), 120)
-        assert node.pids() == pids

@@ -28,18 +28,18 @@ BOTH = ("serve", "dense")
 CHECKS = {
     "rank.canary": {"period": "300s", "timeout": "3s"},
     "rank.cache": {"period": "300s"},
-    "rank.progress": {"stall_timeout": "15s"},
+    "rank.progress": {"period": "500ms", "stall_timeout": "8s"},
     **NO_PROBES,
 }
 
 
-def create_file(first: int, *, cache: bool = False) -> ClusterFile:
+def create_file(first: int) -> ClusterFile:
     ranks, devices = {"n0": 1, "n1": 1}, {"n0": [1], "n1": [1]}
     groups = {
-        "serve": fake_group(ranks, first + 4, mode="headless", cache=cache),
+        "serve": fake_group(ranks, first + 4, mode="headless"),
         "dense": fake_group(ranks, first + 5, mode="headless", devices=devices, args={"fake-dense": True}),
     }
-    return cluster_file(2, cache=cache, groups=groups, checks=CHECKS, first=first)
+    return cluster_file(2, groups=groups, checks=CHECKS, first=first)
 
 
 @pytest.fixture(scope="module")
@@ -103,14 +103,9 @@ def test_the_head_serves_for_the_server_without_a_port(serving: RunningCluster) 
     assert checks()["canary"]["detail"].startswith("engine 1: completion: 1 token")
     heads = serving["n0"].component("rank/serve/0")["checks"]["canary"]["detail"]
     assert heads.startswith("2 engines: completion: 1 token")
-    verify_nodes(serving)
-
-
-def verify_nodes(c: RunningCluster) -> None:
-    for node in c.nodes.values():
+    for node in serving.nodes.values():
         done = node.cli("verify", timeout=60)
         assert done.returncode == 0, done.stdout + done.stderr
-    c.wait("idle", lambda: is_idle(c), 30)
 
 
 @pytest.mark.parametrize("whose", [HEAD, OTHER])
@@ -151,43 +146,9 @@ def request(port: int, rank: int) -> Iterator[None]:
         connection.close()
 
 
-@pytest.mark.slow
 def test_an_independent_engine_behind_the_head_spins(serving: RunningCluster, first: int) -> None:
     """The process state does not show it. Only the head knows that there is a request without progress."""
     pid = engine(serving.pids()["n1 rank/dense/1"])
     os.kill(pid, signal.SIGUSR2)
     with request(first + 5, 1):
         check_one_restart(serving, lambda: None, "engine 1", "dense")
-
-
-@pytest.fixture
-def with_cache() -> Iterator[RunningCluster]:
-    with cluster(create_file(free_everywhere(2, 6), cache=True), 2, ready=True) as found:
-        verify_nodes(found)
-        yield found
-
-
-@pytest.mark.heavy
-@pytest.mark.slow
-def test_the_head_waits_for_a_lost_node_without_a_port(with_cache: RunningCluster) -> None:
-    """The port of its worker shows whether its ranks may still run."""
-    before, ((n, _),) = with_cache.pids(), with_cache.get_generations()
-    node = with_cache["n1"]
-    node.kill()
-    for name, pid in before.items():
-        if name.startswith("n1 "):
-            os.killpg(pid, signal.SIGKILL)
-    gone = time.monotonic()
-
-    def waits() -> bool:
-        s = with_cache["n0"].status()["groups"]["serve"]
-        return s["state"] == "stopping" and any("n1" in w for w in s["waiting_for"])
-
-    with_cache.wait("n0 waits for n1", waits, 60)
-    print(f"\nthe head's node waits for the other after {time.monotonic() - gone:.1f} s")
-    node.start()
-    with_cache.wait(
-        "one restart",
-        lambda: with_cache.is_serving(*BOTH) and with_cache.get_generations() == {(n + 1, "running")},
-        90,
-    )

@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,11 +14,14 @@ from tests.policy.snapshots import DEATH, RANKS, record, serve, view
 from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import generation
+from tests.support.waiting import until
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
+from yrnode.node.state import NodeState
 from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process.shared_memory import list_mapped_memory
-from yrnode.programs.vllm.lifecycle.hooks import works_in_lockstep
+from yrnode.programs.base.hooks import HookContext
+from yrnode.programs.vllm.lifecycle.hooks import RankHooks, works_in_lockstep
 
 PARALLEL = ("--data-parallel-size", "2")
 
@@ -65,6 +69,15 @@ def test_the_failure_that_began_the_generation_does_not_count() -> None:
     assert not is_stopping_after_failure(rank, {"serve": serve(record(cause=DEATH))})
 
 
+@pytest.mark.parametrize(("flags", "is_killed"), [(PARALLEL, False), ((*PARALLEL, "--enable-expert-parallel"), True)])
+async def test_only_a_rank_in_lockstep_is_killed_after_the_loss_of_its_peer(flags, is_killed, tmp_path) -> None:
+    state = NodeState({RANKS[0]: view(RANKS[0])}, {"serve": serve(record(GroupState.STOPPING, 2, cause=DEATH))})
+    hooks = RankHooks(RANKS[0], HookContext(state, None, "n0", None, None))
+    hooks.observe_instance(Mock(**{"spec.arguments": ("serve", str(tmp_path), *flags)}))
+    await until(hooks._lockstep.done)
+    assert hooks.must_kill() is is_killed
+
+
 GRACEFUL = "Application shutdown complete."
 # In a graceful stop, only the server gets the signal.
 WITH_CHILD = """(trap 'echo child got TERM; exit' TERM; while kill -0 $$; do sleep 0.2; done) & exec "$@" """
@@ -76,19 +89,16 @@ def count_lines(node: RunningNode, text: str) -> int:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("flag", "graceful"), [("enable-expert-parallel", 0), ("fake-dense", 1)])
-def test_the_peer_of_a_killed_rank(flag: str, graceful: int) -> None:
-    # Later versions reject separate ranks of a dense model.
-    file = node_file(args={flag: True}).changed({"groups.serve.env.FAKE_VLLM_VERSION": "0.18.0"})
+def test_the_peer_of_a_killed_rank_gets_no_graceful_stop() -> None:
+    file = node_file(args={"enable-expert-parallel": True}).changed({"groups.serve.env.FAKE_VLLM_VERSION": "0.18.0"})
     file = file.changed({"bin.vllm": ["sh", "-c", WITH_CHILD, "sh", sys.executable, "-m", "yrnode.fake_vllm"]})
     with yrnode(file, ready=True) as node:
         pids = node.pids()
         segments = {segment for rank in RANKS for segment in list_mapped_memory(pids[rank])}
         os.kill(pids[RANKS[1]], signal.SIGKILL)
         node.wait("the next generation", lambda: generation(node) == 2 and node.status()["ready"])
-        assert count_lines(node, "child got TERM") == 1 - graceful
+        assert count_lines(node, "child got TERM") == 1
         completed = count_lines(node, GRACEFUL)
-        assert completed >= graceful
         assert segments
         assert not [segment for segment in segments if segment.exists()]
         assert node.cli("stop", "serve", "--yes", timeout=90).returncode == 0

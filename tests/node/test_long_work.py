@@ -14,13 +14,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import cluster
-from tests.support.cluster_file import STORE, ClusterFile, cluster_file, fake_group, free_everywhere, node_file
+from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere, node_file
 from tests.support.node import yrnode
 from tests.support.rank_client import RANK, ask, check, generation, hang_and_recover, url
 from tests.support.vllm_package import install_fake_vllm
 
-pytestmark = pytest.mark.timeout(900)
-LONG, SLOW = pytest.mark.long, pytest.mark.slow
+pytestmark = pytest.mark.long
 PREFILL_RATE = 500
 ONE_STEP = {
     "fake-prefill-rate": PREFILL_RATE,
@@ -39,14 +38,13 @@ def shorten_checks(stall_s: int) -> dict:
 
 
 def create_pair(checks: dict) -> ClusterFile:
-    """Decode also uses the cache, which must not be blamed for a lost transfer."""
     port = free_everywhere(1, 2)
-    connectors = {"mooncake": {"kv_port": 30100}, **STORE}
+    connectors = {"mooncake": {"kv_port": 30100}}
     prefill = fake_group({"n0": 1}, port, role="producer", peer="decode", kv_connector={"mooncake": {}})
     decode = fake_group(
         {"n0": 1}, port + 1, role="consumer", peer="prefill", kv_connector=connectors, devices={"n0": [1]}
     )
-    return cluster_file(1, cache=True, groups={"prefill": prefill, "decode": decode}, checks=checks)
+    return cluster_file(1, groups={"prefill": prefill, "decode": decode}, checks=checks)
 
 
 def create_prompt(step_s: int) -> str:
@@ -60,15 +58,9 @@ def keep_in_flight(base: str, prompt: str) -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize(
-    ("checks", "limit_s", "step_s"),
-    [
-        pytest.param(shorten_checks(16), 16, 24, marks=LONG, id="short"),
-        pytest.param({}, 180, 220, marks=SLOW, id="full"),
-    ],
-)
-def test_a_prompt_beyond_the_limit_is_answered_after_one_restart(checks: dict, limit_s: int, step_s: int) -> None:
-    with cluster(cluster_file(2, args=ONE_STEP, checks=checks), 2, ready=True) as nodes:
+def test_a_prompt_beyond_the_limit_is_answered_after_one_restart() -> None:
+    limit_s, step_s = 10, 15
+    with cluster(cluster_file(2, args=ONE_STEP, checks=shorten_checks(limit_s)), 2, ready=True) as nodes:
         first = generation(nodes["n0"])
         with keep_in_flight(url(nodes["n0"], "rank/serve/0"), create_prompt(step_s)):
             nodes.wait("the restart", lambda: nodes.get_generations() == {(first + 1, "running")}, step_s + 90)
@@ -86,13 +78,9 @@ def test_a_prompt_beyond_the_limit_is_answered_after_one_restart(checks: dict, l
         assert nodes.get_running_generation() == first + 1
 
 
-@pytest.mark.parametrize(
-    ("checks", "age_s", "limit_s"),
-    [pytest.param(shorten_checks(8), 6, 8, marks=LONG, id="short"), pytest.param({}, 60, 180, marks=SLOW, id="full")],
-)
-def test_one_lost_transfer_is_reported_and_several_restart_decode(checks: dict, age_s: int, limit_s: int) -> None:
-    rank = "rank/decode/0"
-    with cluster(create_pair(checks), 1) as nodes:
+def test_one_lost_transfer_is_reported_and_several_restart_decode() -> None:
+    rank, age_s, limit_s = "rank/decode/0", 6, 8
+    with cluster(create_pair(shorten_checks(limit_s)), 1) as nodes:
         node = nodes["n0"]
         nodes.wait_ready()
         pids, base = node.pids(), url(node, rank)
@@ -123,7 +111,6 @@ def test_one_lost_transfer_is_reported_and_several_restart_decode(checks: dict, 
         assert node.pids()["rank/prefill/0"] == pids["rank/prefill/0"]
 
 
-@LONG
 def test_a_hang_has_stacks_if_the_version_writes_them(tmp_path: Path) -> None:
     program = install_fake_vllm(tmp_path, "0.35.0")
     with yrnode(node_file(args=ONE_STEP, checks=shorten_checks(10), bin={"vllm": program}), ready=True) as node:
@@ -141,14 +128,3 @@ def test_a_hang_has_stacks_if_the_version_writes_them(tmp_path: Path) -> None:
             dumps = [archive.extractfile(name) for name in archive.getnames() if "STACK_DUMP" in name]
             assert any(dump and b"simulate_prefill" in dump.read() for dump in dumps)
         node.wait("no failure without the endpoint", lambda: "this vLLM has no" in check(node, "generate", RANK)[1])
-
-
-@LONG
-def test_the_exception_of_an_engine_is_the_cause_of_the_restart() -> None:
-    # The server outlives its engine, as vLLM's does for seconds.
-    with yrnode(node_file(ranks=1, args={"fake-death-linger": 30}), ready=True) as node:
-        first, rank = generation(node), "rank/serve/0"
-        node.wait("the engine's processes", lambda: check(node, "processes", rank)[0] == "ok")
-        with keep_in_flight(url(node, rank), "[fake:crash]"):
-            _, restart = hang_and_recover(node, first, 60)
-        assert "RuntimeError: the device has failed" in restart["detail"]

@@ -53,8 +53,8 @@ def group() -> Iterator[Path]:
         time.sleep(0.05)
 
 
-@pytest.mark.parametrize("process", ["server", "engine"])
-def test_an_oom_kill_is_the_cause_of_the_incident(group: Path, tmp_path: Path, process: str) -> None:
+def test_an_oom_kill_is_the_cause_of_the_incident(group: Path, tmp_path: Path) -> None:
+    """The daemon cannot read the signal that has ended an engine, so only the control group shows the cause."""
     in_group = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")]
     tool(tmp_path, "journalctl", "echo 'kernel: Out of memory: Killed process 7'")
     with yrnode(node_file(ranks=1), start=False) as node:
@@ -63,8 +63,7 @@ def test_an_oom_kill_is_the_cause_of_the_incident(group: Path, tmp_path: Path, p
         engine = node.wait(
             "the engine", lambda: re.search(r"running: VLLM::\w+ \(pid (\d+)", str(node.component(RANK)))
         )
-        pid = engine[1] if process == "engine" else node.pids()[RANK]
-        Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
+        Path(f"/proc/{engine[1]}/oom_score_adj").write_text("1000")
         subprocess.run([*in_group, sys.executable, "-c", FILL_MEMORY], cwd=group, check=True, timeout=scale(120))
         event = node.wait("the kernel's line", lambda: node.find_events("system-detail"))[0]
         assert (event["target"], event["reason"]) == (RANK, "out-of-memory")

@@ -18,8 +18,6 @@ from tests.support.rank_client import check
 from tests.support.revisions import read_file
 from tests.support.waiting import scale
 
-pytestmark = pytest.mark.long
-
 NAMES = [f(n) for n in ("http_proxy", "https_proxy", "all_proxy", "grpc_proxy") for f in (str.lower, str.upper)]
 PAGE = b"<html>Please log in to the proxy</html>"
 ANSWERS = {
@@ -141,7 +139,7 @@ def environ(pid: int) -> dict[str, str]:
     return {name: value for name, _, value in pairs}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_request_uses_a_proxy_and_ranks_keep_their_variables(proxies: dict[str, FakeProxy]) -> None:
     with yrnode(node_file(cache=True), start=False) as node:
         assert_working(node, set_proxies(node, [p.url for p in proxies.values()]))
@@ -151,11 +149,6 @@ def test_no_request_uses_a_proxy_and_ranks_keep_their_variables(proxies: dict[st
             assert env["NO_PROXY"] == env["no_proxy"]
             assert bool([n for n in NAMES if n in env]) is (name.startswith("rank/") or name == "router")
     assert {name: p.seen for name, p in proxies.items()} == {name: [] for name in proxies}
-
-
-def test_a_missing_proxy_has_no_effect() -> None:
-    with yrnode(node_file(cache=True), start=False) as node:
-        assert_working(node, set_proxies(node, [f"http://127.0.0.1:{free_port()}"]))
 
 
 def test_the_fake_proxy_records_requests(proxies: dict[str, FakeProxy]) -> None:

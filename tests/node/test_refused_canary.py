@@ -14,8 +14,10 @@ from tests.support.cluster_file import ClusterFile, node_file
 from tests.support.etcd import free_port
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import check
+from tests.support.revisions import read_file
 
-pytestmark = pytest.mark.long
+WINDOWS = {"yrnode.node.incidents.host_watch.PERIOD_S": 3, "yrnode.setbacks.LASTING_S": 3}
+pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 KEY = "sk-do-not-show-0123456789"
 HIDDEN = "sk-nobody-was-told-9876543"
 # A key and a name that are not in the cluster file.
@@ -87,3 +89,20 @@ def test_no_key_is_shown(node: RunningNode) -> None:
     shown.append(node.output.read_text())
     assert all(shown)
     assert [text for text in shown if KEY in text or HIDDEN in text] == []
+
+
+def find_problem(node: RunningNode, kind: str, detail: str = "") -> dict | None:
+    return next((p for p in node.status()["problems"] if p["kind"] == kind and detail in p["detail"]), None)
+
+
+def test_lasting_rejections_are_a_problem(node: RunningNode) -> None:
+    node.wait("the refusals", lambda: find_problem(node, "degraded", REJECTED["hidden"]), 120)
+
+
+def test_a_removed_program_is_a_problem_until_it_returns(node: RunningNode) -> None:
+    pids, program = node.pids(), Path(read_file(node)["bin"]["vllm"])
+    gone = program.rename(program.with_name("gone"))
+    assert str(program) in node.wait("the missing program", lambda: find_problem(node, "host-changed"), 120)["text"]
+    gone.rename(program)
+    node.wait("its return", lambda: not find_problem(node, "host-changed"), 120)
+    assert node.pids() == pids

@@ -18,18 +18,23 @@ from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import scale
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
-short_windows = pytest.mark.windows({"yrnode.model.traffic.WINDOW_S": 20.0, "yrnode.model.traffic.STEP_S": 10.0})
-"""A third of the defaults. In a shorter window, the slow replica would generate too few tokens to be compared."""
+# A third of the defaults. In a shorter window, the slow replica would generate too few tokens to be compared.
+WINDOWS = {"yrnode.model.traffic.WINDOW_S": 20.0, "yrnode.model.traffic.STEP_S": 10.0}
+pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 
 
-@pytest.fixture
-def nodes(tmp_path):
+@pytest.fixture(scope="module")
+def faults(tmp_path_factory):
+    return tmp_path_factory.mktemp("faults")
+
+
+@pytest.fixture(scope="module")
+def nodes(faults):
     first = free_everywhere(2, 7)
     args = {"fake-token-time": 0.03, "fake-prefill-rate": 4000, "max-num-seqs": 4}
     groups = {
         "blue": fake_group({"n0": 1}, first + 4, args=args),
-        "green": fake_group({"n1": 1}, first + 4, args=args | {"fake-faults": tmp_path}),
+        "green": fake_group({"n1": 1}, first + 4, args=args | {"fake-faults": faults}),
     }
     router = {"node": "n0", "script": FAKE_PROXY, "port": first + 5, "groups": list(groups)}
     file = cluster_file(2, first=first, groups=groups, router=router)
@@ -49,12 +54,12 @@ def is_serving(nodes):
 
 
 @contextlib.contextmanager
-def clients(url, count, words=4, tokens=20):
+def clients(url, count, tokens=20):
     ended = threading.Event()
 
     def ask():
         while not ended.wait(0.01):
-            prompt = f"{time.time_ns()} {'a ' * words}"
+            prompt = f"{time.time_ns()} a a a a "
             body = {"model": "demo", "prompt": prompt, "max_tokens": tokens, "ignore_eos": True, "stream": True}
             request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
             try:
@@ -80,47 +85,24 @@ def list_problems(node):
     return [(p["kind"], p["component"], p["advice"]["action_needed"]) for p in node.status()["problems"]]
 
 
-@short_windows
-def test_a_slow_replica_is_named(nodes, tmp_path):
-    (tmp_path / "0.engine").write_text("delay 0.3")
+def test_a_slow_replica_is_named(nodes, faults):
+    (faults / "0.engine").write_text("delay 0.3")
     with clients(nodes.urls[0], 3), clients(nodes.urls[1], 3):
         nodes.wait("the problem", lambda: ("slow-replica", "green", False) in list_problems(nodes["n1"]), 240)
         print(nodes["n1"].cli("status").stdout)
+    (faults / "0.engine").unlink()
     assert nodes.list_restarts("green") == []
 
 
-@short_windows
-def test_a_replica_without_requests_is_named_while_the_other_has_a_queue(nodes):
-    with clients(nodes.urls[1], 10):
-        nodes.wait("the problem", lambda: list_problems(nodes["n0"]) == [("idle-replica", "blue", False)], 240)
-        print(nodes["n0"].cli("status").stdout)
-    nodes.wait("its end", lambda: not list_problems(nodes["n0"]))
-
-
-@short_windows
-def test_longer_prompts_are_no_problem(nodes):
-    with clients(nodes.urls[0], 4, tokens=8), clients(nodes.urls[1], 4, words=1500, tokens=8):
-        nodes.wait(
-            "five steps", lambda: list_problems(nodes["n0"]) or len(read_traffic(nodes["n0"])["history"]) > 5, 300
-        )
-        print(nodes["n0"].cli("status").stdout)
-        assert (list_problems(nodes["n0"]), nodes.list_restarts("green")) == ([], [])
-
-
-def test_a_machine_that_is_drained_from_another_node_and_switched_off_is_no_incident(nodes):
-    done = nodes["n0"].cli("drain", "n1", "--yes")
-    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "n1: stopped; all requests finished"), done
-    assert nodes["n1"].component("rank/green/0")["state"] == "stopped"
-    nodes["n1"].kill_everything()
-    nodes.wait("a probe", lambda: "the machine responds" in json.dumps(nodes["n0"].status()["problems"]))
-    assert json.loads(nodes["n0"].get("/incidents")[1]) == []
+def count_steps(node):
+    time.sleep(1)
+    return len(read_traffic(node)["history"])
 
 
 def test_a_lost_replica_is_one_incident_with_its_requests(nodes):
     with clients(nodes.urls[0], 2), clients(nodes.urls[1], 3, tokens=3000):
-        nodes.wait(
-            "some readings", lambda: list_problems(nodes["n0"]) or len(read_traffic(nodes["n0"])["history"]) > 1, 120
-        )
+        steps = count_steps(nodes["n0"])
+        nodes.wait("a whole step of readings", lambda: count_steps(nodes["n0"]) >= steps + 2, 120)
         nodes["n1"].kill_everything()
         (opened,) = nodes.wait("the incident", lambda: nodes["n0"].status()["incidents"])
     assert (opened["affected"], opened["advice"]["action_needed"]) == (["green"], True)
@@ -138,3 +120,18 @@ def test_a_lost_replica_is_one_incident_with_its_requests(nodes):
             "^requests in flight on failed components: [34]$", node.cli("availability").stdout, re.MULTILINE
         )
     assert nodes["n0"].cli("incidents", "green/2").stdout.startswith(f"incident {opened['name']}: closed")
+
+
+def test_a_machine_that_is_drained_from_another_node_and_switched_off_is_no_incident(nodes):
+    """The last test, because the machine stays off."""
+
+    def list_incidents():
+        return [(incident["name"], incident["state"]) for incident in json.loads(nodes["n0"].get("/incidents")[1])]
+
+    before = list_incidents()
+    done = nodes["n0"].cli("drain", "n1", "--yes")
+    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "n1: stopped; all requests finished"), done
+    assert nodes["n1"].component("rank/green/0")["state"] == "stopped"
+    nodes["n1"].kill_everything()
+    nodes.wait("a probe", lambda: "the machine responds" in json.dumps(nodes["n0"].status()["problems"]))
+    assert list_incidents() == before

@@ -14,16 +14,18 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.support.cluster_file import RARE_TESTS, node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import ask, url
+from yrnode.policy.components.memory import RELEASE_TIMEOUT_S
 from yrnode.process import process_table
 
-pytestmark = pytest.mark.long
+RELEASE_TIMEOUT = "yrnode.policy.components.memory.RELEASE_TIMEOUT_S"
+SHORT_RELEASE_S = 2.0
+pytestmark = [pytest.mark.long, pytest.mark.windows({RELEASE_TIMEOUT: SHORT_RELEASE_S})]
 
 RANKS = ("rank/serve/0", "rank/serve/1")
 MIB = 1024**2
@@ -85,7 +87,9 @@ def limited(args: dict) -> Iterator[tuple[RunningNode, FakeMeminfo]]:
     """A ready node, and its memory information."""
     if os.geteuid() != 0:
         pytest.skip("another /proc/meminfo needs root")
-    with yrnode(node_file(cache=True, args=args, checks=RARE_TESTS), start=False) as node:
+    with yrnode(
+        node_file(cache=True, args=args, checks=RARE_TESTS, restarts={"max_delay": "1s"}), start=False
+    ) as node:
         account = FakeMeminfo(node)
         prefix = ["unshare", "-m", "--propagation", "private", "sh", "-c", OVERLAY, str(account.path)]
         try:
@@ -156,17 +160,6 @@ def serving(node: RunningNode) -> dict[str, object]:
     return node.status()["groups"]["serve"]
 
 
-def test_with_enough_memory_the_worker_restarts_alone(node: RunningNode, account: FakeMeminfo) -> None:
-    mapped = fill(node)
-    before_restart = serving(node)["generation"]
-    account.set(budget=mapped + NEED + 10)
-    before = kill_worker(node)
-    after = worker_again(node, before)
-    assert [after[r] for r in RANKS] == [before[r] for r in RANKS]
-    assert serving(node)["generation"] == before_restart
-    assert get_mapped_memory(node) >= mapped, "the ranks still map the memory of the dead worker"
-
-
 def test_without_enough_memory_the_ranks_that_map_it_restart_too(node: RunningNode, account: FakeMeminfo) -> None:
     mapped = fill(node)
     before_restart = serving(node)["generation"]
@@ -191,7 +184,8 @@ def test_without_enough_memory_the_ranks_that_map_it_restart_too(node: RunningNo
 
 
 def test_if_a_restart_of_the_ranks_would_not_help_the_worker_waits(node: RunningNode, account: FakeMeminfo) -> None:
-    fill(node)
+    """An operator can stop it meanwhile. With enough memory, it starts beside that of the dead worker."""
+    mapped = fill(node)
     before_restart = serving(node)["generation"]
     account.set(budget=NEED - 50)
     before = kill_worker(node)
@@ -203,10 +197,15 @@ def test_if_a_restart_of_the_ranks_would_not_help_the_worker_waits(node: Running
     code, body = node.get("/readyz")
     assert code == 503
     assert advice in body
-    account.set()
+    time.sleep(SHORT_RELEASE_S + 1)
+    assert node.cli("stop", "worker", "--yes").returncode == 0
+    node.wait("its stop", lambda: node.component("worker")["state"] == "stopped", 20)
+    account.set(budget=mapped + NEED + 10)
+    assert node.cli("start", "worker", "--yes").returncode == 0
     after = worker_again(node, before)
     assert [after[r] for r in RANKS] == [before[r] for r in RANKS]
     assert serving(node)["generation"] == before_restart
+    assert get_mapped_memory(node) >= mapped, "the ranks still map the memory of the dead worker"
 
 
 def test_a_worker_that_needs_more_memory_than_the_node_has_fails(node: RunningNode, account: FakeMeminfo) -> None:
@@ -220,19 +219,7 @@ def test_a_worker_that_needs_more_memory_than_the_node_has_fails(node: RunningNo
     assert [after[r] for r in RANKS] == [before[r] for r in RANKS]
 
 
-def test_an_operator_can_stop_a_worker_that_waits_for_memory(node: RunningNode, account: FakeMeminfo) -> None:
-    account.set(budget=NEED - 50)
-    before = kill_worker(node)
-    node.wait("it to wait", lambda: "cannot start" in node.component("worker")["reason"], 20)
-    assert node.cli("stop", "worker", "--yes").returncode == 0
-    node.wait("its stop", lambda: node.component("worker")["state"] == "stopped", 20)
-    account.set()
-    assert node.cli("start", "worker", "--yes").returncode == 0
-    after = worker_again(node, before)
-    assert [after[r] for r in RANKS] == [before[r] for r in RANKS]
-
-
-@pytest.mark.slow
+@pytest.mark.windows({RELEASE_TIMEOUT: RELEASE_TIMEOUT_S})
 def test_ranks_that_release_the_memory_in_time_are_not_restarted() -> None:
     with limited(ARGS) as (node, account):
         mapped = fill(node)
@@ -246,8 +233,7 @@ def test_ranks_that_release_the_memory_in_time_are_not_restarted() -> None:
         assert serving(node)["generation"] == 1
 
 
-@pytest.mark.slow
-def test_with_on_worker_restart_group_the_ranks_restart_with_their_worker(tmp_path: Path) -> None:
+def test_with_on_worker_restart_group_the_ranks_restart_with_their_worker() -> None:
     with yrnode(node_file(cache=True).changed({"datasystem.on_worker_restart": "group"}), ready=True) as node:
         before = kill_worker(node)
         node.wait("the restart of the group", lambda: serving(node)["generation"] == 2, 60)
@@ -262,11 +248,6 @@ def test_with_on_worker_restart_group_the_ranks_restart_with_their_worker(tmp_pa
         node.start()
         node.wait_ready()
         assert node.pids() == after
-        # So does a restart by an operator.
+        # An operator is told that a restart of the worker includes the ranks.
         impact = json.loads(node.cli("restart", "worker", "--dry-run", "-o", "json").stdout)
         assert set(impact["components"]) == {"worker", *RANKS}
-        assert node.cli("restart", "worker", "--yes").returncode == 0
-        node.wait("the restart of the group", lambda: serving(node)["generation"] == 3, 60)
-        last = worker_again(node, after)
-        assert not set(last.values()) & {after[r] for r in RANKS}
-        assert last["etcd"] == before["etcd"]

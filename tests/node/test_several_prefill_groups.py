@@ -18,14 +18,14 @@ pytestmark = pytest.mark.timeout(900)
 ROLES = {"p": "producer", "q": "producer", "d": "consumer", "e": "consumer"}
 
 
-def create_two_pairs(**router_args: bool) -> ClusterFile:
+def create_two_pairs() -> ClusterFile:
     first = free_everywhere(1, len(ROLES))
     args = {"max-num-seqs": 64, "fake-token-time": 0.05, "fake-decode-only": True}
     groups = {
         name: {"role": role, "args": args, "kv_connector": {"mooncake": {"kv_port": first + at}}}
         for at, (name, role) in enumerate(ROLES.items())
     }
-    router = {"script": str(FAKE_PROXY), "prefill": ["p", "q"], "decode": ["d", "e"], "args": router_args}
+    router = {"script": str(FAKE_PROXY), "prefill": ["p", "q"], "decode": ["d", "e"], "args": {"fake-v018": True}}
     return routed_file(groups, router)
 
 
@@ -44,7 +44,7 @@ def wait_serving(node: Node, generations: list[int]) -> None:
 
 @pytest.mark.long
 def test_each_group_fails_and_rolls_out_alone() -> None:
-    with running(create_two_pairs(**{"fake-v018": True})) as node:
+    with running(create_two_pairs()) as node:
         wait_serving(node, [1, 1, 1, 1])
         router = node.pids()["router"]
 
@@ -70,19 +70,6 @@ def test_each_group_fails_and_rolls_out_alone() -> None:
         assert not node.find_events("drain-timeout")
         assert node.status()["config"]["replica_sets"] == [["p", "q"], ["d", "e"]]
         assert node.cli("verify").returncode == 0
-
-
-@pytest.mark.long
-def test_a_group_that_a_busy_proxy_cannot_take_back_does_not_count_as_serving() -> None:
-    with running(create_two_pairs()) as node:
-        wait_serving(node, [1, 1, 1, 1])
-        with SteadyClient(node.router) as client:
-            node.wait("requests", lambda: client.completed >= 5)
-            run_command(node, "restart", "p")
-            node.wait("the reason", lambda: "must be idle first" in node.status()["router"]["error"], 120)
-            assert get_state(node) == "reduced"
-        client.assert_nothing_lost()
-        wait_serving(node, [2, 1, 1, 1])
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from tests.support import counting_client
 from tests.support.cluster import cluster
 from tests.support.cluster_file import address, cluster_file, fake_group, free_everywhere
 from tests.support.counting_client import compare_with_client, read_traffic, stream_answer
@@ -12,7 +13,9 @@ from tests.support.prometheus import expressions, needs_prometheus, prometheus
 from tests.support.routed_node import FAKE_PROXY
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
-pytestmark = pytest.mark.long
+WINDOW_S = 20.0
+WINDOWS = {"yrnode.model.traffic.WINDOW_S": WINDOW_S, "yrnode.model.traffic.STEP_S": 5.0}
+pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 
 
 @pytest.fixture(scope="module")
@@ -34,13 +37,15 @@ def nodes():
 
 
 def test_the_tests_of_yrnode_are_no_traffic(nodes):
-    nodes.wait("some tests", lambda: len(read_traffic(nodes["n2"])["history"]) >= 2, 120)
+    # Four steps include canaries, a calibration and two tests of the router.
+    nodes.wait("some tests", lambda: len(read_traffic(nodes["n2"])["history"]) >= 4, 120)
     traffic = read_traffic(nodes["n2"])
     assert traffic["missing_nodes"] == {}
     assert [traffic["total"][key] for key in ("requests_per_s", "tokens_per_s", "first_token_s")] == [0, 0, None]
 
 
-def test_a_node_without_ranks_shows_what_a_client_counts(nodes):
+def test_a_node_without_ranks_shows_what_a_client_counts(nodes, monkeypatch):
+    monkeypatch.setattr(counting_client, "WINDOW_S", WINDOW_S)
     (endpoint,) = compare_with_client(nodes["n2"])["endpoints"]
     text = nodes["n2"].cli("status").stdout
     print(text)

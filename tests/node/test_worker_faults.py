@@ -1,12 +1,10 @@
-"""Faults of a real worker: in its sockets, its liveness file, its registration, its topology and its peers."""
+"""Faults of a real worker: in its sockets, its liveness file, its registration and its topology."""
 
 from __future__ import annotations
 
 import base64
 import contextlib
-import os
 import shutil
-import signal
 import sys
 import time
 from collections.abc import Iterator
@@ -16,8 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.support.cluster import cluster
-from tests.support.cluster_file import cluster_file, node_file
+from tests.support.cluster_file import node_file
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url, hold_worker_state
 from tests.support.node import BIN, RunningNode, yrnode
@@ -26,12 +23,14 @@ from tests.support.ring import ACTIVE, FAILED, encode_topology
 from yrnode.config.load import load_cluster
 from yrnode.store.datasystem import DatasystemKeys
 
-pytestmark = pytest.mark.long
+STABLE_S = 2.0
+pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.policy.components.component.ETCD_STABLE_S": STABLE_S})]
+CHECKS = {"worker.registration": {"period": "200ms", "failures": 8}, "rank.cache": {"period": "2s"}}
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(ranks=1, cache=True), ready=True) as node:
+    with yrnode(node_file(ranks=1, cache=True, checks=CHECKS), ready=True) as node:
         yield node
 
 
@@ -51,33 +50,6 @@ def shares_memory(node: RunningNode) -> bool:
     return bool(list_shared_memory(pids["worker"]) & list_shared_memory(pids["rank/serve/0"]))
 
 
-def test_removed_sockets_are_repaired_and_ranks_share_memory_again(node: RunningNode) -> None:
-    before, began = node.pids(), time.monotonic()
-    shutil.rmtree(node.dir / "run/worker")
-    node.wait("the fault", lambda: node.component("worker")["state"] != "ready", 60)
-    print(f"\nsockets removed: found after {time.monotonic() - began:.1f} s")
-    node.wait("a new worker", lambda: node.component("worker")["generation"] == 2, 90)
-    node.wait_ready()
-    node.wait("shared memory", lambda: shares_memory(node))
-    print(f"the rank maps the new worker's memory after {time.monotonic() - began:.1f} s")
-    assert f"{node.dir}/run/worker/" in node.component("worker")["last_failure"]["detail"]
-    assert node.pids()["rank/serve/0"] == before["rank/serve/0"]
-
-
-def test_a_worker_that_stays_in_recovery_restarts_alone() -> None:
-    checks = {"worker.registration": {"period": "200ms", "failures": 8}}
-    with yrnode(node_file(ranks=1, cache=True, checks=checks), ready=True) as node:
-        before = node.pids()
-        with hold_worker_state(node, "recover"):
-            node.wait("the worker restarted", lambda: node.component("worker")["generation"] == 2, 40)
-        node.wait("ready", lambda: (s := node.status())["ready"] and s["components"]["worker"]["generation"] == 2, 60)
-        after = node.pids()
-        assert (after["etcd"], after["rank/serve/0"]) == (before["etcd"], before["rank/serve/0"])
-        assert node.status()["groups"]["cache"]["generation"] == 1
-        assert "recover" in node.component("worker")["last_failure"]["detail"]
-
-
-@pytest.mark.slow
 def test_a_liveness_file_that_stops_changing_causes_no_restart(node: RunningNode) -> None:
     """A directory replaces the file, so that the worker cannot write it. The file alone proves nothing."""
     path = node.dir / "state/worker/liveness"
@@ -89,13 +61,37 @@ def test_a_liveness_file_that_stops_changing_causes_no_restart(node: RunningNode
                 with contextlib.suppress(FileExistsError):
                     path.mkdir()
             node.wait("a report", lambda: get_check(node, "liveness")["status"] == "fail", 30)
-            time.sleep(60)  # no restart, even after a long time
+            time.sleep(4 * STABLE_S)  # a check may restart the worker after STABLE_S
             assert get_check(node, "kv")["status"] == "ok"
             assert node.status()["ready"]
     finally:
         path.rmdir()
     assert [line for line in watched.failed if not line.startswith("worker liveness")] == []
     node.wait("a new liveness file", lambda: get_check(node, "liveness")["status"] == "ok", 30)
+
+
+def wait_for_restart_of_worker(node: RunningNode, before: dict[str, int], generation: int) -> str:
+    """Only the worker may restart, and only once. Return the detail of its failure."""
+    node.wait("a new worker", lambda: node.component("worker")["generation"] > generation, 90)
+    worker = node.wait_ready()["components"]["worker"]
+    assert worker["generation"] == generation + 1
+    assert node.pids() == before | {"worker": worker["pid"]}
+    assert node.status()["groups"]["cache"]["generation"] == 1
+    return worker["last_failure"]["detail"]
+
+
+def test_removed_sockets_are_repaired_and_ranks_share_memory_again(node: RunningNode) -> None:
+    before, generation = node.pids(), node.component("worker")["generation"]
+    shutil.rmtree(node.dir / "run/worker")
+    assert f"{node.dir}/run/worker/" in wait_for_restart_of_worker(node, before, generation)
+    node.wait("shared memory", lambda: shares_memory(node))
+
+
+def test_a_worker_that_stays_in_recovery_restarts_alone(node: RunningNode) -> None:
+    before, generation = node.pids(), node.component("worker")["generation"]
+    with hold_worker_state(node, "recover"):
+        node.wait("the worker restarted", lambda: node.component("worker")["generation"] > generation, 40)
+    assert "recover" in wait_for_restart_of_worker(node, before, generation)
 
 
 def test_a_worker_is_ready_only_as_an_active_member_of_the_topology(tmp_path: Path) -> None:
@@ -121,41 +117,3 @@ def test_a_worker_is_ready_only_as_an_active_member_of_the_topology(tmp_path: Pa
         written = post(etcd_url(node), "kv/range", {"key": encoded("/x/"), "range_end": encoded("/x0")})["kvs"]
         for kv in written:
             assert base64.b64decode(kv["key"]).decode().removeprefix("/x").startswith(DatasystemKeys().prefixes)
-
-
-@pytest.mark.parametrize("until_removed", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.heavy
-def test_a_frozen_worker_is_named_by_the_other_nodes_which_keep_theirs(until_removed: bool) -> None:
-    timeouts = {"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"}
-    with cluster(cluster_file(3, cache=True).changed(timeouts), 3) as c:
-        c.wait_ready(180)
-        others, frozen = [c["n0"], c["n2"]], c["n1"].pids()["worker"]
-
-        def have_status(status: str) -> bool:
-            assert not any(get_check(node, "kv")["failing"] for node in others)
-            checks = [get_check(node, "peers") for node in others]
-            return all((check["status"], check["failing"]) == (status, status == "fail") for check in checks)
-
-        c.wait("working peers", lambda: have_status("ok"))
-        before = [node.pids() for node in others]
-        c["n1"].kill()
-        os.kill(frozen, signal.SIGSTOP)
-        began = time.monotonic()
-        try:
-            c.wait("failing keys", lambda: have_status("fail"))
-            print(f"\nnamed after {time.monotonic() - began:.1f} s\n{others[0].cli('status').stdout}")
-            assert all(" n1 " in get_check(node, "peers")["detail"] for node in others)
-            if until_removed:
-                c.wait("a ring without n1", lambda: have_status("ok"), 120)
-        finally:
-            os.kill(frozen, signal.SIGCONT)
-        if until_removed:
-            # The keys of a worker must also work after it has left the ring and joined it again.
-            c["n1"].start()
-            c.wait("a new worker", lambda: c["n1"].component("worker").get("generation") == 2, 90)
-            c.wait_ready(150)
-            c.wait(
-                "all in the ring",
-                lambda: all(get_check(n, "peers")["detail"].startswith("2 ") for n in c.nodes.values()),
-            )
-        assert [node.pids() for node in others] == before

@@ -1,9 +1,34 @@
-"""Faults of a group whose ranks have several parts."""
+"""Groups whose ranks have several parts, and their faults."""
 
 import contextlib
 import os
 
+from tests.support.cluster_file import free_everywhere
 from yrnode.process import process_table
+
+
+def build_split_group(nodes, devices, **keys):
+    """Each rank has a part on each of two nodes. `devices`: the same on all nodes."""
+    port = free_everywhere(nodes, 2)
+    ranks = {f"n{i}": 1 for i in range(nodes)}
+    args = {"pipeline-parallel-size": 2, "master-port": port + 1}
+    group = {"ranks": ranks, "nodes_per_rank": 2, "model": "demo", "port": port, "args": args}
+    return group | {"devices": dict.fromkeys(ranks, devices), **keys}
+
+
+def add_ray_group(file, device):
+    """Add the group ray on n0 and n1. Its services take the place of Ray's daemons."""
+    port = free_everywhere(2)
+    # The head needs a moment to open its port.
+    head = ["sh", "-c", f"sleep 1; exec python3 -m http.server {port} --bind <address>"]
+    services = {
+        "head": {"argv": head, "nodes": ["n0"], "check": f"tcp://<address>:{port}", "part_of": "ray"},
+        "member": {"argv": ["sleep", "3600"], "nodes": ["n1"], "part_of": "ray"},
+    }
+    group = build_split_group(2, [device])
+    return file.changed(
+        {"groups.ray": group, "groups.ray.args.distributed-executor-backend": "ray", "services": services}
+    )
 
 
 def find_worker(server, title="VLLM::Worker"):

@@ -1,4 +1,4 @@
-"""No number of faults at run time ends a service: it returns each time, without an operator."""
+"""Faults of a node with one rank. No number of them ends the service: it returns each time, without an operator."""
 
 from __future__ import annotations
 
@@ -10,26 +10,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import cluster
-from tests.support.cluster_file import cluster_file, node_file
+from tests.programs.test_busy_devices import NPU_SMI
+from tests.support.cluster_file import node_file
+from tests.support.counting_client import open_request
 from tests.support.node import RunningNode, yrnode
+from tests.support.rank_client import check, generation, hang_and_recover, url
+from tests.support.revisions import apply_changes
 from yrnode.programs.vllm.lifecycle.devices import READ_PERIOD_S
 
 pytestmark = pytest.mark.long
 RANK = "rank/serve/0"
-NPU_SMI = """#!/bin/sh
-[ -e "$0.busy" ] && used=62498 || used=3400
-echo "| 0     910B3     | OK            | 166.9       38         0    / 0      |"
-echo "| 0               | 0000:9B:00.0  | 0           0    / 0   $used/ 65536  |"
-echo "| NPU     Chip    | Process id    | Process name  | Process memory(MB)   |"
-echo "| 0       0       | 4711          | python        | 59000                |"
-"""
+BUSY_S = 5
 
 
 @pytest.fixture(scope="module")
 def tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("tools")
-    (directory / "npu-smi").write_text(NPU_SMI)
+    (directory / "npu-smi").write_text(f'#!/bin/sh\n[ -e "$0.busy" ] && used=62498 || used=3400{NPU_SMI}')
     (directory / "npu-smi").chmod(0o755)
     return directory
 
@@ -38,8 +35,10 @@ def tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def node(tools: Path) -> Iterator[RunningNode]:
     file = node_file(
         ranks=1,
-        args={"fake-busy-file": tools / "vllm.busy"},
-        restarts={"max_delay": "2s", "group_max_delay": "2s"},
+        # The server outlives its engine, as vLLM's does for seconds.
+        args={"fake-busy-file": tools / "vllm.busy", "fake-death-linger": 30},
+        checks={"rank.health": {"period": "1s", "timeout": "3s"}},
+        restarts={"max_delay": "1s", "group_max_delay": "1s"},
         env={"PATH": f"{tools}:${{PATH}}"},
     )
     with yrnode(file, ready=True) as found:
@@ -57,26 +56,46 @@ def count_failures(node: RunningNode) -> int:
 
 
 def test_a_group_serves_again_after_each_of_four_faults(node: RunningNode) -> None:
+    failures = count_failures(node)
     for number in (signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM, signal.SIGKILL):
         inject_fault(node, RANK, number)
         node.wait_ready()
-    assert count_failures(node) == 4
+    assert count_failures(node) == failures + 4
 
 
-@pytest.mark.parametrize("busy_s", [5, pytest.param(60, marks=pytest.mark.slow)])
+def test_the_exception_of_an_engine_is_the_cause_of_the_restart(node: RunningNode) -> None:
+    before = generation(node)
+    node.wait("the engine's processes", lambda: check(node, "processes", RANK)[0] == "ok")
+    with open_request(url(node, RANK), prompt="[fake:crash]", max_tokens=1):
+        _, restart = hang_and_recover(node, before, 60)
+    assert "RuntimeError: the device has failed" in restart["detail"]
+
+
+def test_a_frozen_rank_restarts_only_when_only_exits_is_off(node: RunningNode) -> None:
+    before, pids = generation(node), node.pids()
+    apply_changes(node, {"restarts.only_exits": True})
+    node.wait("the notice", lambda: any(n["kind"] == "only-exits" for n in node.status()["config"]["notices"]))
+    assert not any(target["pending"] for target in node.status()["config"]["targets"])
+    assert "restarts.only_exits is on" in node.cli("drill", "freeze", RANK, "--yes").stderr
+    os.kill(pids[RANK], signal.SIGSTOP)
+    node.wait("the verdict", lambda: any(p["kind"] == "restart-withheld" for p in node.status()["problems"]))
+    text = node.cli("status").stdout
+    assert "NOT SERVING" in text
+    assert "yrnode restart serve" in text
+    assert node.pids() == pids
+    apply_changes(node, {"restarts.only_exits": False})
+    node.wait("the restart", lambda: generation(node) == before + 1 and node.status()["ready"])
+
+
 @pytest.mark.parametrize("reporters", [("npu-smi", "vllm"), ("vllm",)], ids="+".join)
-def test_a_busy_device_is_awaited_and_not_counted(
-    node: RunningNode, tools: Path, reporters: tuple[str, ...], busy_s: int
-) -> None:
+def test_a_busy_device_is_awaited_and_not_counted(node: RunningNode, tools: Path, reporters: tuple[str, ...]) -> None:
     failures, starts, seq = count_failures(node), node.component(RANK)["restarts"], node.events()[-1]["seq"]
-    ready_at = time.monotonic()
-    node.wait("the expiry of npu-smi's last result", lambda: time.monotonic() > ready_at + READ_PERIOD_S)
+    time.sleep(READ_PERIOD_S)  # an earlier result of npu-smi is valid for so long
     for name in reporters:
         (tools / f"{name}.busy").touch()
     inject_fault(node, RANK)
     node.wait("the reason", lambda: any(e["reason"] == "device-busy" and e["seq"] > seq for e in node.events()))
-    free_at = time.monotonic() + busy_s
-    node.wait("the end of the use", lambda: time.monotonic() > free_at, busy_s + 10)
+    time.sleep(BUSY_S)
     if "npu-smi" in reporters:
         assert "pid 4711" in node.component(RANK)["reason"]
         assert node.component(RANK)["restarts"] == starts
@@ -104,22 +123,3 @@ def test_the_death_of_all_processes_is_one_fault_that_is_not_counted(node: Runni
         assert node.get_restart_cause().startswith("node n0 ")
     assert (count_failures(node), node.component("etcd")["failures"]) == (failures, 0)
     assert not node.find_events("adopted")
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.heavy
-def test_workers_are_not_blamed_for_stalls_of_etcd() -> None:
-    with cluster(cluster_file(2, cache=True), 2, ready=True) as nodes:
-        ranks, etcd = nodes.pids("rank"), nodes["n0"].pids()["etcd"]
-        assert nodes["n0"].cli("pause", "etcd", "--yes").returncode == 0
-        for stall_s in (8, 20, 40):
-            os.kill(etcd, signal.SIGSTOP)
-            time.sleep(stall_s)
-            os.kill(etcd, signal.SIGCONT)
-            stable_at = time.monotonic() + 20
-            nodes.wait("the recovery", lambda at=stable_at: time.monotonic() > at and nodes.is_serving(), 240)
-            print(f"stall of {stall_s} s: ready {time.monotonic() - stable_at + 20:.0f} s later at the latest")
-        print(*(node.tail() for node in nodes.nodes.values()))
-        assert nodes.pids("rank") == ranks
-        assert [node.component("worker")["failures"] for node in nodes.nodes.values()] == [0, 0]

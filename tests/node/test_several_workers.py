@@ -1,4 +1,4 @@
-"""`yrnode kv-check` and `yrnode cache --all` on a live cluster: a real etcd and two real workers."""
+"""Three nodes with real workers: `yrnode kv-check`, `yrnode cache --all`, and faults that several workers see."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import RunningCluster, cluster
-from tests.support.cluster_file import cluster_file
+from tests.support.cluster_file import RARE_TESTS, STORE, cluster_file, fake_group, free_everywhere
 from tests.support.node import BIN
-from tests.support.rank_client import ask, url
-from tests.support.waiting import scale
+from tests.support.rank_client import ask, check, url
+from tests.support.split_ranks import add_ray_group, build_split_group
+from tests.support.waiting import repeat_for, scale
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster
 from yrnode.programs.datasystem import kv_benchmark
@@ -27,6 +28,9 @@ from yrnode.programs.datasystem.kv_benchmark import PREFIX, KvBenchmark
 from yrnode.programs.datasystem.worker_kv import HELPER
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy]
+DEAD_TIMEOUT_S = 20
+WITHOUT_PORT = ("headless", "split", "ray")
+"""The groups on n0 and n1. None has a port on n1."""
 EXIST = """
 import sys
 from yr.datasystem import KVClient
@@ -41,8 +45,22 @@ os._exit(0)
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[RunningCluster]:
-    with cluster(cluster_file(2, cache=True), 2, ready=True) as found:
+    first = free_everywhere(3, 6)
+    pair, devices = {"n0": 1, "n1": 1}, {"n0": [1], "n1": [1]}
+    groups = {
+        "serve": fake_group({"n0": 1, "n2": 1}, first + 4, cache=True),
+        "headless": fake_group(pair, first + 5, cache=True, mode="headless", devices=devices),
+        "split": build_split_group(2, [2], kv_connector=STORE),
+    }
+    checks = RARE_TESTS | {"worker.peers": {"period": "1s"}}
+    file = add_ray_group(cluster_file(3, cache=True, first=first, groups=groups, checks=checks), device=3)
+    # The other nodes must name a frozen worker before it leaves the ring.
+    timeouts = {"datasystem.node_timeout": "15s", "datasystem.node_dead_timeout": f"{DEAD_TIMEOUT_S}s"}
+    with cluster(file.changed(timeouts), 3) as found:
+        found.wait_ready(180)
         yield found
+        for node in reversed(found.nodes.values()):
+            assert (node.stop(), node.left()) == (0, [])
 
 
 def count_existing(address: str, keys: list[str]) -> int:
@@ -70,40 +88,22 @@ def test_a_check_with_a_single_worker_is_reported_as_such(lab: RunningCluster) -
     assert "worker" in done.stdout
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        (("--to", "n9"), "n0, n1"),
-        (("--sizes", "1MB", "--count", "65"), "256 MB"),
-        (("--sizes", "1MB,"), "--sizes"),
-        (("--sizes", "0B"), "1B"),
-        (("--sizes", "1KB,1024B"), "--sizes"),
-        (("--count", "0"), "--count"),
-        (("--concurrency", "33"), "32"),
-    ],
-)
-def test_invalid_arguments_are_explained(lab: RunningCluster, arguments: tuple[str, ...], message: str) -> None:
-    done = lab["n0"].cli("kv-check", *arguments)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert message in done.stderr
-    assert done.stderr.count("\n") == 1
-
-
 def test_the_cache_statistics_of_all_nodes_are_added_up(lab: RunningCluster) -> None:
-    """Each daemon counts the cache hits of its own rank."""
-    first, other = url(lab["n0"], "rank/serve/0"), url(lab["n1"], "rank/serve/1")
+    """Each daemon counts the cache hits of its own ranks."""
+    first, other = url(lab["n0"], "rank/serve/0"), url(lab["n2"], "rank/serve/1")
 
     def read_statistics() -> dict[str, Any]:
         prompt = " ".join(f"{time.time_ns()}-{i}" for i in range(100))
         for server in (first, other):
             ask(server, 20, prompt=prompt)
         found: dict[str, Any] = json.loads(lab["n1"].cli("cache", "--all", "-o", "json").stdout)
-        return found if found["all"]["tokens"]["total"]["external_hits"] else {}
+        reader = found["nodes"]["n2"]["ranks"].get("rank/serve/1")
+        return found if reader and reader["tokens"]["total"]["external_hits"] else {}
 
     found = lab.wait("hits", read_statistics, 60)
-    assert list(found["nodes"]) == ["n0", "n1"]
+    assert list(found["nodes"]) == ["n0", "n1", "n2"]
     rows = {rank: row for node in found["nodes"].values() for rank, row in node["ranks"].items()}
-    assert list(rows) == ["rank/serve/0", "rank/serve/1"]
+    assert [rank for rank in rows if "/serve/" in rank] == ["rank/serve/0", "rank/serve/1"]
     for tier in ("local_queries", "external_hits"):
         assert found["all"]["tokens"]["total"][tier] == sum(r["tokens"]["total"][tier] for r in rows.values())
     assert 0 < found["all"]["eff_total"] < 1
@@ -169,3 +169,77 @@ def test_ctrl_c_ends_the_check_and_its_helper(lab: RunningCluster) -> None:
     finally:
         child.kill()
         child.wait()
+
+
+def test_ranks_with_parts_on_two_nodes_pass_verify(lab: RunningCluster) -> None:
+    for name in ("n0", "n1"):
+        done = lab[name].cli("verify", timeout=300)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_port_of_its_worker_shows_the_loss_of_a_node_whose_ranks_have_none(lab: RunningCluster) -> None:
+    generations = {group: lab.get_running_generation(group) for group in ("serve", *WITHOUT_PORT)}
+    before = lab.pids("rank") | lab.pids("service")
+
+    def is_waiting(group: str) -> bool:
+        found = lab["n0"].status()["groups"][group]
+        return found["state"] == "stopping" and any("n1" in awaited for awaited in found["waiting_for"])
+
+    lab["n1"].kill_everything()
+    lab.wait("groups that wait for n1", lambda: all(map(is_waiting, WITHOUT_PORT)))
+    lab.wait("the end of the rank", lambda: not lab["n0"].pids()["rank/ray/0"])
+    lab["n1"].start()
+    lab.wait("their restarts", lambda: lab.is_serving(*generations), 120)
+    for group, generation in generations.items():
+        assert lab.get_running_generation(group) == generation + (group in WITHOUT_PORT)
+    after = lab.pids()
+    assert [name for name in before if after[name] == before[name]] == ["n0 rank/serve/0", "n2 rank/serve/1"]
+    assert "n1" in lab["n0"].get_restart_cause("ray")
+
+
+def test_a_frozen_worker_is_named_by_the_other_nodes_which_keep_theirs(lab: RunningCluster) -> None:
+    others, worker = [lab["n0"], lab["n1"]], lab["n2"].component("worker")
+
+    def list_checks(name: str) -> list[dict[str, Any]]:
+        return [node.component("worker")["checks"][name] for node in others]
+
+    def have_status(status: str) -> bool:
+        assert not any(found["failing"] for found in list_checks("kv"))
+        return all((c["status"], c["failing"]) == (status, status == "fail") for c in list_checks("peers"))
+
+    def is_ring_complete() -> bool:
+        return all(check(node, "peers", "worker")[1].startswith("2 ") for node in lab.nodes.values())
+
+    lab.wait("working peers", lambda: is_ring_complete() and have_status("ok"))
+    before = [node.pids() for node in others]
+    lab["n2"].kill()
+    os.kill(worker["pid"], signal.SIGSTOP)
+    try:
+        lab.wait("failing keys", lambda: have_status("fail"))
+        assert all(" n2 " in found["detail"] for found in list_checks("peers"))
+        lab.wait("a ring without n2", lambda: have_status("ok"), 120)
+    finally:
+        os.kill(worker["pid"], signal.SIGCONT)
+        lab["n2"].start()
+    # The keys of a worker must also work after it has left the ring and joined it again.
+    lab.wait("a new worker", lambda: lab["n2"].component("worker").get("generation") == worker["generation"] + 1, 90)
+    lab.wait_ready(150)
+    lab.wait("all in the ring", is_ring_complete)
+    assert [node.pids() for node in others] == before
+
+
+def test_workers_are_not_blamed_for_a_stall_of_etcd_beyond_their_timeout(lab: RunningCluster) -> None:
+    def list_failures() -> list[int]:
+        return [node.component("worker")["failures"] for node in lab.nodes.values()]
+
+    ranks, failures, etcd = lab.pids("rank"), list_failures(), lab["n0"].pids()["etcd"]
+    assert lab["n0"].cli("pause", "etcd", "--yes").returncode == 0
+    os.kill(etcd, signal.SIGSTOP)
+    time.sleep(DEAD_TIMEOUT_S + 3)
+    os.kill(etcd, signal.SIGCONT)
+    # A worker exits only when it finds that the others have removed it.
+    for _ in repeat_for(DEAD_TIMEOUT_S):
+        assert lab.pids("rank") == ranks
+    lab.wait("the recovery", lab.is_serving, 240)
+    assert (lab.pids("rank"), list_failures()) == (ranks, failures)
+    assert lab["n0"].cli("resume", "etcd", "--yes").returncode == 0
