@@ -55,6 +55,12 @@ def has_exited_with_0(server):
     return code == 0 or (code == 1 and re.search(r"psutil\.(ZombieProcess|NoSuchProcess)", server.text()))
 
 
+def refuses_requests(server, **options):
+    with contextlib.suppress(TimeoutError):
+        return server.complete(timeout=1, **options)[0] == 500
+    return False
+
+
 @contextlib.contextmanager
 def stopped(pid):
     os.kill(pid, signal.SIGSTOP)
@@ -371,18 +377,25 @@ def test_with_a_shutdown_timeout_active_requests_finish(vllm_lab):
     assert [server.get(path)[0] for path in ("/metrics", "/load", "/version")] == [200] * 3
     call = server.in_flight(headers=key)
     server.proc.terminate()
-
-    def refused():
-        with contextlib.suppress(TimeoutError):
-            return server.complete(headers=key, timeout=1)[0] == 500
-        return False
-
-    wait_until(refused, 30)
+    wait_until(lambda: refuses_requests(server, headers=key), 30)
     assert server.get("/health")[0] == 200
     status, answer = call.result(scale(60))
     assert (status, answer["usage"]["completion_tokens"]) == (200, vllm_lab.long)
     assert has_exited_with_0(server)
     assert not server.leftovers()
+
+
+def test_an_exception_of_the_engine_ends_the_wait_for_active_requests(vllm_lab):
+    """As when the peer of a data-parallel rank has failed."""
+    flags = ["--shutdown-timeout", 3600, "--enable-server-load-tracking"]
+    server = vllm_lab.start(*flags, fake_flags=["--fake-token-time", 0.02]).ready()
+    call = server.in_flight()
+    os.kill(server.worker(), signal.SIGSTOP)
+    server.proc.terminate()
+    wait_until(lambda: refuses_requests(server), 30)
+    os.kill(server.worker(), signal.SIGKILL)
+    assert call.result(scale(30))[0] == 500
+    assert has_exited_with_0(server)
 
 
 @pytest.mark.parametrize("title", ["VLLM::EngineCor", "VLLM::Worker"])

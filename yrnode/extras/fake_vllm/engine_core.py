@@ -270,6 +270,9 @@ class EngineCore:
         held = {key: len(scheduler.held[key][0].tokens) for key, _, _ in outputs if key in scheduler.held}
         self._send_to_frontend({"op": "outputs", "outputs": outputs, "held": held, "stats": scheduler.build_stats()})
 
+    def report_death(self) -> None:
+        self._send_to_frontend({"op": "dead"})
+
     def _send_to_frontend(self, message: Message) -> None:
         if self._frontend:
             with self._sending:
@@ -329,4 +332,5 @@ def run_engine_core(
     except Exception:
         write_log_record("ERROR", f"Dumping input data: model='{options.model}'", "dump_input.py:1")
         write_log_record("ERROR", "EngineCore encountered a fatal error.\n" + traceback.format_exc())
+        engine.report_death()
     return CRASHED

@@ -88,11 +88,14 @@ class Frontend:
             self._tasks.append(asyncio.create_task(self._read_outputs(engine, reader)))
 
     async def _read_outputs(self, engine: EngineConnection, reader: asyncio.StreamReader) -> None:
+        has_reported_death = False
         with contextlib.suppress(OSError):
             while line := await reader.readline():
                 message = json.loads(line)
                 if message["op"] == "outputs":
                     self._deliver_outputs(engine, message)
+                elif message["op"] == "dead":
+                    has_reported_death = True
                 elif message["op"] == "probed" and engine.probe:
                     engine.probe.set_result(None)
                     engine.probe = None
@@ -105,7 +108,8 @@ class Frontend:
                 elif message["op"] == "instruction_failed":
                     engine.status_entry.update({"ft_state": "failed"} if HAS_SCALE_DOWN else {})
                     engine.status_entry.update(last_ft_request_id=message["request_id"], ft_error=message["error"])
-        if engine.is_local and not self.is_dead and not self.is_stopping:
+        # During a shutdown, vLLM expects its engines to exit, and learns only of their exceptions.
+        if engine.is_local and not self.is_dead and (has_reported_death or not self.is_stopping):
             self.is_dead = True
             self.end_requests(EngineDeadError())
             self._on_engine_death()
