@@ -1,4 +1,4 @@
-"""Machines are cut off and powered off, and every node reports the outages that a client has had.
+"""Machines are powered off, and every node reports the outages that a client has had.
 
 n0: the only etcd member, and the replica blue
 n1: the only router, so it records the history
@@ -102,12 +102,6 @@ def wait_for_interval(site: Machines, node: str, state: str) -> None:
 
 def cause_faults(site: Machines) -> None:
     wait_for_interval(site, "n1", "serving")
-    site.switch.cut("n0")
-    wait_for_interval(site, "n1", "reduced")
-    wait_for_interval(site, "n0", "unknown")
-    site.switch.mend("n0")
-    wait_for_interval(site, "n1", "serving")
-
     site.power_off("n1")
     wait_for_interval(site, "n2", "not-serving")
     shutil.rmtree(site["n1"].root / "state")

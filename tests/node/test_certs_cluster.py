@@ -12,10 +12,10 @@ import pytest
 
 from tests.support.accounts import closed_directory, users_of
 from tests.support.cluster import RunningCluster
-from tests.support.cluster_file import ClusterFile, address, cluster_file, node_file
+from tests.support.cluster_file import ClusterFile, address, cluster_file
 from tests.support.etcd import ETCD_35, ETCDCTL, find_executable
-from tests.support.node import RunningNode, yrnode
-from tests.support.revisions import apply_changes, read_file, run_command
+from tests.support.node import RunningNode
+from tests.support.revisions import read_file
 from tests.support.waiting import scale
 
 pytestmark = [pytest.mark.long, pytest.mark.heavy]
@@ -112,16 +112,3 @@ def test_replaced_certificates_are_used_without_a_new_daemon(cluster: RunningClu
         "etcd on all nodes", lambda: all(node.status()["etcd"]["available"] for node in cluster.nodes.values())
     )
     assert cluster.pids("rank") == {name: pid for name, pid in before.items() if "rank" in name}
-
-
-@pytest.mark.timeout(300)
-def test_the_printed_steps_protect_a_cluster_that_has_run_before() -> None:
-    with yrnode(node_file(ranks=1, cache=True), ready=True) as node:
-        assert "yrnode apply --local" in run_command(node, "certs")
-        shutil.copytree(node.dir / "ca/n0/certs", node.dir / "certs")
-        assert node.stop() == 0
-        apply_changes(node, {"etcd.tls": "./certs"}, "--local")
-        node.start()
-        config = node.wait_ready()["config"]
-        assert (config["revision"], [target for target in config["targets"] if target["pending"]]) == (2, [])
-        assert "yrnode apply --local" not in run_command(node, "certs")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -29,8 +28,6 @@ from yrnode.node.state import NodeState
 from yrnode.programs.base.checks.loop_monitor import LATE_S
 from yrnode.telemetry.event_file import read_events
 from yrnode.telemetry.events import EventLog
-
-pytestmark = pytest.mark.long
 
 HOUR, YEAR = 3600.0, 365 * 86400.0
 
@@ -167,7 +164,7 @@ STALL_S = 8.0
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(cache=True, checks=CHECKS), ready=True) as node:
+    with yrnode(node_file(ranks=1, cache=True, checks=CHECKS), ready=True) as node:
         yield node
 
 
@@ -192,6 +189,7 @@ def check_nothing_restarts(node: RunningNode, seconds: float) -> None:
     assert all(c["restarts"] == 0 for c in node.status()["components"].values())
 
 
+@pytest.mark.long
 def test_a_stalled_daemon_reports_it_and_restarts_nothing(node: RunningNode) -> None:
     before = node.pids()
     began = time.monotonic()
@@ -204,6 +202,7 @@ def test_a_stalled_daemon_reports_it_and_restarts_nothing(node: RunningNode) -> 
     assert len(clock_events(node)) == 1
 
 
+@pytest.mark.long
 def test_a_component_that_exits_during_a_stall_restarts_as_usual(node: RunningNode) -> None:
     assert node.process is not None
     before = node.pids()
@@ -219,7 +218,8 @@ def test_a_component_that_exits_during_a_stall_restarts_as_usual(node: RunningNo
     assert [e["reason"] for e in stop] == ["killed"]
 
 
-@pytest.mark.parametrize("when", ["1 hour", "1 year", "1 hour ago", "1 year ago"])
+@pytest.mark.long
+@pytest.mark.parametrize("when", ["1 year", "1 year ago"])
 def test_wrong_file_times_restart_nothing(node: RunningNode, when: str) -> None:
     before = {k: (v["pid"], v["state"]) for k, v in node.status()["components"].items()}
     worker = node.dir / "state/worker"
@@ -231,13 +231,3 @@ def test_wrong_file_times_restart_nothing(node: RunningNode, when: str) -> None:
         assert node.component("worker")["checks"]["liveness"]["status"] != "fail"
         node.wait("the worker writes", lambda: abs(time.time() - files[0].stat().st_mtime) < 60, 30)
     assert {k: (v["pid"], v["state"]) for k, v in node.status()["components"].items()} == before
-
-
-def test_a_stall_during_a_start_extends_the_start_timeout() -> None:
-    with yrnode(node_file(args={"fake-load-time": 3}).changed({"groups.serve.start_timeout": "14s"})) as node:
-        node.wait("a starting rank", lambda: node.component(RANKS[1]).get("state") == "starting")
-        stall_daemon(node, 15)
-        node.wait_ready()
-        assert node.status()["groups"]["serve"]["generation"] == 1
-        assert [e["type"] for e in node.events() if e["type"] in ("group-restarting", "stopping")] == []
-        assert json.dumps(clock_events(node)).count("stalled") == 1

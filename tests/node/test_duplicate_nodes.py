@@ -20,7 +20,7 @@ from tests.support.etcd import ETCD_35, start_etcd
 from tests.support.netns import NetCluster, NetNode, Switch, address, get_mac
 from tests.support.node import BIN, RunningNode, manage
 from tests.support.revisions import read_file
-from tests.support.waiting import scale, until
+from tests.support.waiting import repeat_for, scale, until
 from yrnode.model.action import PublishPhase, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
@@ -31,7 +31,10 @@ from yrnode.store import codec
 from yrnode.store.operations import Delete, Put
 
 Network = tuple[RunningCluster, Switch]
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.coordination.address_monitor.PERIOD_S": 2.0})]
+
+TWIN_S = 12
+"""Longer than two leases, and than several checks of the address."""
 
 
 def run_network(**keys: Any) -> Iterator[Network]:
@@ -60,13 +63,10 @@ def list_blockers(node: RunningNode) -> str:
     )
 
 
-@pytest.mark.parametrize("duration_s", [0, pytest.param(75, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("number", [1, 0], ids=["other node", "etcd node"])
-def test_a_second_machine_with_the_same_address_starts_nothing(
-    network: Network, number: int, duration_s: int
-) -> None:
+def test_a_second_machine_with_the_same_address_starts_nothing(network: Network, number: int) -> None:
     cluster, switch = network
-    real, name, before = cluster[f"n{number}"], f"twin{number}-{duration_s}", cluster.pids()
+    real, name, before = cluster[f"n{number}"], f"twin{number}", cluster.pids()
     host = switch.add_host(name, address(number))
     with contextlib.closing(NetNode(real.config.read_text(), real.name)) as twin:
         twin.namespace = host
@@ -74,8 +74,8 @@ def test_a_second_machine_with_the_same_address_starts_nothing(
         twin.start()
         twin.wait("the conflict", lambda: get_mac(real.name) in twin.get_node_problem("address"))
         real.wait("the conflict", lambda: get_mac(name) in real.get_node_problem("address"))
-        deadline = time.monotonic() + duration_s
-        twin.wait("the end of its run", lambda: twin.left() or time.monotonic() > deadline, duration_s + 10)
+        for _ in repeat_for(TWIN_S):
+            assert not twin.left()
         assert get_mac(real.name) in twin.cli("status").stdout
         assert not twin.find_events("starting") + twin.find_events("etcd-available")
         assert twin.cli("stop", "serve", "--yes").returncode == 1

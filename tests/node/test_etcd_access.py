@@ -1,7 +1,8 @@
-"""etcd requires certificates, and later also a user: nothing restarts, and no secret is shown."""
+"""The etcd of a node that has run before begins to require certificates, or also a user."""
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,12 +13,26 @@ from tests.support.certs import make_certs
 from tests.support.cluster_file import node_file
 from tests.support.etcd import PASSWORD, enable_auth, post
 from tests.support.node import RunningNode, read_existing, yrnode
+from tests.support.revisions import apply_changes, run_command
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
 
 
+def test_the_printed_steps_protect_a_cluster_that_has_run_before() -> None:
+    with yrnode(node_file(ranks=1, cache=True), ready=True) as node:
+        assert "yrnode apply --local" in run_command(node, "certs")
+        shutil.copytree(node.dir / "ca/n0/certs", node.dir / "certs")
+        assert node.stop() == 0
+        apply_changes(node, {"etcd.tls": "./certs"}, "--local")
+        node.start()
+        config = node.wait_ready()["config"]
+        assert (config["revision"], [target for target in config["targets"] if target["pending"]]) == (2, [])
+        assert "yrnode apply --local" not in run_command(node, "certs")
+
+
 def test_certificates_and_a_user(tmp_path: Path) -> None:
+    """Nothing restarts for that, and no secret is shown."""
     certs = make_certs(tmp_path)
     secret = tmp_path / "password"
     secret.write_text(f"{PASSWORD}\n")

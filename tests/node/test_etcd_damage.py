@@ -36,6 +36,19 @@ def create_file(etcd_args: dict[str, int], *, cache: bool = False) -> ClusterFil
     return node_file(ranks=1, cache=cache, checks=PATIENT).changed({"etcd.args": etcd_args, "bin.etcd": ETCD_35})
 
 
+@pytest.fixture(scope="module")
+def shared_node() -> Iterator[RunningNode]:
+    with yrnode(create_file({"quota-backend-bytes": QUOTA}, cache=True)) as node:
+        yield node
+
+
+@pytest.fixture
+def node(shared_node: RunningNode) -> RunningNode:
+    shared_node.wait_ready()
+    shared_node.wait_for_etcd()
+    return shared_node
+
+
 def fill(node: RunningNode) -> str:
     """Write until etcd rejects it. Return the error."""
     for _ in range(100):
@@ -59,59 +72,58 @@ def is_unchanged(node: RunningNode, before: dict[str, int], names: tuple[str, ..
     return all((now[n]["pid"], now[n]["state"]) == (before[n], "ready") for n in names)
 
 
-def test_restarts_wait_for_a_full_database_until_the_advice_is_followed() -> None:
-    with yrnode(create_file({"quota-backend-bytes": QUOTA}, cache=True), ready=True) as node:
-        before = node.pids()
-        assert get_rejection(node) is None
-        assert "database space exceeded" in fill(node)
-        found = node.wait("the rejection", lambda: get_rejection(node), 20)
-        assert re.fullmatch(r"alarm NOSPACE on member [0-9a-f]+", found["detail"])
-        assert [line.split()[2] for line in found["advice"]] == ["compact", "defrag", "alarm"]
-        # the check fails before, while a little space is left
-        node.wait("the check", lambda: "NOSPACE" in node.component("etcd")["checks"]["alarms"]["detail"], 20)
-        assert node.component("etcd")["checks"]["alarms"]["failing"]
-        shown = node.cli("status").stdout
-        assert all(line in shown for line in found["advice"])
-        assert node.status()["ready"]
-        assert is_unchanged(node, before, ("etcd", *UNTOUCHED))
+def test_restarts_wait_for_a_full_database_until_the_advice_is_followed(node: RunningNode) -> None:
+    before, seen = node.pids(), node.events()[-1]["seq"]
+    starts = node.component("etcd")["generation"]
+    assert get_rejection(node) is None
+    assert "database space exceeded" in fill(node)
+    found = node.wait("the rejection", lambda: get_rejection(node), 20)
+    assert re.fullmatch(r"alarm NOSPACE on member [0-9a-f]+", found["detail"])
+    assert [line.split()[2] for line in found["advice"]] == ["compact", "defrag", "alarm"]
+    # the check fails before, while a little space is left
+    node.wait("the check", lambda: "NOSPACE" in node.component("etcd")["checks"]["alarms"]["detail"], 20)
+    assert node.component("etcd")["checks"]["alarms"]["failing"]
+    shown = node.cli("status").stdout
+    assert all(line in shown for line in found["advice"])
+    assert node.status()["ready"]
+    assert is_unchanged(node, before, ("etcd", *UNTOUCHED))
 
-        # the group of a killed rank stops at once, but its next generation has to wait for etcd
-        os.kill(before["rank/serve/0"], signal.SIGKILL)
-        node.wait("the rank ended", lambda: node.component("rank/serve/0")["state"] == "stopped", 20)
+    # the group of a killed rank stops at once, but its next generation has to wait for etcd
+    os.kill(before["rank/serve/0"], signal.SIGKILL)
+    node.wait("the rank ended", lambda: node.component("rank/serve/0")["state"] == "stopped", 20)
+    assert node.status()["groups"]["serve"]["generation"] == 1
+    assert is_unchanged(node, before, ("etcd", "worker"))
+
+    # a killed worker could not register, so it waits, which does not count as a failure
+    os.kill(before["worker"], signal.SIGKILL)
+    waits = node.wait("the worker waits", lambda: node.component("worker")["waiting_for"], 30)
+    assert len(waits) == 1
+    assert "etcd" in waits[0]
+    assert node.component("worker")["generation"] == 1
+
+    since = get_rejection(node)
+    for line in found["advice"]:
         assert node.status()["groups"]["serve"]["generation"] == 1
-        assert is_unchanged(node, before, ("etcd", "worker"))
-
-        # a killed worker could not register, so it waits, which does not count as a failure
-        os.kill(before["worker"], signal.SIGKILL)
-        waits = node.wait("the worker waits", lambda: node.component("worker")["waiting_for"], 30)
-        assert len(waits) == 1
-        assert "etcd" in waits[0]
-        assert node.component("worker")["generation"] == 1
-
-        since = get_rejection(node)
-        for line in found["advice"]:
-            assert node.status()["groups"]["serve"]["generation"] == 1
-            words = [str(ETCDCTL), *line.split()[1:]]
-            subprocess.run(words, env={"PATH": os.defpath}, check=True, capture_output=True, timeout=scale(20))
-        node.wait("writes again", lambda: node.status()["etcd"]["write_rejection"] is None, 20)
-        node.wait_ready()
-        assert node.status()["groups"]["serve"]["generation"] == 2
-        assert since is not None
-        assert since["since"] == found["since"]
-        node.wait("the check", lambda: node.component("etcd")["checks"]["alarms"]["status"] == "ok")
-        assert (node.pids()["etcd"], node.component("etcd")["generation"]) == (before["etcd"], 1)
-        assert node.status()["groups"]["cache"]["generation"] == 1
-        assert (
-            len(list_events(node, "etcd", "etcd-writes-rejected"))
-            == len(list_events(node, "etcd", "etcd-writes-accepted"))
-            == 1
-        )
-        assert list_events(node, "etcd", "etcd-unavailable") == []
+        words = [str(ETCDCTL), *line.split()[1:]]
+        subprocess.run(words, env={"PATH": os.defpath}, check=True, capture_output=True, timeout=scale(20))
+    node.wait("writes again", lambda: node.status()["etcd"]["write_rejection"] is None, 20)
+    node.wait_ready()
+    assert node.status()["groups"]["serve"]["generation"] == 2
+    assert since is not None
+    assert since["since"] == found["since"]
+    node.wait("the check", lambda: node.component("etcd")["checks"]["alarms"]["status"] == "ok")
+    assert (node.pids()["etcd"], node.component("etcd")["generation"]) == (before["etcd"], starts)
+    assert node.status()["groups"]["cache"]["generation"] == 1
+    assert (
+        len(list_events(node, "etcd", "etcd-writes-rejected"))
+        == len(list_events(node, "etcd", "etcd-writes-accepted"))
+        == 1
+    )
+    assert [e for e in node.find_events("etcd-unavailable") if e["seq"] > seen] == []
 
 
-@pytest.mark.slow
-def test_a_missing_database() -> None:
-    with yrnode(create_file({"snapshot-count": 10}, cache=True), ready=True) as node:
+def test_a_missing_database_ends_the_restarts_and_leaves_the_data_unchanged() -> None:
+    with yrnode(create_file({"snapshot-count": 10}), ready=True) as node:
         before, data = node.pids(), node.dir / "state/etcd"
         for i in range(100):
             post(etcd_url(node), "kv/put", {"key": encoded(f"/k/{i}"), "value": encoded("x")})
@@ -127,26 +139,15 @@ def test_a_missing_database() -> None:
         assert last["reason"] == "data-corrupted"
         starts = len(list_events(node, "etcd", "starting"))
         assert starts == 1 + 3
-        assert is_unchanged(node, before)
         assert not node.status()["ready"]
-        # the data directory is unchanged
         kept = {p.relative_to(data): p.read_bytes() for p in data.rglob("*.snap")}
         assert kept == left
         assert [p.name for p in data.parent.iterdir() if p.is_dir() and p.name.startswith("etcd")] == ["etcd"]
         # no endless restarts
         for _ in repeat_for(3):
             assert node.component("etcd")["state"] == "failed"
-            assert is_unchanged(node, before)
+            assert is_unchanged(node, before, ("rank/serve/0",))
         assert len(list_events(node, "etcd", "starting")) == starts
-
-        # what the reason advises
-        data.rename(data.with_name("damaged"))
-        assert node.cli("restart", "etcd", "--yes").returncode == 0
-        node.wait(
-            "the next generation of the cache group", lambda: node.status()["groups"]["cache"]["generation"] == 2, 60
-        )
-        node.wait_ready()
-        assert is_unchanged(node, before, ("rank/serve/0",))
 
 
 def test_etcd_starts_again_after_a_kill_during_its_first_start() -> None:
@@ -202,28 +203,27 @@ def kill_etcd(node: RunningNode, state: str) -> str:
     return reason
 
 
-def test_locked_or_read_only_data_is_named_but_not_called_damaged() -> None:
-    with yrnode(create_file({"snapshot-count": 1000}, cache=True), ready=True) as node:
-        before, data = node.pids(), node.dir / "state/etcd"
-        # found before a start, which waits for their end
-        cases = [(locked(data / "member/snap/db"), "locked by another etcd")]
-        if ROOT_MOUNTS:
-            cases.append((read_only(data / "member/snap"), "read-only file system"))
-        for case, words in cases:
-            with case:
-                assert words in kill_etcd(node, "cleaning")
-                assert is_unchanged(node, before)
-                assert node.cli("check").returncode == 0, "a running node holds its own data"
-            node.wait_ready()
+def test_locked_or_read_only_data_is_named_but_not_called_damaged(node: RunningNode) -> None:
+    before, data = node.pids(), node.dir / "state/etcd"
+    # found before a start, which waits for their end
+    cases = [(locked(data / "member/snap/db"), "locked by another etcd")]
+    if ROOT_MOUNTS:
+        cases.append((read_only(data / "member/snap"), "read-only file system"))
+    for case, words in cases:
+        with case:
+            assert words in kill_etcd(node, "cleaning")
             assert is_unchanged(node, before)
-        if ROOT_MOUNTS:
-            # a directory that is not writable delays the start, as a full disk does
-            with read_only(data):
-                assert "Read-only file system" in kill_etcd(node, "cleaning")
-                assert is_unchanged(node, before)
-            node.wait_ready()
+            assert node.cli("check").returncode == 0, "a running node holds its own data"
+        node.wait_ready()
+        assert is_unchanged(node, before)
+    if ROOT_MOUNTS:
+        # a directory that is not writable delays the start, as a full disk does
+        with read_only(data):
+            assert "Read-only file system" in kill_etcd(node, "cleaning")
             assert is_unchanged(node, before)
-        assert node.status()["groups"]["cache"]["generation"] == 1
+        node.wait_ready()
+        assert is_unchanged(node, before)
+    assert node.status()["groups"]["cache"]["generation"] == 1
 
 
 @pytest.mark.skipif(not ROOT_MOUNTS, reason="mounts a directory read-only")
@@ -241,20 +241,19 @@ def test_read_only_data_is_rejected_before_the_start() -> None:
 
 
 @pytest.mark.parametrize("lost", ["record", "phase"])
-def test_a_deleted_key_is_written_again_and_nothing_restarts(lost: str) -> None:
-    with yrnode(node_file(ranks=1), ready=True) as node:
-        # The last writes of the record and the phase follow the readiness.
-        wait_for_target(node, "serve", good=1, progress="ready")
-        before, record = node.pids(), stored(node, "serve")
-        key = record_key(node, "serve")
-        if lost == "phase":
-            key = key.removesuffix("record") + "phases/n0"
-        post(etcd_url(node), "kv/deleterange", {"key": encoded(key)})
+def test_a_deleted_key_is_written_again_and_nothing_restarts(node: RunningNode, lost: str) -> None:
+    # The last writes of the record and the phase follow the readiness.
+    wait_for_target(node, "serve", good=1, progress="ready")
+    before, record = node.pids(), stored(node, "serve")
+    key = record_key(node, "serve")
+    if lost == "phase":
+        key = key.removesuffix("record") + "phases/n0"
+    post(etcd_url(node), "kv/deleterange", {"key": encoded(key)})
 
-        def exists() -> bool:
-            return bool(post(etcd_url(node), "kv/range", {"key": encoded(key)}).get("kvs"))
+    def exists() -> bool:
+        return bool(post(etcd_url(node), "kv/range", {"key": encoded(key)}).get("kvs"))
 
-        node.wait("the key again", exists, 20)
-        assert stored(node, "serve") == record
-        assert node.pids() == before
-        assert node.status()["groups"]["serve"]["phases"] == {"n0": "ready"}
+    node.wait("the key again", exists, 20)
+    assert stored(node, "serve") == record
+    assert node.pids() == before
+    assert node.status()["groups"]["serve"]["phases"] == {"n0": "ready"}

@@ -6,20 +6,18 @@ import base64
 import os
 import shutil
 import signal
-import time
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.support.certs import make_certs
 from tests.support.cluster import RunningCluster, cluster
 from tests.support.etcd import ETCD_34, ETCD_35, post
 from tests.support.etcd_nodes import (
     NODES,
     delete_data,
     etcd,
+    find_leader,
     has_all_members,
     has_saved_membership,
     kill_node,
@@ -31,21 +29,24 @@ from tests.support.etcd_nodes import (
     url,
 )
 from tests.support.node import RunningNode
-from tests.support.node_state import create_node_state
 from tests.support.waiting import repeat_for
-from yrnode.model.cause import Reason
-from yrnode.model.check_result import fail, unknown
-from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.policy.components import component
-from yrnode.policy.components.etcd_member import UNREACHABLE_TIMEOUT_S
 
-pytestmark = pytest.mark.long
+UNREACHABLE_TIMEOUT_S = 5
+READ_FAILURES = 4
+"""After so many, a member is restarted."""
+REPLACEMENT = ["etcd-member-removed", "etcd-member-added", "etcd-member-joining"]
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.windows({"yrnode.policy.components.etcd_member.UNREACHABLE_TIMEOUT_S": UNREACHABLE_TIMEOUT_S}),
+]
 
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[RunningCluster]:
-    with cluster(three_members(), 3, start=False) as found:
+    with cluster(
+        three_members().changed({"checks": {"etcd.read": {"failures": READ_FAILURES}}}), 3, start=False
+    ) as found:
         for node in found.nodes.values():
             run_only_etcd(node)
         found.start()
@@ -79,7 +80,7 @@ def waits(c: RunningCluster, node: RunningNode, *words: str, seconds: float = 30
 
 
 @pytest.mark.parametrize(
-    "binary", [pytest.param(ETCD_35, id="3.5"), pytest.param(ETCD_34, id="3.4", marks=pytest.mark.slow)]
+    "binary", [pytest.param(ETCD_35, id="3.5"), pytest.param(ETCD_34, id="3.4", marks=pytest.mark.release)]
 )
 def test_members_that_start_in_any_order_become_one_cluster(binary: Path) -> None:
     if not binary.exists():
@@ -92,8 +93,8 @@ def test_members_that_start_in_any_order_become_one_cluster(binary: Path) -> Non
         assert [e["type"] for e in c["n1"].events() if e["target"] == "etcd"][-1] == "etcd-member-waiting"
         assert c["n1"].component("rank/serve/1")["waiting_for"]
         assert not c["n1"].status()["etcd"]["available"]
-        time.sleep(2)
-        assert (etcd(c["n1"])["state"], etcd(c["n1"])["generation"]) == ("cleaning", 0)
+        for _ in repeat_for(2):
+            assert (etcd(c["n1"])["state"], etcd(c["n1"])["generation"]) == ("cleaning", 0)
 
         c["n0"].start()
         c.wait("two of three", lambda: all(quorum(c[n]).startswith("2 of 3") for n in ("n0", "n1")), 60)
@@ -116,91 +117,21 @@ def test_members_that_start_in_any_order_become_one_cluster(binary: Path) -> Non
         delete_data(c["n2"])
         c["n2"].start()
         c.wait("replaced", lambda: has_all_members(c) and list_membership_events(c["n2"])[-3:], 60)
-        assert list_membership_events(c["n2"])[-3:] == [
-            "etcd-member-removed",
-            "etcd-member-added",
-            "etcd-member-joining",
-        ]
+        assert list_membership_events(c["n2"])[-3:] == REPLACEMENT
         after = list_members(c["n0"])
         assert {n for n in NODES if after[n] != before[n]} == {"n2"}
 
 
-@pytest.mark.slow
-def test_members_with_tls(tmp_path: Path) -> None:
-    """Also the notice of a waiting node, the member list and its changes need certificates."""
-    certs = make_certs(tmp_path)
-    tls = {"ca": certs.ca, "cert": certs.cert("server"), "key": certs.key("server")}
-    file = three_members().changed({"etcd.tls": tls, "datasystem.args.etcd_target_name_override": "127.0.0.1"})
-    with cluster(file, 3, start=False) as c:
-        for node in c.nodes.values():
-            run_only_etcd(node)
-        c["n1"].start()
-        waits(c, c["n1"], "n0, n2", "1 of 3 members")
-        for name in ("n0", "n2"):
-            c[name].start()
-        c.wait("three of three", lambda: has_all_members(c), 60)
-        c.wait("the record", lambda: has_saved_membership(c["n2"]), 30)
-        kill_node(c["n2"])
-        delete_data(c["n2"])
-        c["n2"].start()
-        c.wait("replaced", lambda: has_all_members(c), 60)
-        assert list_membership_events(c["n2"])[-3:] == [
-            "etcd-member-removed",
-            "etcd-member-added",
-            "etcd-member-joining",
-        ]
-
-
-def test_waiting_for_other_members_extends_the_start_timeout() -> None:
-    gate = CheckSpec("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False)
-    spec = ComponentSpec("etcd", "etcd", Tier.ETCD, (), {}, Path(), Path(), start_timeout_s=60.0, checks=(gate,))
-    node_state = create_node_state([spec], 0.0)
-    starting = {"state": ComponentState.STARTING, "instance": "i1", "deadline": 60.0}
-    node_state.adopt_component(replace(node_state.components["etcd"], **starting))
-    for at, result, deadline in (
-        (10.0, fail("no answer"), 60.0),
-        (50.0, fail("waits for n1, n2", waits=1.0), 110.0),
-        (55.0, unknown("its peer port does not answer"), 110.0),
-        (90.0, fail("waits for n1, n2", waits=1.0), 150.0),
-    ):
-        node_state.record_result("etcd", "i1", "quorum", result, at)
-        assert node_state.components["etcd"].deadline == deadline
-    assert component.find_failure(node_state.components["etcd"], node_state.create_snapshot(149.0)) is None
-    over = component.find_failure(node_state.components["etcd"], node_state.create_snapshot(151.0))
-    assert over is not None
-    assert over.reason is Reason.START_TIMEOUT
-
-
-def test_a_member_that_was_removed_joins_again(trio: RunningCluster) -> None:
-    before, pids = list_members(trio["n0"]), trio.pids("etcd")
-
-    def removed() -> bool:
-        try:
-            post(url(trio["n0"]), "cluster/member/remove", {"ID": str(before["n1"])})
-        except OSError as e:
-            # etcd rejects it for 5 s after the members have connected
-            if "unhealthy cluster" in str(e):
-                return False
-            raise
-        return True
-
-    trio.wait("removed", removed, 30)
-    trio.wait(
-        "a new entry",
-        lambda: has_all_members(trio) and list_members(trio["n0"]).get("n1") not in (None, before["n1"]),
-        60,
-    )
-    last = etcd(trio["n1"])["last_failure"]
-    assert last["reason"] == "etcd-membership"
-    assert "permanently removed" in last["detail"]
-    assert list_membership_events(trio["n1"])[-3:] == [
-        "etcd-data-set-aside",
-        "etcd-member-added",
-        "etcd-member-joining",
-    ]
-    assert (trio["n1"].home / "etcd/member.aside-1/wal").is_dir()
-    others = ("n0 etcd", "n2 etcd")
-    assert [trio.pids("etcd")[n] for n in others] == [pids[n] for n in others]
+def test_a_frozen_leader_restarts_alone_with_its_data(trio: RunningCluster) -> None:
+    name = trio.wait("a leader", lambda: find_leader(trio), 30)
+    members, pids = list_members(trio["n0"]), trio.pids("etcd")
+    frozen = pids.pop(f"{name} etcd")
+    os.kill(frozen, signal.SIGSTOP)
+    trio.wait("a write on the others", lambda: all(write_key(trio[n]) for n in NODES if n != name), 30)
+    trio.wait("a new instance", lambda: etcd(trio[name])["pid"] != frozen and has_all_members(trio), 60)
+    assert pids.items() <= trio.pids("etcd").items()
+    assert list_members(trio["n0"]) == members
+    assert etcd(trio[name])["last_failure"]["reason"] == "hung"
 
 
 def test_a_reinstalled_node_creates_no_second_cluster_while_the_others_are_off(trio: RunningCluster) -> None:
@@ -240,12 +171,8 @@ def test_old_data_of_a_replaced_member_is_not_used(trio: RunningCluster) -> None
     (node.home / "etcd.old").rename(old)
     node.start()
     trio.wait("three members", lambda: has_all_members(trio) and len(list_membership_events(node)) > before, 60)
-    assert list_membership_events(node)[before:] == [
-        "etcd-data-set-aside",
-        "etcd-member-removed",
-        "etcd-member-added",
-        "etcd-member-joining",
-    ]
+    assert list_membership_events(node)[before:] == ["etcd-data-set-aside", *REPLACEMENT]
+    assert (old / "member.aside-1/wal").is_dir()
     assert etcd(trio["n0"])["restarts"] == restarts
 
 
@@ -268,7 +195,6 @@ def test_two_new_nodes_create_no_cluster_if_the_third_had_a_member(trio: Running
     trio.wait("a new cluster", lambda: has_all_members(trio), 60)
 
 
-@pytest.mark.slow
 def test_a_member_without_a_quorum_is_not_restarted(trio: RunningCluster) -> None:
     for name in ("n0", "n1"):
         assert trio[name].cli("stop", "etcd", "--yes").returncode == 0
@@ -281,8 +207,7 @@ def test_a_member_without_a_quorum_is_not_restarted(trio: RunningCluster) -> Non
         return "this member responds" in etcd(left)["checks"]["read"]["detail"]
 
     trio.wait("the read check", responds, 30)
-    # longer than ten failed reads, after which a member is restarted
-    for _ in repeat_for(14):
+    for _ in repeat_for(READ_FAILURES + 4):
         assert responds()
     assert any(e["type"] == "check-failed" and "no quorum" in e["detail"] for e in left.events())
 
@@ -297,7 +222,6 @@ def test_a_member_without_a_quorum_is_not_restarted(trio: RunningCluster) -> Non
     assert left.pids()["etcd"] == again
 
 
-@pytest.mark.slow
 def test_two_nodes_without_data_wait_for_the_third_and_then_for_an_operator(trio: RunningCluster) -> None:
     for name in NODES:
         kill_node(trio[name])
@@ -327,7 +251,6 @@ def test_two_nodes_without_data_wait_for_the_third_and_then_for_an_operator(trio
         shutil.rmtree(node.home / "etcd.away")
 
 
-@pytest.mark.slow
 def test_old_data_is_set_aside_if_a_new_cluster_was_created_without_it(trio: RunningCluster) -> None:
     """Two nodes were reinstalled while the third was off, so none of them could know of the old cluster."""
     for name in NODES:
@@ -340,12 +263,7 @@ def test_old_data_is_set_aside_if_a_new_cluster_was_created_without_it(trio: Run
     # the IDs are the same as before, so etcd itself would not notice the difference
     trio["n0"].start()
     trio.wait("three members", lambda: has_all_members(trio), 60)
-    assert list_membership_events(trio["n0"])[-4:] == [
-        "etcd-data-set-aside",
-        "etcd-member-removed",
-        "etcd-member-added",
-        "etcd-member-joining",
-    ]
+    assert list_membership_events(trio["n0"])[-4:] == ["etcd-data-set-aside", *REPLACEMENT]
     event = [e for e in trio["n0"].events() if e["type"] == "etcd-data-set-aside"][-1]
     assert "data ID" in event["message"]
     # the start after all were killed

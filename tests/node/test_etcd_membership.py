@@ -1,4 +1,4 @@
-"""When the membership of a ready etcd member is read, and which token a single member gets."""
+"""When the membership of a ready etcd member is read, which token a single one gets, and how long one may start."""
 
 from __future__ import annotations
 
@@ -11,10 +11,13 @@ from unittest.mock import AsyncMock
 from tests.support.cluster_file import node_file
 from tests.support.node_state import create_node_state
 from yrnode.config.load import load_cluster
+from yrnode.model.cause import Reason
+from yrnode.model.check_result import fail, unknown
 from yrnode.model.cluster import ClusterState
 from yrnode.model.etcd_member import SavedMembership
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.spec import ComponentSpec
+from yrnode.model.spec import CheckSpec, ComponentSpec
+from yrnode.policy.components import component
 from yrnode.process import json_file
 from yrnode.process.launch import InstanceOwner
 from yrnode.programs.base.hooks import HookContext
@@ -83,3 +86,23 @@ async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Pa
         assert saved == {"cluster_id": 1, "member_id": 2, "etcd_data_id": "s2", "etcd_version": "3.5.16"}
     finally:
         await member.close()
+
+
+def test_waiting_for_other_members_extends_the_start_timeout() -> None:
+    gate = CheckSpec("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False)
+    spec = ComponentSpec("etcd", "etcd", Tier.ETCD, (), {}, Path(), Path(), start_timeout_s=60.0, checks=(gate,))
+    node_state = create_node_state([spec], 0.0)
+    starting = {"state": ComponentState.STARTING, "instance": "i1", "deadline": 60.0}
+    node_state.adopt_component(replace(node_state.components["etcd"], **starting))
+    for at, result, deadline in (
+        (10.0, fail("no answer"), 60.0),
+        (50.0, fail("waits for n1, n2", waits=1.0), 110.0),
+        (55.0, unknown("its peer port does not answer"), 110.0),
+        (90.0, fail("waits for n1, n2", waits=1.0), 150.0),
+    ):
+        node_state.record_result("etcd", "i1", "quorum", result, at)
+        assert node_state.components["etcd"].deadline == deadline
+    assert component.find_failure(node_state.components["etcd"], node_state.create_snapshot(149.0)) is None
+    over = component.find_failure(node_state.components["etcd"], node_state.create_snapshot(151.0))
+    assert over is not None
+    assert over.reason is Reason.START_TIMEOUT

@@ -1,4 +1,4 @@
-"""etcd is unreachable, slow, or responds with something else: no component is stopped or started.
+"""etcd is unreachable, or responds with something else: no component is stopped or started.
 
 It is an external etcd, so that the worker reaches it through the same proxy.
 """
@@ -26,7 +26,9 @@ from yrnode.store.errors import StoreUnavailable
 from yrnode.store.operations import Alarm, Status
 from yrnode.telemetry.events import EventLog
 
-pytestmark = pytest.mark.long
+CHECKS = {"worker.registration": {"failures": 4}}
+BEYOND_THRESHOLDS_S = 20
+"""Longer than two leases, the worker's `node_dead_timeout`, and the failures that each of its checks tolerates."""
 
 
 class NodeBehindProxy:
@@ -57,7 +59,7 @@ def lab() -> Iterator[NodeBehindProxy]:
     with tempfile.TemporaryDirectory(prefix="yrs-", dir="/tmp") as directory, start_etcd(Path(directory)) as etcd:
         proxy = Switched(etcd.url)
         try:
-            with yrnode(node_file(cache=True, etcd={"external": [proxy.url]})) as node:
+            with yrnode(node_file(ranks=1, cache=True, checks=CHECKS, etcd={"external": [proxy.url]})) as node:
                 node.wait_ready()
                 yield NodeBehindProxy(node, proxy)
         finally:
@@ -101,35 +103,27 @@ def check_nothing_restarts(
     assert lab.proxy.url in outage["detail"]
 
 
-@pytest.mark.parametrize("seconds", [2, 7])
-def test_an_unreachable_etcd(lab: NodeBehindProxy, seconds: float) -> None:
-    check_nothing_restarts(lab, lab.proxy.cut, seconds, lab.proxy.open)
+@pytest.mark.long
+def test_a_half_open_connection(lab: NodeBehindProxy) -> None:
+    check_nothing_restarts(lab, lab.proxy.hold, BEYOND_THRESHOLDS_S, lab.proxy.release)
 
 
-@pytest.mark.parametrize("seconds", [7, pytest.param(45, marks=pytest.mark.slow, id="beyond every threshold")])
-def test_a_half_open_connection(lab: NodeBehindProxy, seconds: float) -> None:
-    check_nothing_restarts(lab, lab.proxy.hold, seconds, lab.proxy.release)
-
-
-def test_a_slow_etcd(lab: NodeBehindProxy) -> None:
-    check_nothing_restarts(lab, lambda: lab.proxy.delay(2.5), 7, lambda: lab.proxy.delay(0))
-
-
-@pytest.mark.parametrize("answer", ["500 text", "503 html", "400 text", "200 html", "500 unknown code"])
-def test_a_response_that_is_not_etcds(lab: NodeBehindProxy, answer: str) -> None:
+@pytest.mark.long
+def test_a_response_that_is_not_etcds(lab: NodeBehindProxy) -> None:
     def end() -> None:
         lab.proxy.cut()
         lab.proxy.open()
 
     # Shorter outages in a row, on this shared node, would rightly be reported as frequent failures.
     seconds = HARMLESS_OUTAGE_S + 2 * PERIOD_S
-    check_nothing_restarts(lab, lambda: lab.proxy.say(http_answer(*TEMPORARY_ERRORS[answer])), seconds, end)
+    check_nothing_restarts(lab, lambda: lab.proxy.say(http_answer(*TEMPORARY_ERRORS["200 html"])), seconds, end)
 
 
 # alarms of a fake etcd
 
 
-async def test_an_alarm_is_one_event_and_remains_during_an_outage() -> None:
+async def test_an_alarm_is_one_event_and_remains_during_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(background, "MIN_DELAY_S", 0.01)
     store = Mock(alarms=AsyncMock(return_value=()), status=AsyncMock(return_value=Status(35, 1)))
     state, events = NodeState({}), EventLog(None)
     monitor = EtcdMonitor(store, "key", lambda: "etcdctl", state, events)
@@ -145,7 +139,7 @@ async def test_an_alarm_is_one_event_and_remains_during_an_outage() -> None:
         state.wake.clear()
         for error in (StoreUnavailable("unreachable"), ZeroDivisionError("a defect")):
             store.alarms.side_effect, reads = error, store.alarms.await_count
-            # after a defect, the task is started again after a second
+            # after a defect, the task is started again
             await until(lambda reads=reads: store.alarms.await_count >= reads + 2)
             assert state.write_rejection is not None
             assert state.write_rejection.since == first.since

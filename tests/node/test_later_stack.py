@@ -15,7 +15,7 @@ from tests.support.keys import etcd_url, record_key, stored
 from tests.support.revisions import apply_edit, run_command
 from tests.support.waiting import scale
 
-pytestmark = [pytest.mark.long, pytest.mark.heavy]
+pytestmark = pytest.mark.long
 
 BY_NAME = ("start-times.json", "rank-starts.json", "good-starts.json")
 """The keys of these files are names."""
@@ -66,7 +66,7 @@ def extend_everything(nodes):
 
 @pytest.fixture(scope="module")
 def nodes():
-    with cluster(cluster_file(2, cache=True), 2, ready=True) as running:
+    with cluster(cluster_file(2), 2, ready=True) as running:
         yield running
 
 

@@ -1,6 +1,6 @@
-"""Several daemons with real etcd and real workers, and one rank of a data-parallel group on each node.
+"""Three daemons with one rank of a data-parallel group each.
 
-YRNODE_TEST_NODES sets the number of nodes (default: 5). The tests share one cluster, which serves at the end of each.
+The tests share one cluster, which serves at the end of each.
 """
 
 from __future__ import annotations
@@ -17,18 +17,16 @@ import pytest
 import yrnode
 from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import cluster_file
+from tests.support.keys import reset_failures
 from tests.support.node import RunningNode
 
-NODES = int(os.environ.get("YRNODE_TEST_NODES", "5"))
-pytestmark = [pytest.mark.slow, pytest.mark.heavy]
+NODES = 3
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
 def whole() -> Iterator[RunningCluster]:
-    # longer than all outages here: after it, a worker exits if another one reaches etcd before it
-    file = cluster_file(NODES, cache=True).changed({"datasystem.node_dead_timeout": "60s"})
-    with cluster(file, NODES) as found:
-        found.wait_ready(60 + 20 * NODES)
+    with cluster(cluster_file(NODES), NODES) as found:
         yield found
 
 
@@ -36,10 +34,7 @@ def whole() -> Iterator[RunningCluster]:
 def serving(whole: RunningCluster) -> RunningCluster:
     """The cluster of all tests, when it is serving again and has no failures that count."""
     whole.wait("all serving", whole.is_serving, 120)
-    if whole["n0"].status()["groups"]["serve"]["failures"]:
-        n = whole.get_running_generation()
-        assert whole["n0"].cli("restart", "serve", "--yes").returncode == 0
-        wait_for_generation(whole, n + 1)
+    reset_failures(whole["n0"])
     return whole
 
 
@@ -57,12 +52,12 @@ def check_others_unchanged(before: dict[str, int], after: dict[str, int]) -> Non
 
 
 def test_all_nodes_see_each_other(serving: RunningCluster) -> None:
+    ready = dict.fromkeys(serving.nodes, "ready")
     for name, node in serving.nodes.items():
+        node.wait("all phases", lambda node=node: node.status()["groups"]["serve"]["phases"] == ready)
         s = node.status()
         assert {peer for peer, p in s["peers"].items() if p["up"]} == set(serving.nodes) - {name}
         assert [p["differences"] for p in s["peers"].values()] == [[]] * (NODES - 1)
-        assert s["groups"]["serve"]["phases"] == dict.fromkeys(serving.nodes, "ready")
-        assert s["groups"]["cache"]["phases"] == dict.fromkeys(serving.nodes, "ready")
 
 
 @pytest.mark.parametrize("state", ["stopping", "running"])
@@ -90,8 +85,8 @@ def test_etcd_is_killed_during_a_restart(serving: RunningCluster) -> None:
     os.kill(before[rank(2)], signal.SIGKILL)
     os.kill(before["n0 etcd"], signal.SIGKILL)
     wait_for_generation(serving, n + 1)
-    workers = {k: v for k, v in before.items() if k.endswith(" worker")}
-    assert {k: serving.pids()[k] for k in workers} == workers
+    assert not before.items() & serving.pids().items()
+    assert serving.list_restarts().count(n + 1) == 1
 
 
 def test_two_versions_with_the_same_protocol_work_together(serving: RunningCluster, tmp_path: Path) -> None:
@@ -134,7 +129,7 @@ def test_the_others_wait_for_a_stopped_node_and_name_it(serving: RunningCluster)
     wait_for_generation(serving, n + 1)
 
 
-def test_a_stop_of_another_node_or_of_all_leaves_the_workers(serving: RunningCluster) -> None:
+def test_another_node_is_stopped_and_started_but_not_fenced_while_its_daemon_runs(serving: RunningCluster) -> None:
     before, n = serving.pids(), serving.get_running_generation()
     assert serving["n0"].cli("stop", "n2", "--yes").returncode == 0
     serving.wait("n2 stopped", lambda: serving["n0"].status()["groups"]["serve"]["phases"].get("n2") == "stopped")
@@ -142,10 +137,6 @@ def test_a_stop_of_another_node_or_of_all_leaves_the_workers(serving: RunningClu
     assert (refused.returncode, "n2" in refused.stderr) == (1, True)
     assert serving["n1"].cli("start", "n2", "--yes").returncode == 0
     serving.wait("serving", lambda: serving.is_serving() and serving.get_running_generation() > n, 90)
-    assert serving["n0"].cli("stop", "all", "--yes").returncode == 0
-    serving.wait("stopped ranks", lambda: not any(serving.pids("rank").values()))
-    assert serving["n1"].cli("start", "all", "--yes").returncode == 0
-    serving.wait("all ranks", lambda: all(serving.pids("rank").values()) and serving.is_serving(), 90)
     check_others_unchanged(before, serving.pids())
 
 

@@ -17,6 +17,7 @@ from tests.support.agent import CoordinationAgent
 from tests.support.cluster import cluster
 from tests.support.cluster_file import cluster_file
 from tests.support.etcd import ETCD_35, start_etcd
+from tests.support.etcd_nodes import run_only_etcd
 from tests.support.waiting import scale, until
 from yrnode.model.cluster import NodeRegistration
 from yrnode.node.coordination import node_registrar
@@ -84,12 +85,13 @@ async def test_nodes_read_each_others_facts_and_clocks(tmp_path: Path, monkeypat
         assert set(one.state.clock_offsets) == {"n1"}
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-@pytest.mark.heavy
+@pytest.mark.long
 def test_a_node_with_different_facts_is_named_by_the_others() -> None:
     """Two daemons with the same cluster file, which gives the ranks of one node another seed."""
-    with cluster(cluster_file(2, cache=True).changed({"nodes.n1.env.PYTHONHASHSEED": "7"}), 2) as found:
+    with cluster(cluster_file(2, cache=True).changed({"nodes.n1.env.PYTHONHASHSEED": "7"}), 2, start=False) as found:
+        for node in found.nodes.values():
+            run_only_etcd(node)
+        found.start()
 
         def get_peer() -> dict[str, Any]:
             peer: dict[str, Any] = found["n0"].status().get("peers", {}).get("n1", {})

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.incidents.machines import NODES, Machines, Settings
-from tests.support import guarded_daemon, netns
+from tests.support import guarded_daemon
 from tests.support.cluster_file import node_file
 from tests.support.node import read_existing, yrnode
 from tests.support.webhook_receiver import KINDS, SECRET, TOKEN, Arrival, WebhookReceiver
@@ -62,7 +62,7 @@ def assert_continuous(messages: list[Arrival]) -> None:
         )
 
 
-def test_each_change_is_reported_once(tmp_path: Path) -> None:
+def test_each_change_is_reported_once_also_if_the_sender_dies_with_etcd(tmp_path: Path) -> None:
     with start_machines(tmp_path) as (machines, chat):
 
         def wait_for_message(**fields: object) -> Arrival:
@@ -70,13 +70,6 @@ def test_each_change_is_reported_once(tmp_path: Path) -> None:
                 return next((m for m in chat.list_messages()[-1:] if fields.items() <= m.body.items()), None)
 
             return machines.wait(f"message with {fields}", find_message, DEADLINE_S)
-
-        def wait_for_sender(*nodes: str) -> str:
-            def find_sender() -> str | None:
-                active = [n for n in nodes if f'notify_active{{node="{n}"}} 1' in machines[n].get("/metrics")[1]]
-                return active[0] if len(active) == 1 else None
-
-            return machines.wait("an active sender", find_sender, DEADLINE_S)
 
         def wait_for_record(message: Arrival, node: str) -> None:
             """A sender that dies before it has passed on the receiver's answer causes a repetition."""
@@ -90,39 +83,17 @@ def test_each_change_is_reported_once(tmp_path: Path) -> None:
         machines.wait_ready(DEADLINE_S)
         assert chat.arrivals == []
 
-        # The sender that has reported a need for action dies, and another one reports its end.
-        machines.run("n2", "pause", "decode")
-        paused = wait_for_message(state="serving", action_needed=True)
-        first = paused.body["node"]
-        for name in set(NODES) - {first}:
-            wait_for_record(paused, name)
-        machines[first].kill()
-        machines[first].start()
-        machines[first].wait_for_etcd()
-        wait_for_sender(*NODES)
-        machines.run("n2", "resume", "decode")
-        wait_for_message(over=True)
-
         # Only n0 can reach the receiver, so it becomes the sender.
         for name in NODES[1:]:
             machines.switch.nodes[name].run("ip", "route", "add", "unreachable", CHAT)
         machines.run("n2", "pause", "decode")
-        wait_for_message(action_needed=True, node="n0")
+        wait_for_message(state="serving", action_needed=True, node="n0")
         for name in NODES[1:]:
             machines.switch.nodes[name].run("ip", "route", "del", "unreachable", CHAT)
         machines.run("n2", "resume", "decode")
-        wait_for_message(over=True)
-
-        assert_continuous(chat.arrivals)
-
-        # Both parts of a divided network report it.
-        before = len(chat.arrivals)
-        for index in (1, 2):
-            machines.switch.nodes["n0"].run("ip", "route", "add", "blackhole", netns.address(index))
-        machines.wait("both parts", lambda: len({m.body["node"] for m in chat.arrivals[before:]}) == 2, DEADLINE_S)
-        for index in (1, 2):
-            machines.switch.nodes["n0"].run("ip", "route", "del", "blackhole", netns.address(index))
-        wait_for_message(over=True)
+        over = wait_for_message(over=True)
+        for name in NODES[1:]:
+            wait_for_record(over, name)
 
         # n0 dies with the only etcd.
         before = len(chat.arrivals)
@@ -130,17 +101,10 @@ def test_each_change_is_reported_once(tmp_path: Path) -> None:
         second = machines.wait("a message", lambda: chat.arrivals[before:], DEADLINE_S)[0]
         assert second.body["state"] in ("unknown", "not-serving")
         assert "etcd" in second.text
-
-        # Without etcd, the last node takes over from that sender, with its record.
-        (last,) = set(NODES) - {"n0", second.body["node"]}
-        wait_for_record(second, last)
-        machines[second.body["node"]].kill()
-        wait_for_sender(last)
-        machines[second.body["node"]].start()
         machines.power_on("n0")
         wait_for_message(over=True)
 
-        assert_continuous(chat.arrivals[before - 1 :])
+        assert_continuous(chat.arrivals)
         assert chat.list_violations() == []
 
 

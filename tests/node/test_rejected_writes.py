@@ -50,9 +50,11 @@ def test_only_a_lasting_rejection_is_reported(monkeypatch, attempts, now, expect
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    ("granted", "write"), [(("/yrnode/",), "start of cache"), (("/yrnode/roles/", "/datasystem/"), "the revisions")]
+    ("granted", "write", "cache"),
+    [(("/yrnode/",), "start of cache", True), (("/yrnode/roles/", "/datasystem/"), "the revisions", False)],
+    ids=["of the cache", "of the revisions"],
 )
-def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write):
+def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write, cache):
     certs = make_certs(tmp_path)
     (tmp_path / "password").write_text(PASSWORD)
     with start_etcd(tmp_path, extra=["--client-cert-auth"], certs=certs) as etcd:
@@ -60,10 +62,10 @@ def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write):
         access = {
             "etcd.tls": {"ca": certs.ca, "cert": certs.cert("client"), "key": certs.key("client")},
             "etcd.auth": {"user": "node", "password_file": tmp_path / "password"},
-            "datasystem.args.etcd_cert": certs.cert("cn"),
-            "datasystem.args.etcd_key": certs.key("cn"),
         }
-        file = node_file(ranks=1, cache=True, cluster="roles", etcd={"external": [etcd.url]})
+        if cache:
+            access |= {"datasystem.args.etcd_cert": certs.cert("cn"), "datasystem.args.etcd_key": certs.key("cn")}
+        file = node_file(ranks=1, cache=cache, cluster="roles", etcd={"external": [etcd.url]})
         with yrnode(file.changed(access)) as node:
             event = node.wait_for_event("etcd", "etcd-writes-rejected")
             rejection = node.status()["etcd"]["write_rejection"]

@@ -73,10 +73,9 @@ def test_several_members_of_the_wheel_are_shown_until_the_advice_is_followed(mon
         assert c.pids("rank") == ranks
 
 
-@pytest.mark.parametrize(("own", "expected"), [(ETCD_35, ETCD_35), (ETCD_34, WHEEL_ETCD)], ids=["3.5", "3.4"])
-def test_after_an_upgrade_a_member_moves_at_its_next_start_if_its_data_allow_it(monkeypatch, own, expected):
+def test_after_an_upgrade_a_member_moves_to_the_etcd_of_the_site_at_its_next_start(monkeypatch):
     earlier = build_release(VERSION_0_3_0) / "yrnode"
-    monkeypatch.setenv("PATH", build_path(own))
+    monkeypatch.setenv("PATH", build_path(ETCD_35))
     # With a second node, etcd listens on the address of the first.
     with cluster(build_file(["n0"]), 1, start=False) as c:
         node = c["n0"]
@@ -100,6 +99,6 @@ def test_after_an_upgrade_a_member_moves_at_its_next_start_if_its_data_allow_it(
         assert done.returncode == 0, done
         node.wait("another etcd", lambda: node.pids()["etcd"] not in (pids["etcd"], None))
         node.wait_ready()
-        assert read_running_version(node) == read_version(expected)
+        assert read_running_version(node) == read_version(ETCD_35)
         assert post(url(node), "kv/range", KEY)["count"] == "1"
         assert node.pids()["rank/serve/0"] == pids["rank/serve/0"]

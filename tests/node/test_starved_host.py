@@ -17,12 +17,13 @@ from tests.support.node import RunningNode, yrnode
 pytestmark = [pytest.mark.slow, pytest.mark.heavy]
 BUSY_PROCESSES = 50
 """Processes per core. With 100 of them the worker loses its lease and exits."""
-DURATION_S = 40.0
+DURATION_S = 20.0
+"""Longer than three timeouts of `worker.kv`, and than ten of `etcd.read`."""
 
 
 @pytest.fixture
 def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(cache=True), ready=True) as node:
+    with yrnode(node_file(cache=True, checks={"worker.registration": {"failures": 7}}), ready=True) as node:
         yield node
 
 

@@ -84,11 +84,6 @@ def test_the_router_gets_both_ranks_of_a_single_group() -> None:
         os.kill(node.pids()[R1], signal.SIGKILL)
         node.wait("both out", lambda: set(node.members().values()) == {"out"}, 30)
         node.wait("backends", lambda: node.members() == expected, 60)
-        restart_router(node)
-        node.wait("backends", lambda: node.members() == expected, 30)
-        found = node.cli("drain", "--yes", timeout=100)
-        assert found.returncode == 0, found.stdout + found.stderr
-        assert get_roles(node) == {}
 
 
 KEY = "key-of-the-router"

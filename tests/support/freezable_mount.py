@@ -15,8 +15,6 @@ import pytest
 
 from tests.support.waiting import wait_until
 
-KINDS = ("fsfreeze", "fuse")
-
 
 class FreezableMount:
     """Mounts a new file system on `path`."""
