@@ -19,13 +19,6 @@ jobs:
   tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
-    strategy:
-      fail-fast: false
-      matrix:
-        # All tests together take longer than a job may run.
-        part: >-
-          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
-          && '["change"]' || '["heavy", "not heavy"]') }}
     container:
       # The tests unpack programs of Debian 12, create namespaces, and boot systemd.
       image: python:3.11-bookworm
@@ -41,10 +34,10 @@ jobs:
           # The tests of upgrades build earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
-      - if: matrix.part == 'change'
+      - if: github.event_name == 'push' || github.event_name == 'pull_request'
         run: .ci/run
         timeout-minutes: 90
-      - if: matrix.part != 'change'
-        run: make test-all ARGS="-m '${{ matrix.part }}'"
+      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        run: make test-all
         env:
           YRNODE_TEST_DEADLINE_FACTOR: 2
