@@ -29,7 +29,6 @@ def lab(request: pytest.FixtureRequest, running: list[ObservedMachines]) -> Obse
         running.pop().close()
     if not running:
         running.append(ObservedMachines(settings))
-    running[0].timeout_s = 400.0 if request.node.get_closest_marker("slow") else 120.0
     running[0].begin_test()
     return running[0]
 

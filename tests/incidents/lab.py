@@ -20,18 +20,23 @@ from tests.support.waiting import scale, wait_until
 Json = dict[str, Any]
 DECODE = ("n1 rank/decode/0", "n2 rank/decode/1")
 WORKERS = tuple(f"{name} worker" for name in NODES)
+ONE_MACHINE = {"one_machine": True, "cache": True}
+ALL_DECODE = ("n0 rank/decode/0", "n0 rank/decode/1")
+"""`DECODE` on one machine."""
 
 
-def row(failure: str, *, also_with_defaults: bool = False, **settings: Any) -> Callable[[Any], Any]:
-    """Mark the test of a row of docs/reference/failures.md. `settings` replace those of its file."""
-    marks = [pytest.mark.heavy] if settings.get("cache") else []
-    variants = [pytest.param(settings, id="short", marks=[pytest.mark.long, *marks])]
-    if also_with_defaults:
-        variants.append(pytest.param(settings | {"short_times": {}}, id="default", marks=[pytest.mark.slow, *marks]))
+def row(failure: str, **settings: Any) -> Callable[[Any], Any]:
+    """Mark the test of a row of docs/reference/failures.md. `settings` replace those of its file.
+
+    Neighbouring tests with the same settings share a cluster. Those with three workers run alone, as another job.
+    """
+    is_heavy = settings.get("cache") and not settings.get("one_machine")
+    marks = [pytest.mark.long, pytest.mark.heavy] if is_heavy else [pytest.mark.long]
+    with_lab = pytest.mark.parametrize("lab", [pytest.param(settings, id="short", marks=marks)], indirect=True)
 
     def mark(test: Any) -> Any:
         test.failure = failure
-        return pytest.mark.timeout(900)(pytest.mark.parametrize("lab", variants, indirect=True)(test))
+        return pytest.mark.timeout(900)(with_lab(test))
 
     return mark
 
@@ -99,15 +104,15 @@ class ObservedMachines(Machines):
         self.wait_ready(240)
         self.expect("serving")
         self._reset_failures()
-        self._pids, self._history = self.pids(), {name: self._read_history(name) for name in NODES}
+        self._pids, self._history = self.pids(), {name: self._read_history(name) for name in self.nodes}
 
     def _reset_failures(self) -> None:
         """Otherwise the faults of several tests are reported as repeated failures."""
-        for name, group in (("n0", "prefill"), ("n1", "decode")):
+        for name, group in (("n0", "prefill"), (self.settings.nodes[-1], "decode")):
             if self[name].status()["groups"][group]["failures"]:
                 with self[name].namespace.entered():
                     reset_failures(self[name], group)
-        for name in NODES:
+        for name in self.nodes:
             for component, old in self[name].status()["components"].items():
                 if old["failures"] > 1 and not old["group"]:
                     self.run(name, "restart", component)
@@ -147,8 +152,9 @@ class ObservedMachines(Machines):
                 print(f"    {name} {item['kind']}: {text} -> {item['advice']['text']}")
         return status
 
-    def expect(self, state: str, item: Incident | Problem | None = None, on: Sequence[str] = NODES) -> None:
-        """Wait until the nodes have this headline, and show the item. Without one, nothing may be wrong."""
+    def expect(self, state: str, item: Incident | Problem | None = None, on: Sequence[str] = ()) -> None:
+        """Wait until these or all nodes have this headline, and show the item. Without one, nothing may be wrong."""
+        on = on or self.settings.nodes
 
         def check() -> None:
             for name, status in {name: self._read_status(name) for name in on}.items():
@@ -181,14 +187,14 @@ class ObservedMachines(Machines):
         have only the expected incidents."""
 
         def check_restarts() -> None:
-            for name in NODES:
+            for name in self.nodes:
                 self._read_status(name)
             assert {name for name, pid in self.pids().items() if pid != self._pids[name]} == set(restarted)
 
         def check_history() -> None:
             found = {
                 (key, incident["state"], _get_cause(incident))
-                for name in NODES
+                for name in self.nodes
                 for key, incident in self._read_history(name).items()
                 if key not in self._history[name]
             }

@@ -5,6 +5,7 @@
     n2: rank/decode/1
 
 So each group has a node that is not its member. With `Settings.cache`, each node also has a worker.
+With `Settings.one_machine`, n0 has all components, and the ranks have consecutive ports.
 """
 
 from __future__ import annotations
@@ -40,6 +41,13 @@ _PROGRAMS = {
     "etcd": [str(ETCD)],
     "python": [sys.executable],
 }
+_ALL_ON_N0 = {
+    "groups.prefill.devices": {"n0": [0]},
+    "groups.decode.devices": {"n0": [1, 2]},
+    "groups.decode.ranks": {"n0": 2},
+    "groups.decode.port": RANK_PORT + 1,
+    "groups.decode.nodes": REMOVED,
+}
 _GATE = """#!{python}
 import os, sys, time
 while os.path.exists(__file__ + ".held") and "--version" not in sys.argv:
@@ -71,12 +79,17 @@ class Settings:
     changes: Changes = field(default_factory=dict)
     cache: bool = False
     log_mount: bool = False
+    one_machine: bool = False
     checks: dict = field(default_factory=lambda: NO_PROBES | _RARE_TESTS)
+
+    @property
+    def nodes(self) -> Sequence[str]:
+        return NODES[:1] if self.one_machine else NODES
 
     def build_file(self) -> ClusterFile:
         group = {"port": RANK_PORT, "cache": self.cache, "args": {"shutdown-timeout": 1}}
         file = cluster_file(
-            len(NODES),
+            len(self.nodes),
             cache=self.cache,
             at=netns.address,
             first=ETCD_PORT,
@@ -95,6 +108,8 @@ class Settings:
             restarts={"max_delay": "1s", "group_max_delay": "1s"},
             checks=self.checks,
         )
+        if self.one_machine:
+            file = file.changed(_ALL_ON_N0)
         if self.cache:
             # The fake vLLM loads no plug-in, and behind its gate yrnode takes it for a real one.
             file = file.changed({**DEFAULT_WORKER_TIMES, "datasystem.breaker.enabled": False})
@@ -102,6 +117,9 @@ class Settings:
 
 
 class Machine(netns.NetNode):
+    has_npu_smi = True
+    """It reports a single NPU, which is too few for several ranks."""
+
     @property
     def root(self) -> Path:
         return self.dir / self.name
@@ -114,7 +132,8 @@ class Machine(netns.NetNode):
             shutil.rmtree(self.root / name, ignore_errors=True)
         for name in ("bin", "shm"):
             (self.root / name).mkdir(parents=True, exist_ok=True)
-        _write_program(self.root / "bin/npu-smi", _NPU_SMI)
+        if self.has_npu_smi:
+            _write_program(self.root / "bin/npu-smi", _NPU_SMI)
         (self.root / "boot_id").write_text(f"{uuid.uuid4()}\n")
         (self.root / "meminfo").touch()
         self.set_free_memory()
@@ -179,13 +198,15 @@ class MachineCluster(netns.NetCluster):
 
 class Machines(MachineCluster):
     def __init__(self, settings: Settings) -> None:
-        super().__init__(settings.build_file(), NODES)
+        super().__init__(settings.build_file(), settings.nodes)
         self.settings = settings
         (self.dir / "gates").mkdir()
         for name, argv in _PROGRAMS.items():
             _write_program(self.dir / "gates" / name, _GATE.format(python=sys.executable, argv=argv))
-        self["n2"].root.mkdir()
-        self.log_mount = FreezableMount(self["n2"].root / "log", "fsfreeze") if settings.log_mount else None
+        last = self[settings.nodes[-1]]
+        last.has_npu_smi = not settings.one_machine
+        last.root.mkdir()
+        self.log_mount = FreezableMount(last.root / "log", "fsfreeze") if settings.log_mount else None
         self.start()
 
     @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Four machines with two replicas, three members of etcd with certificates, and the recommended timeouts.
+"""Four machines with two replicas, three members of etcd with certificates, and half the recommended timeouts.
 
 n0: etcd, worker, rank/blue/0
 n1: etcd, worker, rank/blue/1
@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 
 from tests.incidents.machines import ETCD_PORT, RANK_PORT, ROUTER_PORT, MachineCluster
 from tests.support import netns
-from tests.support.cluster_file import NO_PROBES, REMOVED, cluster_file, fake_group
+from tests.support.cluster_file import NO_PROBES, cluster_file, fake_group
 from tests.support.etcd import ETCDCTL
 from tests.support.routed_node import FAKE_PROXY, VLLM_ROUTER
 from tests.support.waiting import scale
@@ -45,7 +45,7 @@ class ReplicaMachines(MachineCluster):
         else:
             changes |= {"router.script": FAKE_PROXY, "router.args.fake-v018": True}
         if cache:
-            changes |= {"datasystem.node_timeout": "55s", "datasystem.node_dead_timeout": REMOVED}
+            changes |= {"datasystem.node_timeout": "25s", "datasystem.node_dead_timeout": "30s"}
         super().__init__(file.changed(changes), NODES)
 
     def start(self) -> None:

@@ -18,9 +18,8 @@ from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import stored
 from tests.support.prometheus import Prometheus
 
-pytestmark = pytest.mark.heavy
-# The workers keep their ring in etcd, so each test also shows whether they restart.
-SETTINGS = Settings(changes={"etcd.args": {"quota-backend-bytes": 16777216, "snapshot-count": 10}}, cache=True)
+# The workers keep their ring in etcd, so the tests with `cache` also show whether they restart.
+SETTINGS = Settings(changes={"etcd.args": {"quota-backend-bytes": 16777216, "snapshot-count": 10}})
 ETCD = "etcd on n0"
 
 
@@ -29,7 +28,7 @@ def expect_outage(lab: ObservedMachines, incident: Incident) -> None:
     lab.expect("unknown", Problem("etcd-unavailable"), on=("n1", "n2"))
 
 
-@row("etcd, or one of its members, exits or hangs")
+@row("etcd, or one of its members, exits or hangs", cache=True)
 @pytest.mark.parametrize(("number", "kind"), [(signal.SIGKILL, "killed"), (signal.SIGSTOP, "hung")])
 def test_a_failed_etcd(lab: ObservedMachines, number: int, kind: str) -> None:
     with lab.hold_starts("etcd"):
@@ -38,62 +37,7 @@ def test_a_failed_etcd(lab: ObservedMachines, number: int, kind: str) -> None:
     lab.expect_recovery("n0 etcd")
 
 
-@row("etcd is unreachable or slow")
-def test_a_rank_that_is_killed_during_an_outage_is_one_incident(lab: ObservedMachines, alerts: Prometheus) -> None:
-    lab.run("n0", "stop", "etcd")
-    lab.expect("unknown", Problem("etcd-unavailable"))
-    alerts.wait("YrnodeEtcdUnavailable", node="n1")
-    assert lab["n1"].status()["peers"]["n0"]["up"] is None
-    before, generation = lab["n1"].pids(), lab.get_running_generation("decode")
-    with lab.hold_starts("vllm"):
-        lab["n2"].send_signal("rank/decode/1")
-        lab.wait("its end", lambda: lab["n2"].component("rank/decode/1")["state"] == "stopped")
-        time.sleep(2)  # ends that are closer together would both be named
-        assert lab["n1"].pids() == before
-        (awaited,) = lab["n2"].component("rank/decode/1")["waiting_for"]
-        assert "etcd" in awaited
-        etcd = lab["n2"].status()["etcd"]
-        assert etcd["postponed_since"] == etcd["since"]
-        assert any(line.startswith("decode: restart postponed") for line in etcd["postponed"])
-        with lab["n1"].send_request("the next step fails without the other rank"):
-            (victim,) = lab.wait("the end of the other rank", lambda: lab["n1"].status()["incidents"])
-        assert victim["certainty"] == "unknown"
-        lab.run("n0", "start", "etcd")
-        lab.expect("not-serving", Incident("killed", "rank/decode/1 on n2", "decode"))
-    lab.expect_recovery("n0 etcd", *DECODE)
-    assert lab.get_running_generation("decode") == generation + 1
-    assert lab["n2"].status()["etcd"]["postponed"] == []
-    alerts.wait_quiet()
-
-
-@row("the machine of the only member is dead")
-def test_a_dead_machine(lab: ObservedMachines) -> None:
-    survivors = ("n1", "n2")
-    before = lab.pids()
-
-    def run_advice(name: str, command: str) -> None:
-        lab.wait(command, lambda: f"yrnode {command}" in lab[name].cli("status").stdout, lab.timeout_s)
-        lab.run(name, *command.split())
-
-    lab.power_off("n0")
-    run_advice("n1", "recover-etcd --confirm-off")
-    run_advice("n2", "recover-etcd --follow n1")
-
-    def has_new_worker(name: str) -> bool:
-        worker = lab[name].component("worker")
-        return worker["state"] == "ready" and worker["pid"] != before[f"{name} worker"]
-
-    lab.wait("new workers", lambda: all(map(has_new_worker, survivors)), lab.timeout_s)
-    assert lab.pids("rank") == {name: before[name] for name in DECODE}
-    lab["n1"].complete("served meanwhile")
-    lab.power_on("n0")
-    run_advice("n0", "recover-etcd --follow n1")
-    lab.run("n0", "start", "n0")
-    lab.wait_ready(lab.timeout_s)
-    assert list(lab.pids("etcd")) == ["n1 etcd"]
-
-
-@row("etcd rejects writes (database full)")
+@row("etcd rejects writes (database full)", cache=True)
 def test_a_full_database(lab: ObservedMachines, alerts: Prometheus) -> None:
     value = {"key": encoded("/fill"), "value": encoded(os.urandom(500_000))}
     with lab["n0"].namespace.entered(), pytest.raises(OSError, match="database space exceeded"):
@@ -106,7 +50,7 @@ def test_a_full_database(lab: ObservedMachines, alerts: Prometheus) -> None:
     alerts.wait_quiet()
 
 
-@row("etcd was restored from an older backup")
+@row("etcd was restored from an older backup", cache=True)
 def test_an_older_backup(lab: ObservedMachines, tmp_path: Path) -> None:
     with lab["n0"].namespace.entered():
         copy_store(lab["n0"], tmp_path / "backup")
@@ -140,7 +84,7 @@ def test_an_older_backup(lab: ObservedMachines, tmp_path: Path) -> None:
         lab.wait("cache hits", lambda: lab["n1"].cli("verify").returncode == 0)
 
 
-@row("the data of a single etcd is lost")
+@row("the data of a single etcd is lost", cache=True)
 def test_lost_data(lab: ObservedMachines) -> None:
     cache, decode = map(lab.get_running_generation, ("cache", "decode"))
     lab.run("n0", "stop", "etcd")
@@ -151,6 +95,62 @@ def test_lost_data(lab: ObservedMachines) -> None:
         lab.expect("serving", Incident("etcd-data-lost", "", "cache"))
     lab.expect_recovery("n0 etcd", *WORKERS)
     assert (lab.get_running_generation("cache"), lab.get_running_generation("decode")) == (cache + 1, decode)
+
+
+@row("the machine of the only member is dead", cache=True)
+def test_a_dead_machine(lab: ObservedMachines) -> None:
+    """The last test with workers, because etcd stays on n1."""
+    survivors = ("n1", "n2")
+    before = lab.pids()
+
+    def run_advice(name: str, command: str) -> None:
+        lab.wait(command, lambda: f"yrnode {command}" in lab[name].cli("status").stdout, lab.timeout_s)
+        lab.run(name, *command.split())
+
+    lab.power_off("n0")
+    run_advice("n1", "recover-etcd --confirm-off")
+    run_advice("n2", "recover-etcd --follow n1")
+
+    def has_new_worker(name: str) -> bool:
+        worker = lab[name].component("worker")
+        return worker["state"] == "ready" and worker["pid"] != before[f"{name} worker"]
+
+    lab.wait("new workers", lambda: all(map(has_new_worker, survivors)), lab.timeout_s)
+    assert lab.pids("rank") == {name: before[name] for name in DECODE}
+    lab["n1"].complete("served meanwhile")
+    lab.power_on("n0")
+    run_advice("n0", "recover-etcd --follow n1")
+    lab.run("n0", "start", "n0")
+    lab.wait_ready(lab.timeout_s)
+    assert list(lab.pids("etcd")) == ["n1 etcd"]
+
+
+@row("etcd is unreachable or slow")
+def test_a_rank_that_is_killed_during_an_outage_is_one_incident(lab: ObservedMachines, alerts: Prometheus) -> None:
+    lab.run("n0", "stop", "etcd")
+    lab.expect("unknown", Problem("etcd-unavailable"))
+    alerts.wait("YrnodeEtcdUnavailable", node="n1")
+    assert lab["n1"].status()["peers"]["n0"]["up"] is None
+    before, generation = lab["n1"].pids(), lab.get_running_generation("decode")
+    with lab.hold_starts("vllm"):
+        lab["n2"].send_signal("rank/decode/1")
+        lab.wait("its end", lambda: lab["n2"].component("rank/decode/1")["state"] == "stopped")
+        time.sleep(2)  # ends that are closer together would both be named
+        assert lab["n1"].pids() == before
+        (awaited,) = lab["n2"].component("rank/decode/1")["waiting_for"]
+        assert "etcd" in awaited
+        etcd = lab["n2"].status()["etcd"]
+        assert etcd["postponed_since"] == etcd["since"]
+        assert any(line.startswith("decode: restart postponed") for line in etcd["postponed"])
+        with lab["n1"].send_request("the next step fails without the other rank"):
+            (victim,) = lab.wait("the end of the other rank", lambda: lab["n1"].status()["incidents"])
+        assert victim["certainty"] == "unknown"
+        lab.run("n0", "start", "etcd")
+        lab.expect("not-serving", Incident("killed", "rank/decode/1 on n2", "decode"))
+    lab.expect_recovery("n0 etcd", *DECODE)
+    assert lab.get_running_generation("decode") == generation + 1
+    assert lab["n2"].status()["etcd"]["postponed"] == []
+    alerts.wait_quiet()
 
 
 @row("the data is locked or read-only")
@@ -177,7 +177,6 @@ def test_damaged_data(lab: ObservedMachines, alerts: Prometheus) -> None:
     alerts.wait("YrnodeComponentFailed", component="etcd", reason="data-corrupted")
     alerts.wait("YrnodeNodeNotReady", node="n0")
     data.rename(data.with_name("damaged"))
-    with lab.hold_starts("dscli"):
-        lab.run_advice("n0", "yrnode restart")
-        lab.expect("serving", Incident("etcd-data-lost", "", "cache"))
-    lab.expect_recovery("n0 etcd", *WORKERS)
+    lab.run_advice("n0", "yrnode restart")
+    lab.wait("the report", lambda: any(lab[name].find_events("etcd-data-lost") for name in NODES))
+    lab.expect_recovery("n0 etcd")

@@ -1,13 +1,11 @@
-"""What every node shows when a host or a daemon has a problem."""
+"""What every node shows when a host or a daemon has a problem. test_worker_rows.py has those that reach a worker."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import socket
 import sys
-import time
 
 import pytest
 
@@ -21,9 +19,8 @@ from tests.support.revisions import read_file
 from tests.support.waiting import repeat_for
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 
-SETTINGS = Settings()
-WITH_WORKERS = {"cache": True, "log_mount": True}
-"""For the faults that also reach a worker. Their tests are next to each other, and so share a cluster."""
+pytestmark = pytest.mark.windows({"yrnode.node.coordination.address_monitor.PERIOD_S": 3.0})
+SETTINGS = Settings(log_mount=True)
 OTHERS = ("n0", "n1")
 CULPRIT = "rank/decode/0 on n1"
 
@@ -51,6 +48,18 @@ def test_a_port_in_use(lab: ObservedMachines) -> None:
     with listener:
         pid = f"pid {os.getpid()}"
         lab.expect("not-serving", Incident("killed", CULPRIT, "decode", "port-in-use on n2", True, text=pid))
+    lab.expect_recovery(*DECODE)
+
+
+@row("a disk is full")
+def test_a_full_disk(lab: ObservedMachines) -> None:
+    ballast = lab["n2"].root / "log/ballast"
+    with open(ballast, "wb") as file, pytest.raises(OSError, match="No space"):
+        os.posix_fallocate(file.fileno(), 0, 1 << 30)
+    lab.expect("serving", Problem("disk-full", "n2", action_needed=True, text=str(ballast.parent)))
+    lab["n1"].send_signal("rank/decode/0")
+    lab.expect("not-serving", Incident("killed", CULPRIT, "decode", "disk-full on n2", action_needed=True))
+    ballast.unlink()
     lab.expect_recovery(*DECODE)
 
 
@@ -93,7 +102,7 @@ def test_a_failed_task(lab: ObservedMachines) -> None:
     lab.expect_recovery()
 
 
-@row("a second machine has the address or name of a node", **WITH_WORKERS)
+@row("a second machine has the address or name of a node")
 def test_a_duplicate_address(lab: ObservedMachines) -> None:
     file = read_file(lab["n2"])
     file = file.changed({"bin": {name: lab.dir / path for name, path in file["bin"].items()}})
@@ -104,46 +113,3 @@ def test_a_duplicate_address(lab: ObservedMachines) -> None:
         assert not twin.left()
     lab.switch.cut("twin")
     lab.expect_recovery()
-
-
-@row("the machine was suspended, or its clock was changed", **WITH_WORKERS)
-def test_a_suspended_machine(lab: ObservedMachines) -> None:
-    node = lab["n2"]
-    assert node.process is not None
-    node.process.send_signal(signal.SIGSTOP)
-    node.signal_components(signal.SIGSTOP)
-    time.sleep(8)  # the length of the fault
-    node.signal_components(signal.SIGCONT)
-    node.process.send_signal(signal.SIGCONT)
-    lab.wait("the report", lambda: node.find_events("clock-changed"))
-    lab.expect_recovery()
-
-
-@row("a disk is full", **WITH_WORKERS)
-def test_a_full_disk(lab: ObservedMachines) -> None:
-    ballast = lab["n2"].root / "log/ballast"
-    with open(ballast, "wb") as file, pytest.raises(OSError, match="No space"):
-        os.posix_fallocate(file.fileno(), 0, 1 << 30)
-    lab.expect("serving", Problem("disk-full", "n2", action_needed=True, text=str(ballast.parent)))
-    lab["n1"].send_signal("rank/decode/0")
-    lab.expect("not-serving", Incident("killed", CULPRIT, "decode", "disk-full on n2", action_needed=True))
-    ballast.unlink()
-    lab.expect_recovery(*DECODE)
-
-
-@row("a mount does not answer", **WITH_WORKERS)
-def test_a_frozen_mount(lab: ObservedMachines) -> None:
-    assert lab.log_mount is not None
-    with lab.log_mount.frozen():
-        lab.expect("serving", Problem("mount-unresponsive", "n2", action_needed=True, text=str(lab.log_mount.path)))
-    lab.expect_recovery()
-
-
-@row("the environment has a proxy", **WITH_WORKERS)
-def test_a_proxy_that_does_not_exist(lab: ObservedMachines) -> None:
-    lab["n0"].kill()
-    lab["n0"].start(dict.fromkeys(("http_proxy", "https_proxy", "grpc_proxy"), "http://127.0.0.1:9"))
-    lab.expect("serving")
-    for component in ("worker", "router"):
-        lab.run("n0", "restart", component)
-    lab.expect_recovery("n0 worker", "n0 router")

@@ -13,7 +13,12 @@ from tests.support.netns import address
 from tests.support.prometheus import Prometheus
 from tests.support.revisions import change_file
 
-SETTINGS = Settings({"network.timeout": "15s"})
+pytestmark = pytest.mark.windows({"yrnode.node.coordination.address_monitor.PERIOD_S": 3.0})
+SETTINGS = Settings({"network.timeout": "6s"})
+WITH_WORKERS = {
+    "cache": True,
+    "changes": {"datasystem.node_dead_timeout": "35s", ("checks", "worker.peers"): {"period": "1s"}},
+}
 ETCD_ON_N1 = {"etcd.nodes": ["n1"]}
 OTHERS = ("n0", "n1")
 LOST = Incident("node-lost", "n2", "decode", action_needed=True)
@@ -26,7 +31,7 @@ def expect_loss(lab: ObservedMachines) -> None:
     lab.expect("not-serving", LOST, on=OTHERS)
 
 
-@row("a machine runs neither yrnode nor its ranks (connection refused)", cache=True)
+@row("a machine runs neither yrnode nor its ranks (connection refused)", **WITH_WORKERS)
 def test_a_machine_without_processes(lab: ObservedMachines, alerts: Prometheus) -> None:
     lab["n2"].kill_everything()
     lab.expect(
@@ -39,7 +44,7 @@ def test_a_machine_without_processes(lab: ObservedMachines, alerts: Prometheus) 
     lab.expect_recovery("n2 worker", *DECODE)
 
 
-@row("all processes of a node are killed at once", cache=True)
+@row("all processes of a node are killed at once", **WITH_WORKERS)
 @pytest.mark.parametrize("with_daemon", [True, False])
 def test_a_killed_control_group(lab: ObservedMachines, with_daemon: bool) -> None:
     with lab.hold_starts("dscli"):
@@ -52,20 +57,7 @@ def test_a_killed_control_group(lab: ObservedMachines, with_daemon: bool) -> Non
     lab.expect_recovery("n2 worker", *DECODE)
 
 
-@row("a machine fails, or its network is cut (no answer)", cache=True)
-def test_a_power_failure(lab: ObservedMachines) -> None:
-    generation = lab.get_running_generation("decode")
-    lab.power_off("n2")
-    expect_loss(lab)
-    assert not [problem for problem in lab["n0"].status()["problems"] if "peers" in problem["message"]]
-    with lab.hold_starts("vllm"):
-        lab.power_on("n2")
-        lab.expect("not-serving", Incident("node-lost", "n2", "decode", "recovered on n2"))
-    lab.expect_recovery("n2 worker", *DECODE)
-    assert lab.get_running_generation("decode") == generation + 1
-
-
-@row("a machine fails, or its network is cut (no answer)", cache=True)
+@row("a machine fails, or its network is cut (no answer)", **WITH_WORKERS)
 def test_a_cut_network(lab: ObservedMachines) -> None:
     pids, generation = lab["n2"].pids(), lab.get_running_generation("decode")
     lab.switch.cut("n2")
@@ -79,11 +71,34 @@ def test_a_cut_network(lab: ObservedMachines) -> None:
         lab.expect("not-serving", Incident("node-lost", "n2", "decode", "recovered on n2"))
     lab.expect_recovery(*DECODE)
     assert lab.get_running_generation("decode") == generation + 1
-    # After another cut within seconds, the worker may end itself `node_dead_timeout` after the beginning of this one.
-    lab.is_reusable = False
 
 
-@row("a machine loses its address, or gets that of another node", cache=True)
+@row("a machine fails, or its network is cut (no answer)", **WITH_WORKERS)
+def test_a_cut_that_also_ends_the_worker(lab: ObservedMachines) -> None:
+    """After another cut within seconds, the worker may end itself `node_dead_timeout` after the first one began."""
+    lab.switch.cut("n2")
+    expect_loss(lab)
+    assert not [problem for problem in lab["n0"].status()["problems"] if "peers" in problem["message"]]
+    lab.wait_for_smaller_ring()
+    with lab.hold_starts("dscli"), lab.hold_starts("vllm"):
+        lab.switch.mend("n2")
+        lab.expect("not-serving", Incident("node-lost", "n2", "decode, worker on n2", "recovered on n2"))
+    lab.expect_recovery("n2 worker", *DECODE)
+
+
+@row("a machine fails, or its network is cut (no answer)")
+def test_a_power_failure(lab: ObservedMachines) -> None:
+    generation = lab.get_running_generation("decode")
+    lab.power_off("n2")
+    expect_loss(lab)
+    with lab.hold_starts("vllm"):
+        lab.power_on("n2")
+        lab.expect("not-serving", Incident("node-lost", "n2", "decode", "recovered on n2"))
+    lab.expect_recovery(*DECODE)
+    assert lab.get_running_generation("decode") == generation + 1
+
+
+@row("a machine loses its address, or gets that of another node")
 def test_a_lost_address(lab: ObservedMachines) -> None:
     lab.switch.nodes["n2"].run("ip", "address", "del", f"{address(2)}/24", "dev", "eth0")
     lab.wait("the report", lambda: "node-conflict" in lab["n2"].status()["nodes"]["n2"]["problems"])
@@ -94,18 +109,7 @@ def test_a_lost_address(lab: ObservedMachines) -> None:
     lab.expect_recovery(*DECODE)
 
 
-@row("a machine fails, or its network is cut (no answer)", cache=True)
-def test_a_cut_that_also_ends_the_worker(lab: ObservedMachines) -> None:
-    lab.switch.cut("n2")
-    expect_loss(lab)
-    lab.wait_for_smaller_ring()
-    with lab.hold_starts("dscli"), lab.hold_starts("vllm"):
-        lab.switch.mend("n2")
-        lab.expect("not-serving", Incident("node-lost", "n2", "decode, worker on n2", "recovered on n2"))
-    lab.expect_recovery("n2 worker", *DECODE)
-
-
-@row("a machine fails, or its network is cut (no answer)", cache=True)
+@row("a machine fails, or its network is cut (no answer)")
 def test_a_machine_that_stays_off_is_fenced_and_removed(lab: ObservedMachines) -> None:
     lab.power_off("n2")
     expect_loss(lab)

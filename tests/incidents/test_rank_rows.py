@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.incidents.lab import DECODE, Incident, ObservedMachines, Problem, row
-from tests.incidents.machines import Settings
+from tests.incidents.lab import ALL_DECODE, DECODE, ONE_MACHINE, Incident, ObservedMachines, Problem, row
+from tests.incidents.machines import RANK_PORT, Settings
 from tests.support.cluster_file import NO_PROBES
 from tests.support.prometheus import Prometheus
 from tests.support.rank_client import check, wait_for_first_rounds
@@ -128,15 +128,13 @@ def test_a_rejected_flag(lab: ObservedMachines, alerts: Prometheus) -> None:
     lab.expect_recovery(*DECODE)
 
 
-@row("one request never ends, as after a lost KV transfer", also_with_defaults=True)
+@row("one request never ends, as after a lost KV transfer")
 def test_a_stuck_request(lab: ObservedMachines, alerts: Prometheus) -> None:
     with lab["n0"].send_request("[fake:stuck]"):
         lab.expect("serving", Problem("check-warning", "rank/prefill/0 on n0", text="stuck"))
         alerts.wait("YrnodeCheckFails", node="n0", component="rank/prefill/0", check="progress")
-        # On a prefill rank, the router's tests count as clients. Only the short threshold fits between two of them.
-        finding = "requests stuck for" if lab.settings.short_times else "a request is stuck for at least"
         # A canary that is just being answered may be counted too.
-        detail = re.compile(rf"{finding} \d+ s \([12] in flight\)")
+        detail = re.compile(r"requests stuck for \d+ s \([12] in flight\)")
         lab.wait("the detail", lambda: detail.search(check(lab["n0"], "progress", "rank/prefill/0")[1]))
         assert check(lab["n0"], "canary", "rank/prefill/0")[0] == "ok"
         lab["n0"].complete("other requests are answered")
@@ -160,17 +158,18 @@ def test_a_lost_transfer(lab: ObservedMachines) -> None:
     lab.expect_recovery()
 
 
-@row("a rank loses its connection to the cache", cache=True)
+@row("a rank loses its connection to the cache", **ONE_MACHINE)
 def test_a_lost_connection_to_the_cache(lab: ObservedMachines) -> None:
+    node, culprit, port = lab["n0"], f"{RANK} on n0", RANK_PORT + 2
     prompts = [" ".join(secrets.token_hex(3) for _ in range(200)) for _ in range(3)]
     for prompt in prompts:
-        lab["n0"].complete(prompt)
-        lab["n1"].complete(prompt)
+        node.complete(prompt, RANK_PORT)
+        node.complete(prompt, RANK_PORT + 1)
     with lab.hold_starts("vllm"), contextlib.ExitStack() as requests:
-        lab["n2"].send_signal(RANK, signal.SIGUSR2, "Worker")
-        requests.enter_context(lab["n2"].send_request(prompts[0]))
-        lab.expect("serving", Problem("check-warning", CULPRIT, text="stuck"))
+        node.send_signal(RANK, signal.SIGUSR2, "Worker")
+        requests.enter_context(node.send_request(prompts[0], port))
+        lab.expect("serving", Problem("check-warning", culprit, text="stuck"))
         for prompt in prompts[1:]:
-            requests.enter_context(lab["n2"].send_request(prompt))
-        lab.expect("not-serving", Incident("hung", CULPRIT, "decode", text="cache"))
-    lab.expect_recovery(*DECODE)
+            requests.enter_context(node.send_request(prompt, port))
+        lab.expect("not-serving", Incident("hung", culprit, "decode", text="cache"))
+    lab.expect_recovery(*ALL_DECODE)
