@@ -4,12 +4,13 @@ import os
 import shutil
 import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.cluster_file import node_file
-from tests.support.node import yrnode
+from tests.support.node import RunningNode, yrnode
 from tests.support.vllm_package import install_fake_vllm
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -26,7 +27,8 @@ esac
 def test_damaged_files_and_then_a_changed_host(tmp_path: Path) -> None:
     program = install_fake_vllm(tmp_path, "0.32.0")
     program.write_text(program.read_text().replace("FAKE", START.format(directory=tmp_path) + "FAKE", 1))
-    with yrnode(node_file(ranks=1).changed({"bin.vllm": program}), ready=True) as node:
+    file = node_file(ranks=1).changed({"bin.vllm": program, "restarts.group_max_delay": "1s"})
+    with yrnode(file, ready=True) as node:
 
         def list_roots() -> list[str]:
             return (tmp_path / "roots").read_text().split()
@@ -57,34 +59,43 @@ def test_damaged_files_and_then_a_changed_host(tmp_path: Path) -> None:
         assert [root == own for root in list_roots()[4:8]] == [True, True, False, True]
 
 
-@pytest.mark.parametrize(("component", "name"), [("etcd", "etcd"), ("worker", "dscli")])
-def test_a_replaced_program_rejects_settings_that_have_served(tmp_path: Path, component, name) -> None:
+def install_wrapper(directory: Path, name: str, flags: str = "") -> Path:
     real = shutil.which(name) or Path(sys.executable).with_name(name)
-    program = tmp_path / name
+    program = directory / name
+    program.write_text(f'#!/bin/sh\n[ "$1" = --version ] || set -- "$@" {flags}\nexec {real} "$@"\n')
+    program.chmod(0o755)
+    return program
 
-    def install(flags: str) -> None:
-        program.write_text(f'#!/bin/sh\n[ "$1" = --version ] || set -- "$@" {flags}\nexec {real} "$@"\n')
-        program.chmod(0o755)
 
-    install("")
-    file = node_file(ranks=1, cache=component == "worker").changed({f"bin.{name}": program})
-    with yrnode(file, ready=True) as node:
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("programs")
 
-        def find_advice() -> str:
-            status = node.status()
-            found = (each["advice"] for key in ("incidents", "problems") for each in status.get(key, ()))
-            return next((advice["text"] for advice in found if advice["kind"] == "configuration"), "")
 
-        install("--removed_flag 1")
-        # A daemon that adopts the process must not take the new program for the one that has served.
-        node.kill()
-        node.start()
-        node.wait_ready()
-        os.kill(node.component(component)["pid"], signal.SIGKILL)
-        advice = node.wait("the advice", find_advice)
-        assert advice.startswith(f"action needed: restore the previous state of n0 and restart {component}")
-        assert advice.endswith(f"has served on n0 before; changed since: {program}")
+@pytest.fixture(scope="module")
+def node(programs: Path) -> Iterator[RunningNode]:
+    wrappers = {f"bin.{name}": install_wrapper(programs, name) for name in ("etcd", "dscli")}
+    with yrnode(node_file(ranks=1, cache=True).changed(wrappers), ready=True) as node:
+        yield node
 
-        install("")
-        assert node.cli("restart", component, "--yes").returncode == 0
-        node.wait_ready()
+
+@pytest.mark.parametrize(("component", "name"), [("worker", "dscli"), ("etcd", "etcd")])
+def test_a_replaced_program_rejects_settings_that_have_served(node, programs, component, name) -> None:
+    def find_advice() -> str:
+        status = node.status()
+        found = (each["advice"] for key in ("incidents", "problems") for each in status.get(key, ()))
+        return next((advice["text"] for advice in found if advice["kind"] == "configuration"), "")
+
+    program = install_wrapper(programs, name, "--removed_flag 1")
+    # A daemon that adopts the process must not take the new program for the one that has served.
+    node.kill()
+    node.start()
+    node.wait_ready()
+    os.kill(node.component(component)["pid"], signal.SIGKILL)
+    advice = node.wait("the advice", find_advice)
+    assert advice.startswith(f"action needed: restore the previous state of n0 and restart {component}")
+    assert advice.endswith(f"has served on n0 before; changed since: {program}")
+
+    install_wrapper(programs, name)
+    assert node.cli("restart", component, "--yes").returncode == 0
+    node.wait_ready()

@@ -8,7 +8,11 @@ from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.rank_client import check
 
-pytestmark = pytest.mark.long
+WINDOWS = {
+    "yrnode.explain.incidents.failing_features.FIRST_TESTS_S": 15.0,
+    "yrnode.explain.incidents.failing_features.SETTLE_S": 5.0,
+}
+pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 RANK = "rank/serve/0"
 BROKEN_LIBRARY = """
 import sys

@@ -14,12 +14,13 @@ from tests.support.crowd import crowd
 from tests.support.rank_client import ask, generation, url
 from tests.support.waiting import scale
 
-pytestmark = pytest.mark.long
+WINDOWS = {"yrnode.policy.ranks.delivery.ERRORS_S": 3.0, "yrnode.policy.ranks.delivery.START_FAULT_S": 3.0}
+pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 FIRST, SECOND = "rank/serve/0", "rank/serve/1"
 ENV = {"VLLM_ASCEND_BALANCE_SCHEDULING": 1, "VLLM_SERVER_DEV_MODE": 1}
 CHECKS = {
-    "rank.progress": {"period": "1s", "stall_timeout": "20s"},
-    "rank.canary": {"timeout": "5s"},
+    "rank.progress": {"period": "500ms", "stall_timeout": "10s"},
+    "rank.canary": {"period": "2s", "timeout": "3s"},
     "rank.answers": {"mode": "off"},
 }
 
@@ -32,8 +33,8 @@ def faults(tmp_path_factory):
 @pytest.fixture(scope="module")
 def node(faults):
     args = {"max-num-seqs": 2, "fake-token-time": 0.05, "fake-faults": faults}
-    file = cluster_file(1, ranks=2, args=args, checks=CHECKS).changed({"groups.serve.env": ENV})
-    with cluster(file, 1, ready=True) as nodes:
+    file = cluster_file(1, ranks=2, args=args, checks=CHECKS)
+    with cluster(file.changed({"groups.serve.env": ENV, "restarts.group_max_delay": "1s"}), 1, ready=True) as nodes:
         yield nodes["n0"]
 
 
@@ -49,11 +50,12 @@ def post(base: str, path: str) -> None:
 
 
 def test_a_rank_that_waits_for_a_full_one_is_not_restarted(node) -> None:
+    """The long responses take one and a half stall limits."""
     before, full, starved = generation(node), url(node, FIRST), url(node, SECOND)
     with ThreadPoolExecutor() as pool:
-        long_answers = [pool.submit(ask, full, 300, max_tokens=600) for _ in range(2)]
+        long_answers = [pool.submit(ask, full, 300, max_tokens=300) for _ in range(2)]
         with crowd(1, partial(ask, starved, 300)):
-            assert [answer.result()["usage"]["completion_tokens"] for answer in long_answers] == [600, 600]
+            assert [answer.result()["usage"]["completion_tokens"] for answer in long_answers] == [300, 300]
     assert generation(node) == before
 
 
@@ -62,8 +64,8 @@ def test_a_sleeping_rank_is_named_and_not_restarted(node) -> None:
     for base in bases:
         post(base, "/sleep")
     node.wait("the headline", lambda: "asleep" in node.status()["service"]["headline"])
-    with crowd(2, partial(ask, bases[0], 5)) as results:
-        node.wait("clients that wait for longer than the stall limit", lambda: len(results) >= 10, 180)
+    with crowd(2, partial(ask, bases[0], 2)) as results:
+        node.wait("clients that wait for longer than the stall limit", lambda: len(results) >= 14, 180)
     for base in bases:
         post(base, "/wake_up")
     node.wait_ready()

@@ -31,8 +31,8 @@ while True:
     server.accept()[0].close()
 """
 CHECKS = {
-    "rank.progress": {"period": "1s", "stall_timeout": "20s"},
-    "rank.canary": {"timeout": "5s"},
+    "rank.progress": {"period": "500ms", "stall_timeout": "10s"},
+    "rank.canary": {"timeout": "3s"},
     "rank.answers": {"mode": "off"},
 }
 

@@ -25,7 +25,12 @@ def create_file(faults: Path, canary: str) -> ClusterFile:
         "dec": fake_group({"n1": 1}, role="consumer", peer="pre", args=args, **common),
     }
     router = {"node": "n0", "script": FAKE_PROXY, "port": first + 5, "prefill": "pre", "decode": "dec"}
-    checks = {"router.completion": {"period": "2s"}, "rank.canary": {"mode": canary}}
+    checks = {
+        "router.completion": {"period": "1s", "timeout": "2s"},
+        # A rank reports the success of a client for ten of these periods, and no step is taken meanwhile.
+        "rank.progress": {"period": "500ms"},
+        "rank.canary": {"mode": canary},
+    }
     file = cluster_file(2, first=first, groups=groups, router=router, checks=checks)
     return file.changed({"bin.python": "python", "router.args.fake-hang-file": faults / "router"})
 

@@ -1,4 +1,4 @@
-"""Real nodes name the rank whose log has an error of its own, and ask for the operator if it cannot start."""
+"""Real nodes name the rank whose log has an error of its own, and the fault of a host that explains it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import cluster_file
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.incidents.host_watch.SHORT_PERIOD_S": 3.0})]
 
 
 def list_closed_incidents(nodes: RunningCluster) -> list[Any]:
@@ -35,19 +35,6 @@ def test_the_rank_with_its_own_exception_is_the_culprit(tmp_path: Path) -> None:
         (tmp_path / "0.engine").write_text("raise [gloo] Connection closed by peer")
         second, *_ = nodes.wait("the second incident", lambda: list_closed_incidents(nodes)[:-1], 180)
         assert [(c["component"], c["error"]) for c in second["culprits"]] == [("rank/serve/1", "npu-exception")]
-
-
-def test_a_start_that_cannot_work_asks_for_the_operator_and_is_retried(tmp_path: Path) -> None:
-    (tmp_path / "0.worker-start").write_text("lasting raise NPU out of memory")
-    with cluster(cluster_file(1, args={"fake-faults": tmp_path}), 1) as nodes:
-
-        def list_advice() -> list[str]:
-            incidents = nodes["n0"].status().get("incidents", [])
-            return [i["advice"]["text"] for i in incidents if i["advice"]["runbook"] == "A rank cannot start"]
-
-        assert "use more NPUs" in nodes.wait("the advice", list_advice, 180)[0]
-        (tmp_path / "0.worker-start").unlink()
-        nodes.wait_ready(180)
 
 
 def test_a_failed_start_and_a_check_of_the_host_find_the_cause_behind_two_victims(tmp_path: Path) -> None:

@@ -18,13 +18,14 @@ from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import read_file
 from tests.support.waiting import scale
 
-pytestmark = [pytest.mark.long, pytest.mark.windows({"yrnode.node.incidents.resource_monitor.MAX_PERIOD_S": 5.0})]
+WINDOWS = {f"yrnode.node.incidents.resource_monitor.{name}": 1.0 for name in ("MIN_PERIOD_S", "MAX_PERIOD_S")}
+pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 RANK = "rank/serve/1"
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(2)) as found:
+    with yrnode(node_file(2, restarts={"group_max_delay": "1s"})) as found:
         found.wait_ready(180)
         yield found
 

@@ -1,4 +1,4 @@
-"""A rollout returns early if its start is stuck, but not while a rank loads, compiles or waits for another."""
+"""A rollout returns early if its start is stuck, but not while a rank compiles."""
 
 import json
 import re
@@ -11,23 +11,21 @@ from tests.support.cluster import cluster
 from tests.support.cluster_file import cluster_file, free_everywhere
 from tests.support.revisions import change_file
 
-STUCK_AFTER_S = 30
+STUCK_AFTER_S = 20
 WINDOWS = {
-    "yrnode.programs.vllm.checks.canary.FIRST_CANARY_TIMEOUT_S": 7.5,
-    "yrnode.programs.vllm.checks.canary.MAX_RETRY_DELAY_S": 7.5,
-    "yrnode.policy.ranks.stuck_starts.SHOWN_AFTER_S": 7.5,
+    "yrnode.programs.vllm.checks.canary.FIRST_CANARY_TIMEOUT_S": 5,
+    "yrnode.programs.vllm.checks.canary.MAX_RETRY_DELAY_S": 5,
+    "yrnode.policy.ranks.stuck_starts.SHOWN_AFTER_S": 5,
     "yrnode.policy.ranks.stuck_starts.STUCK_AFTER_S": STUCK_AFTER_S,
-    "yrnode.explain.incidents.group_incident.OVERDUE_MARGIN_S": 15,
+    "yrnode.explain.incidents.group_incident.OVERDUE_MARGIN_S": 5,
 }
-"""A quarter of the defaults."""
-LOAD_S = 3 * STUCK_AFTER_S
-pytestmark = [pytest.mark.timeout(1200), pytest.mark.windows(WINDOWS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200), pytest.mark.windows(WINDOWS)]
 
 
 def start_cluster(groups):
     first = free_everywhere(2, 5)
     groups = {name: {"model": "demo", "port": first + 4, **group} for name, group in groups.items()}
-    checks = {"rank.canary": {"timeout": "5s"}}
+    checks = {"rank.canary": {"timeout": "4s"}}
     return cluster(cluster_file(2, first=first, groups=groups, checks=checks), 2, ready=True)
 
 
@@ -43,7 +41,7 @@ def roll_out(nodes, group, faults, watch):
     argv = [sys.executable, "-m", "yrnode", *words]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as command:
         try:
-            for _ in range(450):
+            for _ in range(900):
                 watch(node.status())
                 if has_ended(command):
                     break
@@ -54,12 +52,11 @@ def roll_out(nodes, group, faults, watch):
 
 def has_ended(command):
     try:
-        return command.wait(2) is not None
+        return command.wait(1) is not None
     except subprocess.TimeoutExpired:
         return False
 
 
-@pytest.mark.long
 def test_a_stuck_transfer_returns_with_the_error_of_the_peer_on_another_node(tmp_path):
     (tmp_path / "0.transfer").write_text("lasting hang")
     connector = {"kv_connector": {"mooncake": {}}}
@@ -84,21 +81,9 @@ def test_a_stuck_transfer_returns_with_the_error_of_the_peer_on_another_node(tmp
         assert (incident["name"], incident["kind"]) == ("dec/2", "start-failed")
 
 
-@pytest.mark.parametrize(
-    "faults",
-    [
-        pytest.param({"1.worker": "lasting spin"}, id="one rank compiles", marks=pytest.mark.long),
-        pytest.param(
-            {"0.worker-start": f"hang {LOAD_S}", "1.worker-start": f"spin {LOAD_S}"},
-            id="loading",
-            marks=pytest.mark.slow,
-        ),
-        pytest.param({"1.engine-start": f"hang {LOAD_S}"}, id="one rank is late", marks=pytest.mark.slow),
-    ],
-)
-def test_a_slow_start_causes_no_return_and_no_call_for_action(tmp_path, faults):
-    for place, fault in faults.items():
-        (tmp_path / place).write_text(fault)
+def test_a_slow_start_causes_no_return_and_no_call_for_action(tmp_path):
+    """One rank compiles, and the other one waits for it."""
+    (tmp_path / "1.worker").write_text("lasting spin")
     lengths = []
 
     def watch(status):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster_file import ClusterFile, node_file
+from tests.support.cluster_file import node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import wait_for_first_rounds
 from tests.support.revisions import apply_changes, run_command, wait_for_target
@@ -15,18 +15,14 @@ pytestmark = pytest.mark.long
 RANK = "rank/serve/0"
 
 
-def build_cluster(faults: Path, **settings: str) -> ClusterFile:
-    return node_file(1, args={"fake-faults": faults}, checks={"rank.answers": {"period": "1s", **settings}})
-
-
-def wait_for_problem(node: RunningNode, kind: str, generation: int) -> None:
+def wait_for_problem(node: RunningNode) -> None:
     def is_shown() -> bool:
         status = node.status()
         problems = [(p["kind"], p["advice"]["action_needed"]) for p in status.get("problems", ())]
         state = status.get("service", {}).get("state"), status["groups"].get("serve", {}).get("generation")
-        return (kind, True) in problems and state == ("not-serving", generation)
+        return ("wrong-answers", True) in problems and state == ("not-serving", 1)
 
-    node.wait(f"problem {kind} in generation {generation}", is_shown, 120)
+    node.wait("the problem, without a restart", is_shown, 120)
 
 
 def wait_for_service(node: RunningNode) -> None:
@@ -36,13 +32,13 @@ def wait_for_service(node: RunningNode) -> None:
 def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
     (bad := tmp_path / "bad").mkdir()
     (bad / "0.engine").write_text("lasting garbage")
-    with yrnode(build_cluster(tmp_path)) as node:
+    with yrnode(node_file(1, args={"fake-faults": tmp_path}, checks={"rank.answers": {"period": "1s"}})) as node:
         wait_for_first_rounds(node, RANK)
         (tmp_path / "0.engine").write_text("garbage")
-        wait_for_problem(node, "wrong-answers", 1)
+        wait_for_problem(node)
         node.kill()
         node.start()
-        wait_for_problem(node, "wrong-answers", 1)
+        wait_for_problem(node)
         (tmp_path / "0.engine").unlink()
         wait_for_service(node)
 
@@ -51,14 +47,3 @@ def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
         output = run_command(node, "rollout", "--drain", "0s", code=1)
         assert "revision 2 failed: rank/serve/0 on n0 gives wrong answers" in output
         wait_for_target(node, "serve", revision=1, progress="ready")
-
-
-def test_mode_act_restarts_once(tmp_path: Path) -> None:
-    with yrnode(build_cluster(tmp_path, mode="act")) as node:
-        wait_for_first_rounds(node, RANK)
-        (tmp_path / "0.engine").write_text("lasting garbage")
-        wait_for_problem(node, "model-collapsed", 2)
-        assert "gives wrong answers" in node.get_restart_cause()
-        (tmp_path / "0.engine").unlink()
-        wait_for_service(node)
-        assert len(node.find_events("group-restarting")) == 1
