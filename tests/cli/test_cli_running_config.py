@@ -10,6 +10,7 @@ import pytest
 
 from tests.cli.test_cli_collect import read_archive
 from tests.support.cluster_file import node_file
+from tests.support.commands import call_yrnode
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import change_file, edit_file, run_command
 
@@ -43,8 +44,14 @@ def node(pending_node: RunningNode) -> Iterator[RunningNode]:
     pending_node.config.write_text(text)
 
 
+def call_command(node: RunningNode, command: str) -> str:
+    done = call_yrnode(*command.split(), "--yes", "--config", node.config)
+    assert done.returncode == 0, done
+    return done.stdout + done.stderr
+
+
 def list_process_statuses(node: RunningNode) -> list[str]:
-    done = node.cli("clean", "--dry-run", "-o", "json")
+    done = call_yrnode("clean", "--dry-run", "-o", "json", "--config", node.config)
     assert done.stdout, done.stderr
     return [item["status"] for item in json.loads(done.stdout)["items"] if item["kind"] == "processes"]
 
@@ -52,9 +59,9 @@ def list_process_statuses(node: RunningNode) -> list[str]:
 @pytest.mark.parametrize("edit", EDITS)
 def test_commands_use_the_running_revision(node: RunningNode, edit: str) -> None:
     EDITS[edit](node)
-    assert list(json.loads(run_command(node, "verify", "-o", "json"))["ranks"]) == ["rank/serve/0", "rank/serve/1"]
+    assert list(json.loads(call_command(node, "verify -o json"))["ranks"]) == ["rank/serve/0", "rank/serve/1"]
     for command in ("status", "probe live", "cache --all", "resume"):
-        run_command(node, *command.split())
+        call_command(node, command)
 
 
 def test_check_and_render_mention_that_the_file_is_not_current(node: RunningNode) -> None:

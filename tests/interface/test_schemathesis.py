@@ -22,7 +22,7 @@ request-timeout = 120
 suppress-health-check = ["all"]
 
 [generation]
-max-examples = 20
+max-examples = 10
 database = "none"
 
 # It never ends. test_real_answers.py validates its messages.

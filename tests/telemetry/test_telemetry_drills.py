@@ -25,16 +25,16 @@ from tests.support.node import RunningNode, yrnode
 from tests.support.prometheus import Prometheus, needs_prometheus, prometheus
 from tests.support.rank_client import ask, url
 
-pytestmark = [
-    pytest.mark.slow,
-    needs_prometheus,
-    pytest.mark.windows({"yrnode.explain.status.cache_stats.COLD_S": 5.0}),
-]
+WINDOWS = {
+    "yrnode.explain.status.cache_stats.COLD_S": 5.0,
+    "yrnode.explain.status.cache_stats.DEFAULT_WINDOW_S": 10.0,
+}
+pytestmark = [pytest.mark.long, needs_prometheus, pytest.mark.windows(WINDOWS)]
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(node_file(cache=True), ready=True) as node:
+    with yrnode(node_file(cache=True, args={"shutdown-timeout": 1}), ready=True) as node:
         yield node
 
 
@@ -44,14 +44,6 @@ def watcher(node: RunningNode) -> Iterator[Prometheus]:
     with prometheus(nodes={"n0": node}) as server:
         server.wait_quiet()
         yield server
-
-
-def test_a_removed_log_file(node: RunningNode, watcher: Prometheus) -> None:
-    (node.dir / "log/etcd.log").unlink()
-    watcher.wait("YrnodeDiskTrouble", node="n0", check="logs")
-    assert node.cli("restart", "etcd", "--yes").returncode == 0
-    node.wait_ready()
-    watcher.wait_quiet()
 
 
 def test_a_working_directory_that_cannot_be_created(node: RunningNode, watcher: Prometheus) -> None:
@@ -65,15 +57,6 @@ def test_a_working_directory_that_cannot_be_created(node: RunningNode, watcher: 
     directory.unlink()
     node.wait_ready()
     watcher.wait_quiet()
-
-
-def test_a_worker_that_is_not_registered(node: RunningNode, watcher: Prometheus) -> None:
-    before = node.component("worker")["pid"]
-    # This counts only once etcd has been available for 30 s.
-    with hold_worker_state(node, "recover"):
-        watcher.wait("YrnodeWorkerOutOfRing", 90, node="n0", component="worker", check="registration")
-    watcher.wait_quiet()
-    assert node.component("worker")["pid"] == before
 
 
 def test_a_cache_without_hits(node: RunningNode, watcher: Prometheus) -> None:
@@ -108,6 +91,23 @@ def sending_requests(node: RunningNode, *, shared: bool) -> Iterator[None]:
         yield
 
 
+def test_a_worker_that_is_not_registered(node: RunningNode, watcher: Prometheus) -> None:
+    before = node.component("worker")["pid"]
+    # This counts only once etcd has been available for 30 s.
+    with hold_worker_state(node, "recover"):
+        watcher.wait("YrnodeWorkerOutOfRing", 90, node="n0", component="worker", check="registration")
+    watcher.wait_quiet()
+    assert node.component("worker")["pid"] == before
+
+
+def test_a_removed_log_file(node: RunningNode, watcher: Prometheus) -> None:
+    (node.dir / "log/etcd.log").unlink()
+    watcher.wait("YrnodeDiskTrouble", node="n0", check="logs")
+    assert node.cli("restart", "etcd", "--yes").returncode == 0
+    node.wait_ready()
+    watcher.wait_quiet()
+
+
 def test_a_rank_that_is_killed_three_times(node: RunningNode, watcher: Prometheus) -> None:
     # Drills do not count towards the restart limit.
     for _ in range(3):
@@ -118,10 +118,10 @@ def test_a_rank_that_is_killed_three_times(node: RunningNode, watcher: Prometheu
 
 
 def test_a_daemon_without_cpu_time() -> None:
-    """It runs for a few milliseconds each second: it still responds, but reconciles late."""
+    """It runs for 50 ms each second: it still responds, but reconciles late."""
     # The shared node is scraped every second, which alone would use up that time.
-    with yrnode(node_file(), ready=True) as node, prometheus(scrape="15s") as watcher:
-        with stopping_periodically(node.process.pid, run_s=0.02, stop_s=1.0):
+    with yrnode(node_file(1), ready=True) as node, prometheus(scrape="5s") as watcher:
+        with stopping_periodically(node.process.pid, run_s=0.05, stop_s=1.0):
             watcher.targets({"n0": node.api})
             watcher.wait("YrnodeLoopSlow", 200, node="n0")
         assert node.status()["ready"]
