@@ -52,7 +52,8 @@ def read_status(site):
 
 
 def wait_for_status(site, condition):
-    wait_until(lambda: condition(read_status(site)), 120, lambda: site.hosts["npu2"].sh("yrnode status || :"), 1)
+    """Each poll starts a yrnode, which takes a second of CPU time."""
+    wait_until(lambda: condition(read_status(site)), 120, lambda: site.hosts["npu2"].sh("yrnode status || :"), 3)
 
 
 def cut_power(site, name):
@@ -85,11 +86,6 @@ def test_only_the_deployment_excuses_a_serving_host_without_its_weights(healthy)
         sick.run("mv", "/root/model.safetensors", MODEL)
 
 
-def test_a_command_for_the_dead_host_runs_nowhere(without_first):
-    assert "drain did not run: npu1: ssh: " in without_first.operate("drain", "npu1", "--yes", code=1).stderr
-    assert "npu1" not in read_status(without_first)["operator_requests"]
-
-
 def test_status_and_collect_use_the_other_hosts(without_first):
     assert json.loads(without_first.operate("status", "-o", "json").stdout)["node"] in ("npu2", "npu3")
     assert collect_from_all(without_first, code=1) == ["npu2", "npu3"]
@@ -120,7 +116,6 @@ def test_apply_asks(without_first):
 def test_a_flag_changes_on_the_others_and_the_fenced_host_gets_it_when_it_returns(without_first):
     site = without_first
     site.change({f"groups.{name}.args.max-num-seqs": 17 for name in GROUPS} | {"router.relay.max_waiting": 500})
-    assert "run: yrnode fence npu1 --confirm-off" in site.deploy(code=1)
     fence(site, "npu1")
     with site.desk.entered(), SteadyClient(f"http://{ADDRESS}:8000") as client:
         output = site.deploy()

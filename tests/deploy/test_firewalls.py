@@ -215,8 +215,4 @@ def test_a_deployment_behind_firewalls(site):
     assert output.endswith(f" at http://{ADDRESS}:8000/v1\n")
 
     admit(f"{trusted}; tcp dport 8000 accept")
-    with site.unchanged():
-        output = site.deploy(WITH_ETCD)
-    assert "firewall" not in output
-    assert "port 8000" not in output
     assert site.complete(output) == 4

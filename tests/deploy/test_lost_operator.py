@@ -54,7 +54,7 @@ class LostOperator:
         return [message.text for message in self.chat.list_messages() if COMMAND in message.text]
 
     def wait(self, condition):
-        wait_until(condition, 120, partial(self.hosts[0].run, "yrnode", "status", check=False), pause_s=1)
+        wait_until(condition, 120, partial(self.hosts[0].run, "yrnode", "status", check=False), pause_s=3)
 
     def deploy_to_first_host(self):
         """Return the running command. The second host waits at its gate."""
