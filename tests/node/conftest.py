@@ -7,6 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.support.quick_commands import quick_commands  # noqa: F401  a fixture
+
 
 @pytest.fixture
 def thread_pool() -> Iterator[ThreadPoolExecutor]:

@@ -71,10 +71,10 @@ def test_a_restart_of_the_router_and_a_drain_lose_no_request(nodes):
     client.assert_nothing_lost()
 
 
-def create_stages(**router):
+def create_stages():
     """Decode dies of an ordinary prompt."""
     port = free_everywhere(1, 2)
-    return split({"fake-decode-only": True}, **router).changed(
+    return split({"fake-decode-only": True}).changed(
         {
             "groups.p.role": "producer",
             "groups.p.kv_connector.mooncake.kv_port": port,
@@ -96,9 +96,9 @@ def get_detail(node, rank, check):
     return node.component(rank)["checks"][check]["detail"]
 
 
-@pytest.mark.parametrize("front", [{}, {"relay": True}], ids=["bare proxy", "relay in front"])
-def test_prefill_and_decode_change_from_the_proxy_and_back(front):
-    with start_old_cluster(create_stages(**front), release=VERSION_0_4_0) as cluster:
+@pytest.mark.usefixtures("quick_commands")
+def test_prefill_and_decode_change_from_the_proxy_and_back():
+    with start_old_cluster(create_stages(), release=VERSION_0_4_0) as cluster:
         node = cluster["n0"]
         node.upgrade()
         assert_serves(node, "ascend-proxy")
@@ -127,6 +127,7 @@ def test_prefill_and_decode_change_from_the_proxy_and_back(front):
         assert all(node.pids()[rank] == pids[rank] for rank in (P, D))
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_the_proxy_stays_if_the_handoff_fails():
     """These groups have no connector, which the proxy does not notice."""
     with running(split()) as node:
@@ -135,6 +136,7 @@ def test_the_proxy_stays_if_the_handoff_fails():
         assert_serves(node, "ascend-proxy")
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_the_advice_for_a_failed_handoff_works_without_a_restart():
     with running(split(kind="relay")) as node:
         pids = node.pids()

@@ -180,6 +180,7 @@ def restart_by_fault(cluster):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("quick_commands")
 def test_a_revision_keeps_its_reading_in_a_running_cluster():
     file = cluster_file(2, args={"enable-prefix-caching": False, "seed": 1})
     with start_old_cluster(file, 2) as cluster:

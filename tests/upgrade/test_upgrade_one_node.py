@@ -16,20 +16,21 @@ from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
 from tests.support.node import BIN
 from tests.support.rank_client import ask, url
-from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSION_0_4_0
+from tests.support.releases import FORMAT_2, LAST_RELEASE, VERSION_0_2_0, VERSION_0_3_0, VERSION_0_4_0, VERSIONS
 from tests.support.revisions import apply_changes, apply_edit, get_target, read_command_line, run_command
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.steady_client import SteadyClient
-from tests.upgrade.upgraded_node import from_each_release, list_lost_events, start_old_cluster
+from tests.support.waiting import repeat_for, scale
+from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-RANK = "rank/serve/0"
+RANK = "rank/p/0"
 PAUSE_REASON = "paused-before-the-upgrade"
 ROUTES = ("/livez", "/readyz", "/status", "/cache", "/events", "/logs?name=etcd", "/incidents", "/starts")
 COMMANDS = (
     *("status", "cache", "render --all", "probe live", "probe ready", "incidents", "starts", "config history"),
-    *("config diff", "stop serve --yes --dry-run", "apply --dry-run", "rollout --dry-run"),
+    *("config diff", "stop p --yes --dry-run", "apply --dry-run", "rollout --dry-run"),
 )
 FIRST_MODULE = "vllm_ascend.distributed.mooncake_connector"
 EDITS = {
@@ -106,15 +107,22 @@ def read_identities(node):
 
 
 def read_revisions(node):
-    return [node.cli("config", "show", number).stdout for number in ("1", "2")]
+    """Return the texts of the first and the current one."""
+    numbers = 1, node.status()["config"]["revision"]
+    return [node.cli("config", "show", str(number)).stdout for number in numbers]
+
+
+def list_pending(node):
+    return [target["name"] for target in node.status()["config"]["targets"] if target["pending"]]
 
 
 def wait_for_restart(node, rank, pid, since):
     """Return the types of the rank's events after the number `since`."""
     node.wait("restart", lambda: (c := node.component(rank))["state"] == "ready" and c["pid"] != pid, 180)
     node.wait_ready()
-    # Whether a check fails before the exit is seen depends on timing.
-    return {e["type"] for e in node.events() if e["seq"] > since and e["target"] == rank and "check" not in e["type"]}
+    types = {event["type"] for event in node.events() if event["seq"] > since and event["target"] == rank}
+    # The events of checks and of the router depend on timing.
+    return {name for name in types if not re.search("check|backend|deregist", name)}
 
 
 def kill_rank(node, rank):
@@ -134,39 +142,53 @@ def count_external_hits(node, rank):
         )
 
 
-@from_each_release
+def use_old_release(node, release):
+    """Roll out the edits, store the prompt, and run the commands of this version against the old daemon."""
+    for changes in EDITS[release]:
+        apply_changes(node, changes, "--rollout")
+    node.wait_ready()
+    node.wait_members(p="in", d="in")
+    assert [get_target(node, name)["revision"] for name in ("p", "d", "cache", "router")] == [2, 1, 1, 1]
+    assert count_external_hits(node, RANK) < PROMPT_WORDS / 2
+    # The new package is installed before the daemon is replaced.
+    old_program, node.program = node.program, BIN / "yrnode"
+    for command in ("status", "cache", "incidents", "starts", "apply --dry-run", "rollout --dry-run"):
+        run_command(node, *command.split())
+    node.program = old_program
+
+
+@pytest.mark.usefixtures("quick_commands")
+@pytest.mark.parametrize("release", VERSIONS)
 def test_an_upgrade_under_load(release):
-    first = free_everywhere(1, 7)
-    groups = {
-        "serve": fake_group({"n0": 2}, first + 4, cache=True, args={"seed": 1}),
-        "spare": fake_group({"n0": 1}, first + 6, devices={"n0": [7]}),
-    }
-    with start_old_cluster(cluster_file(1, cache=True, first=first, groups=groups), release=release) as cluster:
+    spare = fake_group({"n0": 1}, free_everywhere(1), devices={"n0": [7]})
+    with start_old_cluster(build_prefill_and_decode().changed({"groups.spare": spare}), release=release) as cluster:
         node = cluster["n0"]
+        use_old_release(node, release)
         old_event_types = wait_for_restart(node, RANK, *kill_rank(node, RANK))
         node.wait("end of the incident", lambda: not node.status()["incidents"])
         run_command(node, "stop", "spare")
         node.wait("stop", lambda: node.component("rank/spare/0")["state"] == "stopped")
-        apply_changes(node, {"groups.serve.args.seed": 2})
-        run_command(node, "pause", "serve", "--reason", PAUSE_REASON)
+        apply_changes(node, {"groups.p.args.max-num-seqs": 24})
+        run_command(node, "pause", "p", "--reason", PAUSE_REASON)
+        node.wait_members(p="in", d="in")
         old_codes, old_values = read_answers(node)
         revisions = read_revisions(node)
         events = node.events()
         identities = read_identities(node)
 
-        with SteadyClient(url(node, RANK)) as client:
+        with SteadyClient(node.router) as client:
             node.wait("requests", lambda: client.completed > 5)
             node.upgrade()
             node.wait_ready()
             old_checks = old_values["/status"]["node_checks"].keys()
             node.wait("the checks of the node", lambda: node.status()["node_checks"].keys() >= old_checks)
             # Parts of an answer exist only after the first result of a check.
-            for _ in range(5):
+            for _ in repeat_for(scale(40)):
                 codes, values = read_answers(node)
                 if codes == old_codes and not list_lost_keys(old_values, values, ""):
                     break
             assert read_revisions(node) == revisions
-            assert "seed: 2" in revisions[1]
+            assert "max-num-seqs: 24" in revisions[1]
         client.assert_nothing_lost()
         assert codes == old_codes
         assert list_lost_keys(old_values, values, "") == []
@@ -176,32 +198,32 @@ def test_an_upgrade_under_load(release):
             n: i for n, i in identities.items() if i[0]
         }
         assert node.component("rank/spare/0")["state"] == "stopped"
+        assert "no change" in run_command(node, "apply")
+        assert list_pending(node) == ["p"]
 
         pid, since = kill_rank(node, RANK)
         node.wait("the exit", lambda: any(problem["component"] == RANK for problem in node.status()["problems"]))
         assert "stopping" not in {event["type"] for event in node.events() if event["seq"] > since}
-        run_command(node, "resume", "serve")
+        run_command(node, "resume", "p")
         assert wait_for_restart(node, RANK, pid, since) >= old_event_types
-        assert "--seed 1 " in read_command_line(node.pids()[RANK])
+        assert "--max-num-seqs 24" not in read_command_line(node.pids()[RANK])
+        # The new process has no block in its own cache.
+        assert count_external_hits(node, RANK) > 0.9 * PROMPT_WORDS
+        assert read_identities(node)["worker"] == identities["worker"]
+
+        # A new revision is compared as by this version, for which the module is a setting like any other.
+        apply_edit(node, "groups:", "groups: # edited")
+        assert [get_target(node, name)["pending"] for name in ("d", "cache")] == [release == FORMAT_2, False]
         assert node.stop() == 0
         assert not node.left()
 
 
-@from_each_release
+@pytest.mark.parametrize("release", [LAST_RELEASE])
 def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache(release):
     with start_old_cluster(build_prefill_and_decode(), release=release) as cluster:
         node = cluster["n0"]
-        for changes in EDITS[release]:
-            apply_changes(node, changes, "--rollout")
-        node.wait_ready()
-        node.wait_members(p="in", d="in")
-        assert [get_target(node, name)["revision"] for name in ("p", "d", "cache", "router")] == [2, 1, 1, 1]
-        assert count_external_hits(node, "rank/p/0") < PROMPT_WORDS / 2
+        use_old_release(node, release)
         identities = read_identities(node)
-        # The new package is installed before the daemon is replaced.
-        node.program = BIN / "yrnode"
-        for command in ("status", "cache", "incidents", "starts", "apply --dry-run", "rollout --dry-run"):
-            run_command(node, *command.split())
 
         with SteadyClient(node.router) as client:
             node.wait("requests", lambda: client.completed > 5)
@@ -213,11 +235,9 @@ def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache(re
         assert read_identities(node) == identities
         assert node.status()["config"]["revision"] == 1 + len(EDITS[release])
 
-        # The new process has no block in its own cache.
-        wait_for_restart(node, "rank/p/0", *kill_rank(node, "rank/p/0"))
-        assert count_external_hits(node, "rank/p/0") > 0.9 * PROMPT_WORDS
+        wait_for_restart(node, RANK, *kill_rank(node, RANK))
+        assert count_external_hits(node, RANK) > 0.9 * PROMPT_WORDS
         assert read_identities(node)["worker"] == identities["worker"]
 
-        # A new revision is compared as by this version, for which the module is a setting like any other.
         apply_edit(node, "groups:", "groups: # edited")
-        assert [get_target(node, name)["pending"] for name in ("p", "cache")] == [release == FORMAT_2, False]
+        assert not any(get_target(node, name)["pending"] for name in ("p", "cache"))

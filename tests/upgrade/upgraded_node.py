@@ -8,24 +8,17 @@ import signal
 import sys
 from functools import partial
 
-import pytest
-
 from tests.incidents.machines import Machine
 from tests.support import routed_node
 from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import name_nodes
 from tests.support.node import BIN
-from tests.support.releases import FORMAT_2, LAST_RELEASE, VERSIONS, build_release
+from tests.support.releases import FORMAT_2, build_release
 from tests.support.waiting import scale
 from yrnode.model.substitutes import SUBSTITUTES
 
 EVENT_KEYS = ("seq", "at", "target", "type", "reason", "message", "detail", "instance", "generation", "culprit")
 DAMAGE = re.compile(r".*(ignored|lost data|unreadable|Traceback|internal error|record restored).*")
-
-
-from_each_release = pytest.mark.parametrize(
-    "release", [pytest.param(each, marks=() if each == LAST_RELEASE else pytest.mark.slow) for each in VERSIONS]
-)
 
 
 class UpgradedNode(routed_node.Node):

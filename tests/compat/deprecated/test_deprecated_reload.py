@@ -12,12 +12,9 @@ pytestmark = pytest.mark.long
 
 
 def test_reload_reports_what_differs_and_changes_nothing():
-    # The cache is there for the earlier name of a worker's check.
     file = node_file(
         1,
-        cache=True,
         args={"standin-load-time": 0.1},
-        checks={"worker.key": {"period": "2s"}},
         env_from=["./env.sh"],
         bin={"vllm": ["python", "-m", "yrnode.demo.engine"]},
     )

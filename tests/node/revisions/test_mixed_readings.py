@@ -10,7 +10,7 @@ from tests.support.revisions import apply_edit, edit_file, get_target, run_comma
 from tests.upgrade.upgraded_node import start_old_cluster
 from yrnode import __version__
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 
 SECRET = "-abc12345"
 SCRIPT = 'echo "word $0, then $2"; exec sleep 600'

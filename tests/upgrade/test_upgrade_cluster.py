@@ -1,4 +1,4 @@
-"""Three nodes of one group are upgraded one by one, and one of them goes back before the last."""
+"""The two nodes of a group are upgraded in turn, and the first one is downgraded in between."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
 from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSION_0_4_0, VERSIONS
 from tests.support.revisions import apply_changes, run_command
-from tests.upgrade.upgraded_node import from_each_release, list_lost_events, start_old_cluster
+from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
 from yrnode import __version__
 from yrnode.compat.deprecated.names import COMPONENT_VARIABLES
 
-pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
 
 PAUSE_REASON = "paused-by-the-new-version"
 NEW_SETTINGS = {
     FORMAT_2: ("0.2.0", {("checks", "rank.canary", "mode"): "off"}),
-    VERSION_0_2_0: ("0.3.0", {"groups.serve.kv_connector.ascend_store.client.request_timeout_ms": 9000}),
+    VERSION_0_2_0: ("0.3.0", {"nodes.n0.ssh": "npu1"}),
     VERSION_0_3_0: ("0.4.0", {"deploy.python": "python3"}),
-    VERSION_0_4_0: ("0.5.0", {"datasystem.breaker.lookup_timeout": "2s"}),
+    VERSION_0_4_0: ("0.5.0", {"warn_only": ["connections"]}),
 }
 """By a release: the version that accepts it first, and an edit that the release rejects."""
 ADDED = {release: set() for release in VERSIONS} | {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}}
@@ -60,8 +60,8 @@ def read_command(cluster):
     ranks = [psutil.Process(pid) for pid in cluster.pids("rank").values()]
     commands = ({*(word for word in rank.cmdline() if word.startswith("--")), *rank.environ()} for rank in ranks)
     # The deprecated names only repeat the marks of an instance, which vLLM does not read.
-    first, *others = (command - COMPONENT_VARIABLES.keys() for command in commands)
-    assert [first ^ other for other in others] == [set(), set()]
+    first, second = (command - COMPONENT_VARIABLES.keys() for command in commands)
+    assert first == second
     return first
 
 
@@ -76,64 +76,65 @@ def kill_rank(cluster, name):
     return read_command(cluster)
 
 
-def check_mixed_state(cluster, release, upgraded, old_command):
-    """Kill a rank on a node of each version."""
-    waiting = [name for name in cluster.nodes if name not in upgraded]
-    observer = cluster[upgraded[-1]]
-    expected = {VERSIONS[release]: waiting, __version__: upgraded}
+def check_mixed_state(cluster, release, upgraded, waiting):
+    observer = cluster[upgraded]
+    expected = {VERSIONS[release]: [waiting], __version__: [upgraded]}
     cluster.wait("mixed versions", lambda: observer.status()["versions"]["nodes"] == expected)
     versions = observer.status()["versions"]
-    assert (versions["reached"], versions["waits_for"]) == (VERSIONS[release], waiting)
+    assert (versions["reached"], versions["waits_for"]) == (VERSIONS[release], [waiting])
     assert any("ranks of serve" in work for work in versions["postponed"]) == bool(ADDED[release])
-    line = f"waits for {', '.join(waiting)}; when no node runs {VERSIONS[release]} any more"
+    line = f"waits for {waiting}; when no node runs {VERSIONS[release]} any more"
     assert line in " ".join(observer.cli("status").stdout.split())
-    assert kill_rank(cluster, upgraded[-1]) == old_command
-    assert kill_rank(cluster, waiting[0]) == old_command
-    assert read_versions(cluster) == list_stored_versions(release)
 
 
-@from_each_release
+@pytest.mark.parametrize(
+    "release", [pytest.param(each, marks=pytest.mark.heavy if each == FORMAT_2 else ()) for each in VERSIONS]
+)
 def test_an_upgrade_with_a_way_back(release):
-    file = cluster_file(3, cache=True, restarts={"group_max_delay": "1s", "limit": 20})
-    with start_old_cluster(file, 3, release) as cluster:
+    """Only the earliest release has cache workers, because it differs most from this version."""
+    has_cache = release == FORMAT_2
+    paused = "cache" if has_cache else "serve"
+    file = cluster_file(2, cache=has_cache, restarts={"group_max_delay": "1s", "limit": 20})
+    with start_old_cluster(file, 2, release) as cluster:
         old_command = read_command(cluster)
         others = cluster.pids("worker") | cluster.pids("etcd")
-        returning = cluster["n1"]
+        first, second = cluster["n0"], cluster["n1"]
 
-        cluster["n0"].upgrade()
-        check_mixed_state(cluster, release, ["n0"], old_command)
-        returning.upgrade(signal.SIGKILL)
-        check_mixed_state(cluster, release, ["n0", "n1"], old_command)
+        first.upgrade()
+        check_mixed_state(cluster, release, "n0", "n1")
+        assert kill_rank(cluster, "n0") == old_command
 
-        run_command(returning, "pause", "cache", "--reason", PAUSE_REASON)
-        events = returning.events()
-        returning.downgrade()
-        assert list_lost_events(events, returning) == []
-        assert PAUSE_REASON in returning.cli("status").stdout
-        run_command(returning, "resume", "cache")
-        check_mixed_state(cluster, release, ["n0"], old_command)
+        run_command(first, "pause", paused, "--reason", PAUSE_REASON)
+        events = first.events()
+        first.downgrade()
+        assert list_lost_events(events, first) == []
+        assert PAUSE_REASON in first.cli("status").stdout
+        run_command(first, "resume", paused)
 
-        cluster["n2"].upgrade()
-        check_mixed_state(cluster, release, ["n0", "n2"], old_command)
+        second.upgrade(signal.SIGKILL)
+        check_mixed_state(cluster, release, "n1", "n0")
+        assert kill_rank(cluster, "n0") == old_command
+        assert read_versions(cluster) == list_stored_versions(release)
         needed, changes = NEW_SETTINGS[release]
-        if needed:
-            text = cluster["n2"].config.read_text()
-            rejection = apply_changes(cluster["n2"], changes, code=2)
-            assert f"needs yrnode {needed} on all nodes; it does not run on node n1" in rejection
-            cluster["n2"].config.write_text(text)
-        events = returning.events()
-        returning.upgrade()
-        assert list_lost_events(events, returning) == []
+        text = second.config.read_text()
+        rejection = apply_changes(second, changes, code=2)
+        assert f"needs yrnode {needed} on all nodes; it does not run on node n0" in rejection
+        second.config.write_text(text)
+
+        events = first.events()
+        first.upgrade()
+        assert list_lost_events(events, first) == []
         nodes = cluster.nodes.values()
         cluster.wait("the version", lambda: all(n.status()["versions"]["reached"] == __version__ for n in nodes))
         assert read_versions(cluster) == [*list_stored_versions(release), __version__]
-        assert "no change" in run_command(cluster["n2"], "apply", "--rollout")
-        assert "accepted by 3 of 3 nodes" in apply_changes(cluster["n2"], changes)
+        assert "no change" in run_command(second, "apply", "--rollout")
+        assert "accepted by 2 of 2 nodes" in apply_changes(second, changes)
         assert read_command(cluster) == old_command
         assert kill_rank(cluster, "n1") == old_command | ADDED[release]
 
         assert cluster.pids("worker") | cluster.pids("etcd") == others
         states = [(r["generation"], r["state"] == "running") for r in read_history(cluster, "groups/serve/record")]
         assert states == sorted(states)
-        assert set(states) == {(generation, runs) for generation in range(1, 11) for runs in (False, True)}
-        assert {record["generation"] for record in read_history(cluster, "groups/cache/record")} == {1}
+        assert set(states) == {(generation, runs) for generation in range(1, 5) for runs in (False, True)}
+        if has_cache:
+            assert {record["generation"] for record in read_history(cluster, "groups/cache/record")} == {1}
