@@ -26,22 +26,24 @@ def in_both_groups(changes: Mapping[str, Any]) -> Changes:
 
 
 class BlueGreen(RunningCluster):
-    """`vllm_router`: the program, instead of the sample proxy. Each group has a rank on each node."""
+    """`vllm_router`: the program, instead of the sample proxy. Blue has a rank on each node, and green on n1."""
 
-    def __init__(self, vllm_router: str = "", *, cache: bool = False) -> None:
-        first = free_everywhere(2, 9)
-        self.blue_port, green_port, self.spare_port, self.router_port, metrics = range(first + 4, first + 9)
+    def __init__(self, vllm_router: str = "") -> None:
+        first = free_everywhere(2, 10)
+        blue_port, green_port, self.spare_port, self.red_port, self.router_port, metrics = range(
+            first + 4, first + 10
+        )
         args = {"max-num-seqs": 64, "fake-token-time": 0.02}
         groups = {
-            name: fake_group({"n0": 1, "n1": 1}, port, cache=cache, args=args, devices={"n0": [npu], "n1": [npu]})
-            for name, npu, port in (("blue", 0, self.blue_port), ("green", 1, green_port))
+            "blue": fake_group({"n0": 1, "n1": 1}, blue_port, args=args),
+            "green": fake_group({"n1": 1}, green_port, args=args, devices={"n1": [1]}),
         }
         router = {"node": "n0", "port": self.router_port, "groups": GROUPS}
         if vllm_router:
             router |= {"kind": "vllm-router", "args": {"prometheus-port": metrics}}
         else:
             router |= {"script": FAKE_PROXY, "args": {"fake-v018": True}}
-        file = cluster_file(2, cache=cache, first=first, groups=groups, router=router)
+        file = cluster_file(2, first=first, groups=groups, router=router)
         program = {"bin.vllm_router": vllm_router} if vllm_router else {"bin.python": "python"}
         super().__init__(file.changed(program), ("n0", "n1"))
 

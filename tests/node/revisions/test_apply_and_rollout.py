@@ -64,20 +64,3 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
         assert "VLLM_PORT" in apply_changes(n0, {"env_from": ["./env.sh"]}, code=1)
         assert "revision 6 is current, accepted by 2 of 2" in run_command(n0, "apply", "--revision", "2")
         assert not any("Traceback" in node.output.read_text() for node in (n0, n1))
-
-
-def test_etcd_and_cache_roll_out_and_return() -> None:
-    with cluster(cluster_file(1, cache=True), 1, ready=True) as nodes:
-        node, ranks = nodes["n0"], nodes.pids("rank")
-        for target, component, key, flag in (
-            ("etcd", "etcd", "etcd.args", "snapshot-count"),
-            ("cache", "worker", "datasystem.args", "max_client_num"),
-        ):
-            wait_for_target(node, target, good=1)
-            apply_changes(node, {f"{key}.{flag}z": 150})
-            assert "rolls back to revision 1" in run_command(node, "rollout", target, code=1)
-            wait_for_target(node, target, revision=1, progress="ready")
-            nodes.wait("etcd", lambda: not node.status()["config"]["blocker"])
-            apply_changes(node, {f"{key}.{flag}z": REMOVED, f"{key}.{flag}": 150}, "--rollout")
-            assert f"{flag}=150" in read_command_line(node.pids()[component])
-        assert nodes.pids("rank") == ranks

@@ -65,10 +65,11 @@ def test_a_new_rank_begins_with_the_limits_of_another_one() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("quick_commands")
 def test_a_wrong_timeout_causes_no_restart_hides_no_hang_and_blocks_no_start() -> None:
     def with_timeouts(health: str, canary: str) -> Changes:
         checks = {
-            "rank.health": {"period": "200ms", "timeout": health},
+            "rank.health": {"period": "200ms", "timeout": health, "failures": 1},
             "rank.canary": {"period": "1s", "timeout": canary},
         }
         return {"checks": checks}

@@ -1,21 +1,27 @@
-"""Changes of three members of etcd, and of a real datasystem."""
+"""Changes of etcd and of a real datasystem, and the cached blocks after a change of a group."""
 
 from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.programs.preflight.test_model_files import model as create_model
 from tests.support import etcd_nodes, rank_client, vllm
 from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
 from tests.support.cluster_file import REMOVED, address
 from tests.support.etcd import ETCD
 from tests.support.node import BIN
-from tests.support.revisions import run_command
+from tests.support.revisions import get_target, read_command_line, run_command
 
-pytestmark = pytest.mark.long
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("quick_commands"),
+    pytest.mark.windows({"yrnode.node.revisions.validation.FILE_PERIOD_S": 1.0}),
+]
 
 
 def test_three_members_of_etcd_change() -> None:
@@ -83,31 +89,20 @@ def apply_fixed_keys_locally(c: ChangingCluster) -> None:
     assert list((c.dir / "n1/other").rglob("*serve*"))
 
 
-@pytest.mark.heavy
-def test_cache_changes() -> None:
-    with changing_cluster(3, {"n0": 1}, cache=True) as c:
-        later = c.file["nodes"]["n2"]
-        c.change({"nodes.n2": REMOVED})
-        c.distribute_file()
-        c["n0"].start()
-        c["n1"].start()
-        c.wait_for_target(good=1)
-        c.wait_for_target("cache", good=1)
-        c.run_steps(upgrade_datasystem, change_harmless_flag, change_weights)
-        c.change({"nodes.n2": later})
-        c.run_steps(replace_node_with_worker)
+@pytest.fixture(scope="module")
+def c() -> Iterator[ChangingCluster]:
+    """One node with a cache worker."""
+    with changing_cluster(1, {"n0": 1}, cache=True) as found:
+        found.change({"groups.serve.model": create_model(found.dir / "v1/glm")})
+        found.distribute_file()
+        found.start()
+        for target in ("etcd", "cache", "serve"):
+            found.wait_for_target(target, good=1)
+        yield found
 
 
-def upgrade_datasystem(c: ChangingCluster) -> None:
-    ranks = c.pids("rank")
-    c.change({"bin.dscli": wrap_program(c, BIN / "dscli")})
-    assert re.search("bin.dscli .* needs a rollout of cache", c.apply("--rollout"))
-    assert all(map(is_upgraded, c.pids("worker").values()))
-    assert c.pids("rank") == ranks
-
-
-def count_cached_tokens(c: ChangingCluster) -> int:
-    """Send a long prompt, which is always the same. Return how many of its tokens the rank has read from a worker."""
+def is_cached(c: ChangingCluster, word: str) -> bool:
+    """Send a long prompt of this word, and return whether the rank has read it from the worker."""
     url = f"http://{address(0)}:{c.port}"
 
     def read_hits() -> int:
@@ -115,26 +110,57 @@ def count_cached_tokens(c: ChangingCluster) -> int:
         return next(int(float(value)) for name, value in series.items() if "external_prefix_cache_hits" in name)
 
     before = read_hits()
-    rank_client.ask(url, 60, prompt="the same words " * 300)
-    return read_hits() - before
+    tokens = rank_client.ask(url, 60, prompt=f"{word} " * 2000)["usage"]["prompt_tokens"]
+    # The prompts of yrnode's own checks are much shorter.
+    return read_hits() - before > tokens / 2
 
 
-def change_harmless_flag(c: ChangingCluster) -> None:
+def test_a_harmless_flag_keeps_the_blocks(c: ChangingCluster) -> None:
     workers, rank = c.pids("worker"), c.pids("rank")
-    assert count_cached_tokens(c) == 0
+    assert not is_cached(c, "flag")
     c.change({SEQS: 16})
     assert "cache" not in c.apply("--rollout")
     assert c.pids("worker") == workers
     assert c.pids("rank") != rank
-    assert count_cached_tokens(c) > 0
+    assert is_cached(c, "flag")
 
 
-def change_weights(c: ChangingCluster) -> None:
+def test_a_model_finds_its_blocks_again_unless_its_weights_were_overwritten(c: ChangingCluster) -> None:
+    node, workers, first_file = c["n0"], c.pids("worker"), c.file
+    first_revision = get_config(node)["revision"]
+    new = create_model(c.dir / "glm-2")
+    assert not is_cached(c, "model")
+    c.change({"groups.serve.model": new})
+    c.apply("--rollout")
+    assert f" serve {new} " in read_command_line(node.pids()["rank/serve/0"])
+    assert not is_cached(c, "model")
+
+    c.change({"groups.serve.model": create_model(c.dir / "v2/glm")})
+    preview = c.apply("--dry-run")
+    assert "hash seed of serve" in preview
+    assert "empties the cache" not in preview
+
+    c.file = first_file
+    assert f"this file is revision {first_revision}, older than the current one" in c.apply("--rollout")
+    assert is_cached(c, "model")
+
+    c.change({"groups.serve.model": new})
+    c.apply()
+    next(new.glob("*.safetensors")).touch()
+    c.wait("the changed file", lambda: "run yrnode apply again" in run_command(node, "rollout", "--dry-run"))
+    c.apply("--rollout")
+    assert not is_cached(c, "model")
+    assert c.pids("worker") == workers
+    assert "no change" in c.apply()
+
+
+def test_other_weights_get_a_hash_seed_or_else_an_empty_cache(c: ChangingCluster) -> None:
     workers = c.pids("worker")
+    assert not is_cached(c, "seed")
     c.change({"groups.serve.args.revision": "v2"})
     assert "hash seed of serve" in c.apply("--rollout")
     assert c.pids("worker") == workers
-    assert count_cached_tokens(c) == 0
+    assert not is_cached(c, "seed")
 
     pids = c.pids()
     c.change({"groups.serve.args.revision": "v3", "groups.serve.env.PYTHONHASHSEED": 0})
@@ -143,7 +169,47 @@ def change_weights(c: ChangingCluster) -> None:
     assert f"the change of {settings} empties the cache" in output
     assert f"also cache, because the cached blocks are not valid after serve changes {settings}" in output
     assert [name for name, pid in c.pids().items() if pids[name] == pid] == ["n0 etcd"]
-    assert count_cached_tokens(c) == 0
+    assert not is_cached(c, "seed")
+
+
+@pytest.mark.parametrize(
+    ("target", "component", "flag", "key", "program"),
+    [
+        ("cache", "worker", "datasystem.args.max_client_num", "bin.dscli", BIN / "dscli"),
+        ("etcd", "etcd", "etcd.args.snapshot-count", "bin.etcd", ETCD),
+    ],
+    ids=["cache", "etcd"],
+)
+def test_a_wrong_flag_rolls_back_and_an_upgrade_restarts_no_rank(
+    c: ChangingCluster, target: str, component: str, flag: str, key: str, program: Path
+) -> None:
+    node, ranks = c["n0"], c.pids("rank")
+    revision = get_target(node, target)["revision"]
+    c.change({f"{flag}z": 150})
+    c.apply()
+    assert f"rolls back to revision {revision} " in run_command(node, "rollout", target, code=1)
+    c.wait_for_target(target, revision=revision)
+
+    c.change({f"{flag}z": REMOVED, flag: 150, key: wrap_program(c, program)})
+    assert re.search(f"{key} .* needs a rollout of {target}", c.apply("--rollout"))
+    pid = node.pids()[component]
+    assert f"{flag.rpartition('.')[2]}=150" in read_command_line(pid)
+    assert is_upgraded(pid)
+    assert c.pids("rank") == ranks
+
+
+@pytest.mark.heavy
+def test_a_worker_joins_the_running_cache_and_another_one_leaves() -> None:
+    with changing_cluster(3, {"n0": 1}, cache=True) as c:
+        later = c.file["nodes"]["n2"]
+        c.change({"nodes.n2": REMOVED})
+        c.distribute_file()
+        c["n0"].start()
+        c["n1"].start()
+        c.wait_for_target(good=1)
+        c.wait_for_target("cache", good=1)
+        c.change({"nodes.n2": later})
+        replace_node_with_worker(c)
 
 
 def replace_node_with_worker(c: ChangingCluster) -> None:

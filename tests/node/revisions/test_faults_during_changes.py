@@ -1,4 +1,4 @@
-"""Nodes, etcd, ranks and other operators disturb `apply`, `rollout` and `start`."""
+"""Nodes, etcd, ranks and other operators disturb `apply`, `rollout` and `start`, and a file has the largest size."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pty
 import re
 import socket
 import subprocess
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -18,27 +19,38 @@ from tests.support.altered_daemon import LOST_ANSWERS, OLDER_VERSION
 from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
 from tests.support.cluster_file import address
 from tests.support.node import BIN
-from tests.support.revisions import read_command_line, run_command
+from tests.support.revisions import apply_edit, read_command_line, run_command
+from yrnode.config.limits import MAX_BYTES
 
-pytestmark = pytest.mark.long
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("quick_commands"),
+    pytest.mark.windows({"yrnode.node.revisions.validation.FILE_PERIOD_S": 1.0}),
+]
 
 
-def test_faults_during_changes() -> None:
-    with changing_cluster(2, {"n0": 1, "n1": 1}) as c:
-        c.change({"groups.serve.args.fake-token-time": 0.2})
-        c.distribute_file()
-        c.start()
-        c.wait_for_target(good=1)
-        pids = c.pids("rank")
-        c.run_steps(
-            etcd_is_unreachable,
-            node_is_down,
-            answer_of_etcd_is_lost,
-            two_operators_apply,
-            older_version_cannot_read_a_key,
-        )
-        assert c.pids("rank") == pids
-        c.run_steps(rank_fails_during_the_drain, start_waits_for_a_rejecting_node)
+@pytest.fixture(scope="module")
+def c() -> Iterator[ChangingCluster]:
+    with changing_cluster(2, {"n0": 1, "n1": 1}) as found:
+        found.change({"groups.serve.args.fake-token-time": 0.2})
+        found.distribute_file()
+        found.start()
+        found.wait_for_target(good=1)
+        yield found
+
+
+def test_faults_during_changes(c: ChangingCluster) -> None:
+    """It is the first test, because its steps count the revisions from 1."""
+    pids = c.pids("rank")
+    c.run_steps(
+        etcd_is_unreachable,
+        node_is_down,
+        answer_of_etcd_is_lost,
+        two_operators_apply,
+        older_version_cannot_read_a_key,
+    )
+    assert c.pids("rank") == pids
+    c.run_steps(rank_fails_during_the_drain, start_waits_for_a_rejecting_node)
 
 
 def etcd_is_unreachable(c: ChangingCluster) -> None:
@@ -130,3 +142,15 @@ def start_waits_for_a_rejecting_node(c: ChangingCluster) -> None:
         c.wait("no ranks", lambda: not any(c.pids("rank").values()))
         run_command(c["n0"], "apply", "--revision", "5")
         c.wait_for_target(revision=7)
+
+
+def test_another_node_reads_the_largest_file_and_a_larger_one_is_refused(c: ChangingCluster) -> None:
+    n0, n1 = c["n0"], c["n1"]
+    n0.config.write_text(n0.cli("config", "show").stdout)
+    revision = get_config(n0)["revision"] + 1
+    line = '# "一行注释", which JSON makes longer\n'
+    count = (MAX_BYTES - n0.config.stat().st_size) // len(line.encode())
+    assert f"revision {revision} is current" in apply_edit(n0, "groups:", f"{line * count}groups:")
+    c.wait_for_config(revision=revision)
+    assert run_command(n1, "config", "show").count(line) == count
+    assert "the file has more than 1 MB" in apply_edit(n0, "groups:", f"{line}groups:", code=2)

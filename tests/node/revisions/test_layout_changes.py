@@ -67,6 +67,7 @@ def go_back_to_a_node_that_is_gone(c: ChangingCluster) -> None:
     assert c.pids() == pids
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_groups_and_ranks_are_added_and_removed() -> None:
     with changing_cluster(2, {"n1": 1}) as c:
         c.start()
@@ -145,6 +146,7 @@ def return_to_other_node(c: ChangingCluster) -> None:
     assert c.pids("rank/serve").keys() == {"n1 rank/serve/0"}
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_fixed_keys_change_on_stopped_nodes() -> None:
     with changing_cluster(2, {"n0": 1}) as c:
         c.write_file("n0", {"nodes.n1": REMOVED})

@@ -15,7 +15,11 @@ from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import etcd_url
 from tests.support.revisions import get_target, read_command_line, run_command
 
-pytestmark = pytest.mark.long
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("quick_commands"),
+    pytest.mark.windows({"yrnode.policy.cluster.cluster_sync.RESTORE_PERIOD_S": 4.0}),
+]
 
 
 def test_revisions_survive_lost_data() -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
 from tests.node.revisions.blue_green import GROUPS, BlueGreen, in_both_groups
 from tests.support import vllm
 from tests.support.cluster_file import REMOVED, fake_group
+from tests.support.node import RunningNode
 from tests.support.rank_client import ask
 from tests.support.revisions import (
     apply_changes,
@@ -26,33 +27,27 @@ from tests.support.routed_node import list_proxy_servers
 from tests.support.waiting import scale
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
-needs_router = pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
-WRONG_FLAG = in_both_groups({"args.max-num-seqs": REMOVED, "args.max-num-seqz": 66})
-pytestmark = pytest.mark.timeout(600)
+WRONG_FLAG = {"args.max-num-seqs": REMOVED, "args.max-num-seqz": 66}
+pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("quick_commands")]
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def nodes() -> Iterator[BlueGreen]:
+    """Each test leaves no rollout pending."""
     with closing(BlueGreen()) as found:
         found.start_serving()
         yield found
         assert not any("Traceback" in node.output.read_text() for node in found.nodes.values())
 
 
-def check_whole_rollout(nodes: BlueGreen) -> None:
-    """Blue also gets another port."""
-    router = nodes.pids("router")
-    change_file(nodes["n1"], {"groups.blue.port": nodes.spare_port})
-    apply_changes(nodes["n1"], in_both_groups({"args.max-num-seqs": 65}))
-    assert "OUTAGE" not in run_command(nodes["n1"], "rollout", timeout=2 * vllm.READY_S)
-    assert nodes.read_flag("blue") == nodes.read_flag("green") == {65}
-    nodes.wait_routed(*GROUPS)
-    assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
-    assert nodes.pids("router") == router
-
-
 def check_interrupted_rollout(nodes: BlueGreen) -> None:
-    apply_changes(nodes["n0"], in_both_groups({"args.max-num-seqs": 66}))
+    """Blue also gets another port. The second command completes the whole rollout."""
+    router = nodes.pids("router")
+    generations = [nodes.get_running_generation(group) + 1 for group in GROUPS]
+    apply_changes(nodes["n1"], {"groups.blue.port": nodes.spare_port, **in_both_groups({"args.max-num-seqs": 66})})
+    preview = run_command(nodes["n1"], "rollout", "--dry-run")
+    assert "green will serve meanwhile" in preview
+    assert "OUTAGE" not in preview
     with ExitStack() as stack:
         with nodes.keep_blue_busy():
             with nodes.begin_rollout("n0"):
@@ -62,45 +57,63 @@ def check_interrupted_rollout(nodes: BlueGreen) -> None:
         output = second.communicate(timeout=scale(180))[0]
         assert second.returncode == 0, output
     assert nodes.read_flag("blue") == nodes.read_flag("green") == {66}
-    assert [nodes.get_running_generation(group) for group in GROUPS] == [3, 3]
+    assert [nodes.get_running_generation(group) for group in GROUPS] == generations
+    nodes.wait_routed(*GROUPS)
+    assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
+    assert nodes.pids("router") == router
 
 
 def check_failed_rollout(nodes: BlueGreen) -> None:
-    green = nodes.pids("rank/green")
-    apply_changes(nodes["n0"], WRONG_FLAG)
-    assert "blue rolls back to revision 3" in run_command(nodes["n0"], "rollout", "--force", code=1)
-    wait_for_target(nodes["n0"], "blue", revision=3, progress="ready")
-    nodes.wait_routed(*GROUPS)
-    assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
-    assert "skipping green too" in run_command(nodes["n0"], "rollout", "--force")
-    assert nodes.pids("rank/green") == green
+    node, green = nodes["n0"], nodes.pids("rank/green")
+    revision = get_target(node, "blue")["revision"]
+    with restoring_file(node):
+        apply_changes(node, in_both_groups(WRONG_FLAG))
+        assert f"blue rolls back to revision {revision} " in run_command(node, "rollout", "--force", code=1)
+        wait_for_target(node, "blue", revision=revision, progress="ready")
+        nodes.wait_routed(*GROUPS)
+        assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
+        assert "skipping green too" in run_command(node, "rollout", "--force")
+        assert nodes.pids("rank/green") == green
+
+
+@contextmanager
+def restoring_file(node: RunningNode) -> Iterator[None]:
+    text = node.config.read_text()
+    try:
+        yield
+    finally:
+        node.config.write_text(text)
+        run_command(node, "apply")
 
 
 @pytest.mark.long
 def test_no_request_is_lost_in_a_whole_an_interrupted_and_a_failed_rollout(nodes: BlueGreen) -> None:
-    for check in (check_whole_rollout, check_interrupted_rollout, check_failed_rollout):
+    for check in (check_interrupted_rollout, check_failed_rollout):
         with nodes.expect_no_outage():
             check(nodes)
 
 
 @pytest.mark.long
 def test_a_rollout_is_withdrawn_if_the_other_group_dies_during_the_drain(nodes: BlueGreen) -> None:
-    blue = nodes.pids("rank/blue")
-    apply_changes(nodes["n0"], in_both_groups({"args.max-num-seqs": 65}))
-    with nodes.keep_blue_busy(), nodes.begin_rollout("n1") as command:
-        nodes.wait_routed("green")
-        os.kill(nodes["n1"].pids()["rank/green/1"], signal.SIGKILL)
-        output = command.communicate(timeout=scale(120))[0]
-        assert command.returncode == 1, output
-        assert "withdrawn" in output
-        nodes.wait_routed(*GROUPS)
-    assert nodes.pids("rank/blue") == blue
+    blue, flag = nodes.pids("rank/blue"), nodes.read_flag("blue")
+    generation = nodes.get_running_generation("blue")
+    with restoring_file(nodes["n0"]):
+        apply_changes(nodes["n0"], in_both_groups({"args.max-num-seqs": 65}))
+        with nodes.keep_blue_busy(), nodes.begin_rollout("n1") as command:
+            nodes.wait_routed("green")
+            os.kill(nodes["n1"].pids()["rank/green/0"], signal.SIGKILL)
+            output = command.communicate(timeout=scale(120))[0]
+            assert command.returncode == 1, output
+            assert "withdrawn" in output
+            nodes.wait_routed(*GROUPS)
+        assert nodes.pids("rank/blue") == blue
 
-    os.kill(blue["n0 rank/blue/0"], signal.SIGKILL)
-    nodes.wait("restart", lambda: nodes.get_generations("blue") == {(2, "running")})
-    wait_for_target(nodes["n0"], "blue", progress="ready")
-    assert nodes.read_flag("blue") == nodes.read_flag("green") == {64}
-    assert get_target(nodes["n0"], "blue")["pending"]
+        os.kill(blue["n0 rank/blue/0"], signal.SIGKILL)
+        nodes.wait("restart", lambda: nodes.get_generations("blue") == {(generation + 1, "running")})
+        wait_for_target(nodes["n0"], "blue", progress="ready")
+        assert nodes.read_flag("blue") == nodes.read_flag("green") == flag
+        assert get_target(nodes["n0"], "blue")["pending"]
+    nodes.wait_routed(*GROUPS)
 
 
 @pytest.mark.long
@@ -115,9 +128,10 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
         assert ask(nodes.get_router_url(node), 30)["usage"]["completion_tokens"]
         return nodes[f"n{node}"].pids()["router"]
 
+    revision = get_target(n1, "router")["revision"]
     apply_changes(n1, {"router.args.wrong-flag": 5})
-    assert "rolls back to revision 1" in run_command(n1, "rollout", "router", code=1)
-    wait_for_target(n1, "router", revision=1, progress="ready")
+    assert f"rolls back to revision {revision} " in run_command(n1, "rollout", "router", code=1)
+    wait_for_target(n1, "router", revision=revision, progress="ready")
     wait_for_router(0, *GROUPS)
 
     correction = {"router.args.wrong-flag": REMOVED, "router.args.max-waiting-retries": 5}
@@ -125,7 +139,7 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
     pid = wait_for_router(0, *GROUPS)
     assert "--max-waiting-retries 5" in read_command_line(pid)
 
-    apply_changes(n1, {"groups.red": fake_group({"n1": 1}, nodes.spare_port, devices={"n1": [2]})})
+    apply_changes(n1, {"groups.red": fake_group({"n1": 1}, nodes.red_port, devices={"n1": [2]})})
     wait_for_target(n1, "red", progress="ready")
     with nodes.expect_no_outage():
         assert "OUTAGE" not in apply_changes(n1, {"router.groups": ["green", "red"]}, "--rollout")
@@ -147,33 +161,30 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
     assert nodes.pids("rank").items() > ranks.items()
 
 
-@pytest.mark.slow
-@needs_router
-def test_no_request_is_lost_behind_vllm_router() -> None:
-    with closing(BlueGreen(ROUTER)) as nodes:
-        nodes.start_serving()
-        with nodes.expect_no_outage():
-            check_whole_rollout(nodes)
-
-
 @pytest.mark.vllm
 @pytest.mark.timeout(4 * vllm.READY_S)
-@needs_router
+@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
 def test_no_request_is_lost_with_real_vllm_and_its_parser_rejects_a_wrong_flag() -> None:
     lab = vllm.lab_env()
     with closing(BlueGreen(ROUTER)) as nodes:
         node = nodes["n0"]
         flags = {"max-model-len": 512, "max-num-batched-tokens": 512, "enforce-eager": True, "dtype": "float32"}
         args = {"served-model-name": "demo", "max-num-seqs": 64, **flags}
-        change_file(node, in_both_groups({"model": f"{lab['MODELS']}/tiny-dense", "args": args, "devices": REMOVED}))
-        change_file(node, {"groups.blue.ranks": {"n0": 1}, "groups.green.ranks": {"n1": 1}})
+        change_file(node, in_both_groups({"model": f"{lab['MODELS']}/tiny-dense", "args": args}))
+        change_file(node, {"groups.blue.ranks": {"n0": 1}, "groups.green.devices": REMOVED})
         change_file(node, {"bin.vllm": f"{vllm.LAB}/venv/bin/vllm", "env": vllm.select_rank_env(lab)})
         nodes.start_serving(vllm.READY_S)
+        router = nodes.pids("router")
         with nodes.expect_no_outage():
-            check_whole_rollout(nodes)
+            changes = {"groups.blue.port": nodes.spare_port, "groups.blue.args.max-num-seqs": 65}
+            assert "OUTAGE" not in apply_changes(nodes["n1"], changes, "--rollout")
+            nodes.wait_routed(*GROUPS)
+        assert nodes.read_flag("blue") == {65}
+        assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
+        assert nodes.pids("router") == router
 
         pids = nodes.pids()
-        apply_changes(node, WRONG_FLAG)
+        apply_changes(node, {f"groups.blue.{key}": value for key, value in WRONG_FLAG.items()})
         rejection = run_command(node, "rollout", code=1).splitlines()[-1]
         assert "vLLM on n0 rejects the flags of blue" in rejection
         assert "--max-num-seqz" in rejection

@@ -7,7 +7,7 @@ from tests.support.revisions import apply_changes, run_command
 from tests.support.routed_node import running, two_replicas
 from yrnode.model.cause import FAILURE_REASONS
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 
 
 def test_a_rollout_of_groups_and_of_the_router():

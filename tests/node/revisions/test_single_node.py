@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,22 +17,34 @@ from tests.support.vllm_package import install_fake_vllm
 from yrnode.model.revision import CurrentRevision, Revision
 from yrnode.store import codec
 
-pytestmark = pytest.mark.long
-
-
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("quick_commands"),
+    pytest.mark.windows({"yrnode.node.revisions.validation.FILE_PERIOD_S": 1.0}),
+]
 RANK = "rank/serve/0"
 
 
-def test_only_a_rollout_changes_what_runs() -> None:
-    with changing_cluster(1, {"n0": 1}) as c:
-        c.start()
-        c.wait_for_target(good=1)
-        c.run_steps(
-            reject_fixed_keys_and_secrets,
-            restart_with_pending_revision_and_invalid_file,
-            restart_with_faulty_revision,
-            forge_revision_in_etcd,
-        )
+@pytest.fixture(scope="module")
+def c() -> Iterator[ChangingCluster]:
+    with changing_cluster(1, {"n0": 1}) as found:
+        for version in ("a", "b"):
+            (found.dir / f"{version}.sh").write_text(f"export TOOLKIT={version}\n")
+        found.change({"env_from": ["./a.sh"]})
+        found.distribute_file()
+        found.start()
+        found.wait_for_target(good=1)
+        yield found
+
+
+def test_only_a_rollout_changes_what_runs(c: ChangingCluster) -> None:
+    """It is the first test, because its steps count the revisions from 1."""
+    c.run_steps(
+        reject_fixed_keys_and_secrets,
+        restart_with_pending_revision_and_invalid_file,
+        restart_with_faulty_revision,
+        forge_revision_in_etcd,
+    )
 
 
 def reject_fixed_keys_and_secrets(c: ChangingCluster) -> None:
@@ -107,32 +120,22 @@ def forge_revision_in_etcd(c: ChangingCluster) -> None:
     c.wait_for_event("n0", "revision 101 is current; etcd had revision 999999999")
 
 
-def test_vllm_is_upgraded() -> None:
-    with changing_cluster(1, {"n0": 1}) as c:
-        for version in ("a", "b"):
-            (c.dir / f"{version}.sh").write_text(f"export TOOLKIT={version}\n")
-        c.change({"env_from": ["./a.sh"]})
-        c.distribute_file()
-        c.start()
-        c.wait_for_target(good=1)
-        etcd = c.pids("etcd")
-        c.run_steps(use_other_program, use_other_script, edit_script_in_place)
-        assert c.pids("etcd") == etcd
+def test_vllm_is_upgraded(c: ChangingCluster) -> None:
+    etcd = c.pids("etcd")
+    c.run_steps(use_other_program_and_script, edit_script_in_place)
+    assert c.pids("etcd") == etcd
 
 
 def read_environment(c: ChangingCluster) -> list[str]:
     return Path(f"/proc/{c['n0'].pids()[RANK]}/environ").read_text().split("\0")
 
 
-def use_other_program(c: ChangingCluster) -> None:
-    c.change({"bin.vllm": install_fake_vllm(c.dir / "new", "0.99.0")})
-    assert re.search("bin.vllm .* needs a rollout of serve", c.apply("--rollout"))
+def use_other_program_and_script(c: ChangingCluster) -> None:
+    c.change({"bin.vllm": install_fake_vllm(c.dir / "new", "0.99.0"), "env_from": ["./b.sh"]})
+    output = c.apply("--rollout")
+    assert re.search("bin.vllm .* needs a rollout of serve", output)
+    assert re.search("env_from .* needs a rollout of serve", output)
     assert "FAKE_VLLM_VERSION=0.99.0" in read_environment(c)
-
-
-def use_other_script(c: ChangingCluster) -> None:
-    c.change({"env_from": ["./b.sh"]})
-    assert re.search("env_from .* needs a rollout of serve", c.apply("--rollout"))
     assert "TOOLKIT=b" in read_environment(c)
 
 

@@ -12,7 +12,7 @@ from tests.support.node import RunningNode
 from tests.support.revisions import read_command_line, run_command
 from yrnode.config.yaml import parse_yaml
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 
 SECRET = "hush-in-utf-16"
 SPELLINGS = {"n0": "NPU-01", "serve:": "Serve:", "256MB": "256 m", "key: ": "key:\xa0", "false": "no"}
