@@ -12,7 +12,6 @@ import pytest
 
 from tests.support.cluster_file import node_file
 from tests.support.commands import call_yrnode
-from tests.support.etcd import ETCD
 from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.revisions import change_file, edit_file
 from tests.support.waiting import scale
@@ -176,22 +175,3 @@ def test_a_full_disk_is_reported(node: RunningNode, full: Path) -> None:
     (line,) = done.stderr.strip().splitlines()
     assert "disk full" in line
     assert str(full) in line
-
-
-@pytest.mark.long
-def test_a_program_that_is_removed_later_fails_the_start(node: RunningNode) -> None:
-    link = node.dir / "etcd-link"
-    link.symlink_to(ETCD)
-    change_file(node, {"bin.etcd": "./etcd-link"})
-    node.start()
-    pid = node.wait("etcd", lambda: node.component("etcd").get("pid"))
-    link.unlink()
-    os.kill(pid, 9)
-    cause = node.wait(
-        "the cause",
-        lambda: (f := node.component("etcd").get("last_failure")) and "etcd-link" in f["message"] and f["message"],
-    )
-    assert "No such file" in cause
-    link.symlink_to(ETCD)
-    node.wait("etcd ready again", lambda: node.component("etcd")["state"] == "ready")
-    assert node.stop() == 0

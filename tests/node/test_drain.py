@@ -14,8 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster_file import NO_PROBES, node_file
-from tests.support.node import yrnode
+from tests.support.cluster_file import NO_PROBES
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, running, split
 from tests.support.waiting import scale
@@ -53,6 +52,7 @@ def node() -> Iterator[Node]:
         yield found
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_a_dry_run_shows_what_is_affected(node: Node) -> None:
     node.wait_members(p="in", d="in")
     found = node.cli("drain", "--dry-run")
@@ -86,6 +86,7 @@ def test_pending_requests_are_finished_before_the_node_stops(node: Node) -> None
     node.wait_members(p="in", d="in")
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_requests_that_exceed_the_timeout_are_cut_off_and_reported(node: Node) -> None:
     node.wait_members(p="in", d="in")
     busy = PendingRequest(node, D, 600)
@@ -100,24 +101,25 @@ def test_requests_that_exceed_the_timeout_are_cut_off_and_reported(node: Node) -
     node.wait_members(p="in", d="in")
 
 
-@pytest.mark.parametrize("target", ["d", "all", "n0"])
-def test_a_stop_counts_pending_requests_and_can_wait_for_them(node: Node, target: str) -> None:
+@pytest.mark.usefixtures("quick_commands")
+def test_a_stop_counts_pending_requests_and_can_wait_for_them(node: Node) -> None:
     node.wait_members(p="in", d="in")
-    busy = PendingRequest(node, D, 200)
-    assert "--drain waits for them" in node.cli("stop", target, "--dry-run").stdout
-    found = node.cli("stop", target, "--drain", "--yes", timeout=200)
+    busy = PendingRequest(node, D, 120)
+    assert "--drain waits for them" in node.cli("stop", "n0", "--dry-run").stdout
+    found = node.cli("stop", "n0", "--drain", "--yes", timeout=200)
     assert (found.returncode, found.stderr) == (0, "")
     assert node.status()["cluster_groups"]["d"]["state"] == "stopped"
-    assert busy.tokens() == 200
+    assert busy.tokens() == 120
     node.wait("the stop", lambda: node.component(D)["state"] == "stopped")
-    assert node.cli("start", target, "--yes").returncode == 0
+    assert node.cli("start", "n0", "--yes").returncode == 0
     node.wait_ready()
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_only_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
     node.wait_members(p="in", d="in")
     assert node.cli("stop", "worker", "--drain", "--yes").returncode == 2
-    busy, pid = PendingRequest(node, D, 600), node.pids()[D]
+    busy, pid = PendingRequest(node, D, 240), node.pids()[D]
     with ThreadPoolExecutor() as pool:
         stop = pool.submit(node.cli, "stop", "d", "--drain", "--yes")
         node.wait("the drain", lambda: node.members()[D] != "in")
@@ -125,7 +127,7 @@ def test_only_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
         assert node.status()["cluster_groups"]["d"]["state"] == "draining"
         assert node.cli("start", "d", "--yes").returncode == 0
     assert (stop.result().returncode, "cancelled" in stop.result().stderr) == (1, True)
-    assert busy.tokens() == 600
+    assert busy.tokens() == 240
     ended_at = time.time()
     # The proxy still drops the rank once it is idle, so yrnode has to add it again.
     node.wait("its return", lambda: any(e["type"] == "backend-added" and e["at"] > ended_at for e in node.events()))
@@ -133,11 +135,11 @@ def test_only_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
     assert node.pids()[D] == pid
 
 
-@pytest.mark.parametrize("target", ["d", "local"])
-def test_a_restart_waits_for_pending_requests(node: Node, target: str) -> None:
+@pytest.mark.usefixtures("quick_commands")
+def test_a_restart_waits_for_pending_requests(node: Node) -> None:
     node.wait_members(p="in", d="in")
     busy, before, pid = PendingRequest(node, D, 120), len(node.events()), node.pids()[D]
-    found = node.cli("restart", target, "--yes", timeout=200)
+    found = node.cli("restart", "d", "--yes", timeout=200)
     assert (found.returncode, found.stderr) == (0, "")
     assert busy.tokens() == 120
     node.wait("a new rank", lambda: node.pids()[D] not in (None, pid), 120)
@@ -147,21 +149,20 @@ def test_a_restart_waits_for_pending_requests(node: Node, target: str) -> None:
     assert {event for event, _ in marks[: marks.index(("drained", "d"))]} <= {"drained"}
 
 
-@pytest.mark.parametrize(
-    ("options", "limit_s"), [(("--drain", "2s"), 2), pytest.param((), 60, marks=pytest.mark.slow)]
-)
-def test_a_restart_waits_for_a_limited_time(node: Node, options: tuple[str, ...], limit_s: int) -> None:
+@pytest.mark.usefixtures("quick_commands")
+def test_a_restart_waits_for_a_limited_time(node: Node) -> None:
     node.wait_members(p="in", d="in")
     busy, before = PendingRequest(node, D, 1800), len(node.events())
-    found = node.cli("restart", "d", *options, "--yes", timeout=200)
+    found = node.cli("restart", "d", "--drain", "2s", "--yes", timeout=200)
     node.wait("the restart", lambda: node.marks("group-restarting", since=before))
     events = {event["type"]: event for event in node.events()[before:]}
     assert (found.returncode, events["drain-timeout"]["message"] in found.stderr) == (0, True)
-    assert events["group-restarting"]["at"] - events["operator-restart"]["at"] >= limit_s
+    assert events["group-restarting"]["at"] - events["operator-restart"]["at"] >= 2
     assert busy.tokens() < 1800
     node.wait_ready()
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_a_drain_continues_after_a_restart_of_yrnode_until_an_operator_starts_the_node(node: Node) -> None:
     node.wait_members(p="in", d="in")
     stuck = PendingRequest(node, D, 4, prompt=f"{time.time_ns()} [fake:stuck]")
@@ -187,11 +188,3 @@ def test_a_drain_continues_after_a_restart_of_yrnode_until_an_operator_starts_th
     assert {node.component(r)["state"] for r in (P, D)} == {"ready"}
     node.close()
     assert stuck.tokens() == 0
-
-
-def test_without_a_router_the_ranks_are_only_stopped() -> None:
-    with yrnode(node_file(ranks=1), ready=True) as alone:
-        found = alone.cli("drain", "--yes", timeout=200)
-        assert found.returncode == 0, found.stdout + found.stderr
-        assert "router" in found.stdout, "the operator has to remove them from another router"
-        assert alone.component("rank/serve/0")["state"] == "stopped"

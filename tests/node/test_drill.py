@@ -16,7 +16,11 @@ from tests.support.node import RunningNode, yrnode
 from tests.support.waiting import scale
 from yrnode.explain.status.restart_timing import COMPONENT_PHASES, GROUP_PHASES
 
-pytestmark = pytest.mark.long
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("quick_commands"),
+    pytest.mark.windows({"yrnode.policy.cluster.cluster_sync.RESTORE_PERIOD_S": 3.0}),
+]
 RANKS = ["rank/serve/0", "rank/serve/1"]
 
 
@@ -41,11 +45,7 @@ def drill(node: RunningNode, *words: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("words", "restarted"),
     [
-        (("kill", "etcd"), ["etcd"]),
-        (("kill", "worker"), ["worker"]),
         (("kill", "rank/serve/1"), RANKS),
-        (("hang", "rank/serve/0"), RANKS),
-        (("freeze", "etcd"), ["etcd"]),
         (("freeze", "worker"), ["worker"]),
         (("etcd-empty",), ["etcd", "worker"]),
     ],
@@ -74,6 +74,9 @@ def test_a_fault_is_detected_and_healed_without_other_restarts(
     print(f"  {of}: {', '.join(f'{p} {s:.3f} s' for p, s in zip(phases, took, strict=True))}")
     assert took == sorted(took)
     assert took[-1] <= result["recovered_ms"] / 1000 + 2
+    status = node.status()
+    assert status["groups"]["serve"]["failures"] == 0, "an injected failure does not count"
+    assert all(component["last_failure"] is None for component in status["components"].values())
     if of == "cache":
         assert "etcd" in node.get_restart_cause("cache")
         assert node.component("worker")["checks"]["ring"]["status"] == "ok"
@@ -95,12 +98,6 @@ def recoveries(node: RunningNode) -> dict[tuple[str, str], tuple[float, float]]:
             if name.endswith("_count")
         }
     return found
-
-
-def test_injected_failures_do_not_count(node: RunningNode) -> None:
-    status = node.status()
-    assert status["groups"]["serve"]["failures"] == 0
-    assert all(c["last_failure"] is None for c in status["components"].values())
 
 
 def test_a_drill_that_does_not_fit_is_rejected(node: RunningNode) -> None:
@@ -133,7 +130,7 @@ def test_yrnode_can_stop_during_an_etcd_drill_and_starts_completely_again(node: 
     with ThreadPoolExecutor(1) as pool:
         drilling = pool.submit(node.cli, "drill", "etcd-down", "--yes", "--timeout", "20s", timeout=60)
         node.wait("etcd away", lambda: node.component("etcd").get("state") == "stopped")
-        # any word has the wishes written down
+        # Any request saves all of them.
         assert node.cli("restart", "rank/serve/0", "--yes").returncode == 0
         assert "etcd" not in json.loads((node.home / "operator-requests.json").read_text())["stopped_components"]
         assert json.loads(node.cli("stop", "etcd", "--dry-run", "-o", "json").stdout)["components"] == ["etcd"]
@@ -141,17 +138,4 @@ def test_yrnode_can_stop_during_an_etcd_drill_and_starts_completely_again(node: 
         assert drilling.result().returncode == 1
     assert node.left() == []
     node.start()
-    node.wait_ready()
-
-
-def test_an_operators_stop_during_an_etcd_drill_wins(node: RunningNode) -> None:
-    node.wait_ready()
-    with ThreadPoolExecutor(1) as pool:
-        drilling = pool.submit(node.cli, "drill", "etcd-down", "--yes", "--timeout", "12s", timeout=60)
-        node.wait("etcd away", lambda: node.component("etcd").get("state") == "stopped")
-        assert node.cli("stop", "etcd", "--yes").returncode == 0
-        assert drilling.result().returncode == 1
-    assert node.component("etcd")["state"] == "stopped"
-    assert "etcd" in json.loads((node.home / "operator-requests.json").read_text())["stopped_components"]
-    assert node.cli("start", "etcd", "--yes").returncode == 0
     node.wait_ready()

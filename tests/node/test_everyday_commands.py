@@ -13,7 +13,7 @@ from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
 from tests.support.rank_client import ask, url
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 
 
 @pytest.fixture(scope="module")
@@ -75,6 +75,17 @@ def test_all_is_the_whole_cluster(pair: RunningCluster) -> None:
     wait_until_replaced(pair, ranks)
     pair.wait("all ranks", lambda: all(pair.pids("rank").values()))
     assert pair.pids("etcd") == etcd
+
+
+def test_without_a_router_a_drain_only_stops_the_ranks(pair: RunningCluster) -> None:
+    ranks = pair.pids("rank/serve")
+    done = pair["n0"].cli("drain", "--yes", timeout=200)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "router" in done.stdout, "the operator has to remove them from another router"
+    assert pair["n0"].component("rank/serve/0")["state"] == "stopped"
+    assert request(pair, "start", "n0") == 0
+    wait_until_replaced(pair, ranks)
+    pair.wait("all ranks", lambda: all(pair.pids("rank").values()))
 
 
 @pytest.mark.parametrize("command", ["logs", "restart", "drill kill"])

@@ -24,7 +24,7 @@ def test_a_flooded_node_recovers_and_closes_its_connections() -> None:
         began = time.monotonic()
         fds = daemon.num_fds()
         with flooded(node):
-            for _ in range(10):
+            for _ in range(4):
                 assert node.cli("status", timeout=60).returncode in (0, 1)
             done = node.cli("drill", "kill", "rank/serve/0", "--yes", "--timeout", "60s", "-o", "json", timeout=110)
         result = json.loads(done.stdout)

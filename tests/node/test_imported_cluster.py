@@ -23,8 +23,10 @@ from tests.support.netns import Switch, require_namespaces
 from tests.support.node import BIN
 from tests.support.pages import ROOT
 from tests.support.waiting import scale, wait_until
+from tests.support.windows import add_windows
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.heavy]
+WINDOWS = {"yrnode.cli.peer_client.SILENCE_TIMEOUT_S": 10.0, "yrnode.api.command_stream.HEARTBEAT_S": 1.0}
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.heavy, pytest.mark.windows(WINDOWS)]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
 ADDRESSES = {"n0": "10.0.0.1", "n1": "10.0.0.2", "n2": "10.0.0.3"}
 PEER_PORT = 8471
@@ -57,7 +59,8 @@ class Machine:
         for name in ("layers", "etc/yrnode"):
             (self.directory / name).mkdir(parents=True)
         path = f"{where}/programs:/usr/sbin:/usr/bin:/sbin:/bin"
-        self._env = {"PATH": path, "HOME": str(self.directory), "LANG": "C.UTF-8", "MACHINES": str(where)}
+        env = {"PATH": path, "HOME": str(self.directory), "LANG": "C.UTF-8", "MACHINES": str(where)}
+        self._env = add_windows(env)
         argv = [*network.prefix, "unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self._holder = subprocess.Popen([*argv, "sh", "-c", SET_UP], cwd=self.directory, **pipes)
@@ -180,12 +183,16 @@ def start_cluster(machines):
     wait_for_machines(machines, lambda: "is free again" in machines["n2"].log.read_text())
 
 
-def test_etcd_accepts_a_write_only_with_the_certificates(machines):
+def test_etcd_accepts_a_write_only_with_the_certificates(machines, thread_pool):
     documented = find_documented("docs/guides/certificates.md", "etcdctl").partition(" get ")[0]
     client = machines["n1"]
+    attempts = [
+        f"! etcdctl --command-timeout=2s --endpoints={options} put plain value"
+        for address in ADDRESSES.values()
+        for options in (f"{address}:2379", f"https://{address}:2379 --cacert=/etc/yrnode/certs/ca.crt")
+    ]
+    assert all("Error: " in output for output in thread_pool.map(client.run, attempts))
     for address in ADDRESSES.values():
-        for options in (f"{address}:2379", f"https://{address}:2379 --cacert=/etc/yrnode/certs/ca.crt"):
-            assert "Error: " in client.run(f"! etcdctl --command-timeout=2s --endpoints={options} put plain value")
         etcdctl = f"cd /etc/yrnode/certs && {documented.replace('ADDRESS', address)} --command-timeout=60s"
         assert "OK" in client.run(f"{etcdctl} put key {address}").splitlines()
         assert "value" not in client.run(f"{etcdctl} get plain").splitlines()

@@ -111,7 +111,7 @@ def test_an_invalid_variable_of_a_script_is_rejected_with_its_line(node: Running
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("binary", [ETCD_35, ETCD_34], ids=["3.5", "3.4"])
+@pytest.mark.parametrize("binary", [ETCD_35, pytest.param(ETCD_34, marks=pytest.mark.release)], ids=["3.5", "3.4"])
 def test_etcd_with_a_conflicting_variable_fails_without_retries(binary: Path) -> None:
     if not binary.exists():
         pytest.skip(f"no {binary}")

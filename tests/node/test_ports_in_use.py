@@ -19,7 +19,10 @@ from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.revisions import read_file
 from tests.support.waiting import repeat_for, scale
 
-pytestmark = pytest.mark.long
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.windows({"yrnode.node.runner.start_preparation.MAX_CLEANUP_DELAY_S": 0.5}),
+]
 
 PURPOSES = {"etcd": "etcd.client_port", "worker": "datasystem.port", "rank/serve/0": "groups.serve.port"}
 
@@ -92,8 +95,8 @@ sys.stdin.read()
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("hold_s", [1, pytest.param(45, marks=pytest.mark.slow)])
-def test_an_ephemeral_range_that_covers_every_port(hold_s: int) -> None:
+@pytest.mark.windows({"yrnode.policy.ranks.stuck_starts.SHOWN_AFTER_S": 2.0})
+def test_an_ephemeral_range_that_covers_every_port() -> None:
     first, rank_port = 21000, 21004
     with contextlib.ExitStack() as stack:
         namespace = stack.enter_context(contextlib.closing(netns.Switch(["n0"]))).nodes["n0"]
@@ -116,7 +119,7 @@ def test_an_ephemeral_range_that_covers_every_port(hold_s: int) -> None:
         node.start()
         cause = node.wait("the rank waits", lambda: waits(node, "rank/serve/0"), 90)
         assert all(part in cause for part in (f"pid {client.pid} (", "127.0.0.1:900", "ip_local_reserved_ports"))
-        for _ in repeat_for(hold_s):
+        for _ in repeat_for(5):
             assert waits(node, "rank/serve/0")
         assert client.poll() is None
         client.communicate()

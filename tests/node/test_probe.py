@@ -18,7 +18,11 @@ from tests.support.rank_client import check, core
 from tests.support.routed_node import FAKE_PROXY, Node
 from tests.support.waiting import scale
 
-pytestmark = pytest.mark.long
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("quick_commands"),
+    pytest.mark.windows({"yrnode.programs.vllm.checks.engine_progress.IDLE_READING_PERIOD_S": 2.0}),
+]
 LAST = "rank/d/1"
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
@@ -32,7 +36,8 @@ def create_file() -> ClusterFile:
         "d": fake_group({"n0": 2}, port + 1, cache=True, devices={"n0": [1, 2]}, **keys),
     }
     router = {"node": "n0", "script": FAKE_PROXY, "port": port + 3, "prefill": "p", "decode": "d"}
-    return cluster_file(1, cache=True, groups=groups, router=router)
+    checks = {"rank.canary": {"period": "2s", "timeout": "4s"}}
+    return cluster_file(1, cache=True, groups=groups, router=router, checks=checks)
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +92,7 @@ def test_cache_statistics_are_published(node: Node) -> None:
     verified = json.loads(node.cli("verify", "-o", "json", timeout=90).stdout)["ranks"]
 
     def read_counts() -> dict[str, object]:
-        # The counters of an idle rank are read every 10 s. Until then they may have only the requests of its checks.
+        # The counters of an idle rank are read rarely. Until then they may have only the requests of its checks.
         ranks = json.loads(node.get("/cache")[1])["ranks"]
         totals = {name: rank["tokens"]["total"] for name, rank in ranks.items()}
         has_hits = all(totals[name]["external_hits"] >= rank["external_hits"] for name, rank in verified.items())

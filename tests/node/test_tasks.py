@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import subprocess
 import sys
@@ -145,28 +146,26 @@ class Node(RunningNode):
         (self.dir / f"fail-{task}").touch()
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    found = Node(node_file(ranks=1))
-    yield found
-    found.close()
+    with contextlib.closing(Node(node_file(ranks=1))) as found:
+        found.run("--init")
+        yield found
+        assert found.stop() == 0
 
 
 @pytest.mark.long
 def test_a_critical_task_restarts_the_daemon_which_adopts_all_components(node: Node) -> None:
-    node.run("--init")
     before, pids = node.status()["started_at"], node.pids()
     node.fail("cluster-state")
     node.wait("another daemon", lambda: node.status().get("started_at", before) != before)
     assert node.wait_ready()["failed_tasks"] == {}
     assert node.pids() == pids
     assert any(e["type"] == "task-failed" and "'cluster state'" in e["message"] for e in node.events())
-    assert node.stop() == 0
 
 
 @pytest.mark.long
 def test_another_task_restarts_alone_and_is_listed(node: Node) -> None:
-    node.run("--init")
     before = node.status()["started_at"]
     node.fail("absent-nodes")
     failed = node.wait("the failure", lambda: node.status()["failed_tasks"])
