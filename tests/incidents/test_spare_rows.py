@@ -26,8 +26,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(900)]
 ROLES = {"etcd", "worker", "service/idle", "service/keepalived", "rank/green/0", "router"}
 MORE = {
     "services.idle": {"argv": ["sleep", 1001], "nodes": ["n1"]},
-    "spares": {"nodes": ["n3"], "after": "5s"},
-    "network.timeout": "5s",
+    "spares": {"nodes": ["n3"], "after": "10s"},
+    "network.timeout": "10s",
     "datasystem.node_timeout": "20s",
     "datasystem.node_dead_timeout": "25s",
 }
