@@ -8,7 +8,7 @@ import pytest
 from tests.support.cluster_file import STORE
 from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, LIMITS, add_podman, build_image, needs_podman
-from tests.support.ssh_site import PROGRAMS, VENV, copy_as_version, leave_out_datasystem
+from tests.support.ssh_site import PROGRAMS, VENV, copy_as_version
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 COPY = "/usr/lib/yrnode/programs/dscli-"
@@ -25,6 +25,14 @@ def assert_only_in_use(host, directory):
     maps = host.sh("cat /proc/[0-9]*/maps 2>/dev/null | grep -o '/.*/yr/datasystem/.*' | sort -u").splitlines()
     assert any(path.endswith("datasystem_worker") for path in maps)
     assert [path for path in maps if not path.startswith(directory) or path.endswith("(deleted)")] == []
+
+
+def leave_out_datasystem(directory):
+    """Return an option of `deploy` for an operator who lacks the wheel of the datasystem."""
+    for wheel in VENV.glob("wheels/*.whl"):
+        if not wheel.name.startswith("openyuanrong"):
+            (directory / wheel.name).symlink_to(wheel)
+    return f"--packages={directory}"
 
 
 @needs_podman

@@ -15,12 +15,16 @@ from tests.support.cluster_file import ClusterFile
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.extras.deploy.bundles import Bundles
 from yrnode.extras.deploy.datasystem import stage_datasystem
+from yrnode.extras.deploy.findings import merge_findings
+from yrnode.extras.deploy.machine import StagedMachine, Supplies
 from yrnode.extras.deploy.on_host.datasystem import FoundDatasystems, RankPython
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.wheels import Platform
 from yrnode.model.check_params import WorkerParams
 from yrnode.model.errors import CommandFailed
 from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION
+from yrnode.programs.base.preflight.finding import Executable
+from yrnode.programs.base.preflight.programs import check_programs
 
 FILE = """
 cluster: c
@@ -98,6 +102,17 @@ def test_a_wheel_with_another_hash_is_not_the_locked_one(tmp_path, platform, wor
     write_wheel(tmp_path, "0.8.1")
     with pytest.raises(CommandFailed, match=words):
         Bundles(tmp_path, {}).build_datasystem(platform)
+
+
+def test_a_missing_wheel_is_the_advice_for_the_missing_program(tmp_path):
+    machine = StagedMachine("a", "", Supplies(Bundles(tmp_path, {})))
+    machine.platform = ARM
+    machine.host = SimpleNamespace(list_existing=lambda _: [])
+    machine.call = lambda *_: NOTHING
+    stage_datasystem(machine, parse_for_host(FILE), FILE)
+    (found,) = merge_findings([(machine, check_programs([Executable("bin.dscli", ("no-such-dscli",), {})]))])
+    assert found.severity == "blocker"
+    assert "is missing the locked wheel of openyuanrong-datasystem" in found.message
 
 
 def test_a_given_wheel_must_fit_the_ranks(tmp_path):

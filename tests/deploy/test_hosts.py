@@ -9,7 +9,7 @@ from tests.interface.described_json import list_violations
 from tests.support.cluster_file import REMOVED
 from tests.support.etcd import ETCD, WHEEL_ETCD
 from tests.support.releases import VERSION_0_2_0, build_release
-from tests.support.ssh_site import MODEL, WITH_ETCD, leave_out_datasystem
+from tests.support.ssh_site import MODEL, WITH_ETCD
 from tests.support.waiting import wait_until
 from yrnode import __version__
 
@@ -126,7 +126,7 @@ def test_a_foreign_command_and_a_foreign_pid_are_left_alone(site):
     assert "sleeping" in host.run("cat", f"/proc/{bystander}/status")
 
 
-def test_text_stays_text(site, tmp_path):
+def test_text_stays_text(site):
     host = site.add_host()
     text = """a b'c" $(touch ran) `touch ran`; touch ran #*"""
     host.run("mv", MODEL, f"/models/{text}")
@@ -134,16 +134,14 @@ def test_text_stays_text(site, tmp_path):
     for hosts in ("-oProxyCommand=touch${IFS}ran", "npu1,-V", text):
         assert "is not a valid host" in site.run("init", f"--hosts={hosts}", "--model", MODEL, code=2)
     host.run("rm", "/usr/local/bin/dscli")
-    options = WITH_ETCD, leave_out_datasystem(tmp_path)
-    flags = "--notify", f"json={text}", *options, "--", "--served-model-name", text
+    flags = "--notify", f"json={text}", WITH_ETCD, "--", "--served-model-name", text
     output = site.run("init", "--hosts=admin@npu1", f"--model=/models/{text}", *flags)
     assert "no external KV cache: npu1: bin.dscli" in output
-    assert "is missing the locked wheel of openyuanrong-datasystem" in output
     with site.unchanged():
-        plan = json.loads(site.deploy(*options, "--dry-run", "-ojson").splitlines()[-1])
+        plan = json.loads(site.deploy(WITH_ETCD, "--dry-run", "-ojson").splitlines()[-1])
     assert f"install yrnode {__version__}" in plan["steps"]["npu1"]
     assert not list_violations("deploy", [plan])
-    output = site.deploy(*options)
+    output = site.deploy(WITH_ETCD)
     assert f"model {text} at" in output
     assert site.complete(output) == 4
     assert host.run("stat", "-c", "%a", f"/etc/yrnode/{text}") == "600"

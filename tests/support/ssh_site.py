@@ -65,14 +65,6 @@ def copy_as_version(program, version, directory):
     return copy / "bin/yrnode"
 
 
-def leave_out_datasystem(directory):
-    """Return an option like PACKAGES, for an operator who lacks the wheel of the datasystem."""
-    for wheel in VENV.glob("wheels/*.whl"):
-        if not wheel.name.startswith("openyuanrong"):
-            (directory / wheel.name).symlink_to(wheel)
-    return f"--packages={directory}"
-
-
 class SshHost(SystemdHost):
     def sh(self, script):
         return self.run("sh", "-ec", script, timeout=300)
