@@ -147,8 +147,8 @@ def test_a_model_finds_its_blocks_again_unless_its_weights_were_overwritten(c: C
     c.change({"groups.serve.model": new})
     c.apply()
     next(new.glob("*.safetensors")).touch()
-    c.wait("the changed file", lambda: "run yrnode apply again" in run_command(node, "rollout", "--dry-run"))
-    c.apply("--rollout")
+    c.wait("the changed file", lambda: "blocks are lost" in run_command(node, "rollout", "--dry-run"))
+    assert "hash seed of serve" in c.apply("--rollout")
     assert not is_cached(c, "model")
     assert c.pids("worker") == workers
     assert "no change" in c.apply()
