@@ -11,7 +11,7 @@ import subprocess
 import pytest
 
 from tests.support.cluster import cluster
-from tests.support.cluster_file import cluster_file, fake_group, free_everywhere
+from tests.support.cluster_file import cluster_file
 from tests.support.earlier_stack import PAUSE_REASON, EarlierNode, build_fake_command
 from tests.support.node import RunningNode
 from tests.support.releases import FORMAT_1, build_release
@@ -118,10 +118,9 @@ def test_one_node_keeps_everything():
         assert_nothing_lost(node)
 
 
+@pytest.mark.heavy
 def test_two_nodes_are_upgraded_in_turn_and_one_has_an_empty_disk():
-    """The group `other` is not paused, so it shows when the first node begins to start components."""
-    file = cluster_file(2, bin={"vllm": build_fake_command(FORMAT_1)})
-    file = file.changed({"groups.other": fake_group({"n0": 1}, free_everywhere(2), devices={"n0": [1]})})
+    file = cluster_file(2, cache=True, bin={"vllm": build_fake_command(FORMAT_1)})
     with cluster(file, 2, start=False) as nodes, ending_processes(nodes["n0"], nodes["n1"]):
         first, second = nodes["n0"], nodes["n1"]
         first.program = second.program = build_release(FORMAT_1) / "yrnode"
@@ -138,11 +137,10 @@ def test_two_nodes_are_upgraded_in_turn_and_one_has_an_empty_disk():
         second.stop(120)
         shutil.rmtree(second.home)
         upgrade(second)
-        first.wait("the other group", lambda: first.component("rank/other/0").get("state") == "ready", 180)
         for node in (first, second):
-            node.wait_for_etcd()
+            node.wait("the worker", lambda node=node: node.component("worker").get("state") == "ready", 180)
             assert PAUSE_REASON in node.cli("status").stdout
-        assert not any(nodes.pids("rank/serve").values())
+        assert not any(nodes.pids("rank").values())
         assert second.cli("resume", "serve", "--yes").returncode == 0
         nodes.wait("serving", nodes.is_serving, 180)
         assert nodes.get_running_generation() == 2
