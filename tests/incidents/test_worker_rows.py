@@ -18,7 +18,6 @@ from tests.support.ring import ACTIVE, encode_topology
 
 SETTINGS = Settings({("checks", "worker.ring"): {"failures": 5}})
 WORKER = "worker on n0"
-RETAINED = "ranks still use memory of the dead worker, and there is not enough for a new one"
 KEEP_BLOCKS = {
     "groups.prefill.args.fake-block-bytes": 262144,
     "groups.decode.args.fake-block-bytes": 262144,
@@ -29,18 +28,14 @@ ONE_WORKER = {**ONE_MACHINE, "changes": KEEP_BLOCKS | SHORT_LEASE}
 THREE_WORKERS = {"cache": True, "log_mount": True}
 
 
-def kill_worker_without_free_memory(lab: ObservedMachines) -> None:
+@row("ranks still use memory of the dead worker, and there is not enough for a new one", **ONE_WORKER)
+def test_retained_memory(lab: ObservedMachines) -> None:
     """All ranks have used its memory. Only those of decode keep their blocks."""
     prompt = " ".join(secrets.token_hex(3) for _ in range(800))
     for port in range(RANK_PORT, RANK_PORT + 3):
         lab["n0"].complete(prompt, port)
     lab["n0"].set_free_memory(255)
     lab["n0"].send_signal("worker")
-
-
-@row(RETAINED, **ONE_WORKER)
-def test_retained_memory(lab: ObservedMachines) -> None:
-    kill_worker_without_free_memory(lab)
     lab.expect("not-serving", Incident("insufficient-memory", WORKER, f"decode, {WORKER}"))
     lab["n0"].set_free_memory()
     lab.expect_recovery("n0 worker", *ALL_DECODE)
@@ -74,15 +69,6 @@ def test_a_proxy_that_does_not_exist(lab: ObservedMachines) -> None:
     for component in ("worker", "router"):
         lab.run("n0", "restart", component)
     lab.expect_recovery("n0 worker", "n0 router")
-
-
-@pytest.mark.xfail(strict=True, reason="with the default node_timeout, ranks need longer than RELEASE_TIMEOUT_S")
-@row(RETAINED, **ONE_MACHINE, changes=KEEP_BLOCKS)
-def test_a_group_that_keeps_no_block_is_not_restarted_with_default_times(lab: ObservedMachines) -> None:
-    generation = lab.get_running_generation("prefill")
-    kill_worker_without_free_memory(lab)
-    lab["n0"].wait_for_event("rank/decode/0", "stopped")
-    assert lab.get_generations("prefill") == {(generation, "running")}
 
 
 @row("the machine was suspended, or its clock was changed", **THREE_WORKERS)

@@ -20,12 +20,13 @@ import pytest
 from tests.support.cluster_file import RARE_TESTS, node_file
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import ask, url
-from yrnode.policy.components.memory import RELEASE_TIMEOUT_S
+from yrnode.policy.components.memory import RELEASE_MARGIN_S
 from yrnode.process import process_table
 
-RELEASE_TIMEOUT = "yrnode.policy.components.memory.RELEASE_TIMEOUT_S"
-SHORT_RELEASE_S = 2.0
-pytestmark = [pytest.mark.long, pytest.mark.windows({RELEASE_TIMEOUT: SHORT_RELEASE_S})]
+RELEASE_MARGIN = "yrnode.policy.components.memory.RELEASE_MARGIN_S"
+SHORT_RELEASE_S = 5.0
+"""The `node_timeout` of the tests, without a margin."""
+pytestmark = [pytest.mark.long, pytest.mark.windows({RELEASE_MARGIN: 0.0})]
 
 RANKS = ("rank/serve/0", "rank/serve/1")
 MIB = 1024**2
@@ -83,13 +84,12 @@ class FakeMeminfo:
 
 
 @contextlib.contextmanager
-def limited(args: dict) -> Iterator[tuple[RunningNode, FakeMeminfo]]:
+def limited(args: dict, changes: dict | None = None) -> Iterator[tuple[RunningNode, FakeMeminfo]]:
     """A ready node, and its memory information."""
     if os.geteuid() != 0:
         pytest.skip("another /proc/meminfo needs root")
-    with yrnode(
-        node_file(cache=True, args=args, checks=RARE_TESTS, restarts={"max_delay": "1s"}), start=False
-    ) as node:
+    file = node_file(cache=True, args=args, checks=RARE_TESTS, restarts={"max_delay": "1s"})
+    with yrnode(file.changed(changes or {}), start=False) as node:
         account = FakeMeminfo(node)
         prefix = ["unshare", "-m", "--propagation", "private", "sh", "-c", OVERLAY, str(account.path)]
         try:
@@ -219,14 +219,15 @@ def test_a_worker_that_needs_more_memory_than_the_node_has_fails(node: RunningNo
     assert [after[r] for r in RANKS] == [before[r] for r in RANKS]
 
 
-@pytest.mark.windows({RELEASE_TIMEOUT: RELEASE_TIMEOUT_S})
+@pytest.mark.windows({RELEASE_MARGIN: RELEASE_MARGIN_S})
 def test_ranks_that_release_the_memory_in_time_are_not_restarted() -> None:
-    with limited(ARGS) as (node, account):
+    """They need as long as the default `node_timeout`, which exceeds the margin."""
+    with limited(ARGS, {"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"}) as (node, account):
         mapped = fill(node)
         account.set(budget=NEED + mapped // 2)
         before, began = kill_worker(node), time.monotonic()
         node.wait("it to wait", lambda: "still use" in node.component("worker")["reason"], 20)
-        node.wait("its start", lambda: node.component("worker")["state"] == "starting", 20)
+        node.wait("its start", lambda: node.component("worker")["state"] == "starting", 60)
         print(f"\n{mapped} MiB released {time.monotonic() - began:.1f} s after the worker's death")
         after = worker_again(node, before)
         assert [after[r] for r in RANKS] == [before[r] for r in RANKS]

@@ -14,10 +14,12 @@ from yrnode.model.group import GroupKind, GroupOperation, GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
 from yrnode.model.snapshot import ComponentView, Failure
-from yrnode.policy.components.memory import RELEASE_TIMEOUT_S, find_shortage, get_missing_bytes
+from yrnode.policy.components.memory import RELEASE_MARGIN_S, find_shortage, get_missing_bytes
 from yrnode.policy.plan import decide_actions
 
 MIB = 1024**2
+NODE_TIMEOUT_S = 55
+RELEASE_TIMEOUT_S = NODE_TIMEOUT_S + RELEASE_MARGIN_S
 BOTH = frozenset(RANKS)
 OTHER_PROCESS = "pid 7 (python)"
 S = ComponentState
@@ -32,7 +34,9 @@ def worker(
 ) -> ComponentView:
     """A worker in cleanup that needs 256 MiB. The snapshot's time is 100 s."""
     status = MemoryStatus(free_mib * MIB, total_mib * MIB, "MemAvailable", memory, 100.0 - waited_s)
-    required = MemoryRequirement(256 * MIB, huge_pages=fields.pop("huge_pages", False))
+    required = MemoryRequirement(
+        256 * MIB, huge_pages=fields.pop("huge_pages", False), client_timeout_s=NODE_TIMEOUT_S
+    )
     component = view("worker", fields.pop("state", S.CLEANING))
     return replace(
         component, **{"spec": replace(spec("worker"), required_memory=required), "memory": status, **fields}

@@ -11,6 +11,8 @@ class MemoryRequirement:
     huge_pages: bool = False
     may_exceed_total: bool = False
     """The start is tried even if the node seems to have less memory in total."""
+    client_timeout_s: float = 0.0
+    """Clients notice the death of its owner, and unmap the memory, only after this time without a heartbeat."""
 
 
 @dataclass(frozen=True)

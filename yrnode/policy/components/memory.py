@@ -1,8 +1,8 @@
 """Decide whether a datasystem worker has enough memory to start, and whether ranks must restart to free some.
 
-The shared memory of a dead worker is freed when the last rank that uses it unmaps it. Ranks do that within seconds,
-unless they still use blocks that they have read. So the next worker starts beside the old memory if both fit.
-Otherwise it waits for a while, and then the ranks that still map the old memory restart.
+The shared memory of a dead worker is freed when the last rank that uses it unmaps it. Ranks do that when they notice
+its death, unless they still use blocks that they have read. So the next worker starts beside the old memory if both
+fit. Otherwise it waits for a while, and then the ranks that still map the old memory restart.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.units import MB
 from yrnode.policy.components import component
 
-RELEASE_TIMEOUT_S = 20.0
-"""How long ranks may take to unmap the memory. Measured: 5 to 7 s, and 9 s after a request to the cache timed out."""
+RELEASE_MARGIN_S = 15.0
+"""How long after the timeout of their clients ranks may still map the memory. Measured: up to 5 s."""
 
 
 def get_missing_bytes(worker: ComponentView) -> int:
@@ -51,7 +51,7 @@ def find_restart_cause(worker: ComponentView, group: GroupView, snapshot: Snapsh
     missing = get_missing_bytes(worker) if worker.state is ComponentState.CLEANING else 0
     if not missing or worker.memory is None or component.find_unready_dependencies(worker, snapshot):
         return None
-    if snapshot.now < worker.memory.insufficient_since + RELEASE_TIMEOUT_S:
+    if snapshot.now < worker.memory.insufficient_since + _get_release_timeout_s(worker):
         return None
     serving = [other for other in snapshot.groups.values() if other.kind is GroupKind.SERVING]
     ranks = {name for other in serving for name in other.members}
@@ -65,6 +65,11 @@ def find_restart_cause(worker: ComponentView, group: GroupView, snapshot: Snapsh
 
 def _get_required_bytes(worker: ComponentView) -> int:
     return worker.spec.required_memory.size_bytes if worker.spec.required_memory else 0
+
+
+def _get_release_timeout_s(worker: ComponentView) -> float:
+    required = worker.spec.required_memory
+    return (required.client_timeout_s if required else 0) + RELEASE_MARGIN_S
 
 
 def _get_size(worker: ComponentView, retained: Iterable[RetainedMemory]) -> int:

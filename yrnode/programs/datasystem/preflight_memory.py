@@ -19,7 +19,12 @@ _SIZE_KEY = "datasystem.shared_memory"
 def build_requirement(cluster: Cluster) -> MemoryRequirement:
     settings = cluster.datasystem
     name = HUGE if settings.huge_pages else PLAIN
-    return MemoryRequirement(settings.shared_memory, settings.huge_pages, may_exceed_total=name in cluster.warn_only)
+    return MemoryRequirement(
+        settings.shared_memory,
+        settings.huge_pages,
+        may_exceed_total=name in cluster.warn_only,
+        client_timeout_s=settings.node_timeout,
+    )
 
 
 def check_memory(context: PreflightContext) -> list[Finding]:
