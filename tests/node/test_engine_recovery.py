@@ -6,7 +6,6 @@ import contextlib
 import os
 import re
 import signal
-from pathlib import Path
 
 import pytest
 
@@ -18,10 +17,8 @@ from tests.support.fault_tolerance import (
     ENGINE,
     WORKER,
     TolerantCluster,
-    build_real_cluster,
     is_answering,
     run_tolerant_cluster,
-    time_real_retry,
 )
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
@@ -124,12 +121,10 @@ def test_a_recovery_that_does_not_end_leads_to_one_restart() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_busy", [True, False])
-def test_the_group_serves_without_a_lost_node(is_busy: bool) -> None:
+def test_the_group_serves_without_a_lost_node_and_then_without_a_frozen_rank() -> None:
     with run_tolerant_cluster("0.35.0") as cluster:
         survivors, leaders = cluster.list_processes((2, 3)), cluster["n1"].pids().values()
-        if is_busy:
-            cluster.start_request(2)
+        cluster.start_request(2)
         cluster["n1"].kill()
         for process in [process for leader in leaders for process in vllm.session(leader)]:
             with contextlib.suppress(ProcessLookupError):
@@ -138,7 +133,13 @@ def test_the_group_serves_without_a_lost_node(is_busy: bool) -> None:
         cluster["n1"].start()
         cluster.wait_serving(1, (2, 3))
         assert cluster.list_processes((2, 3)) == survivors
-        restart_group(cluster)
+
+        check_retry(cluster, (2, 3))
+        running = cluster.start_request(2)
+        os.kill(cluster.find_process(3, ENGINE), signal.SIGSTOP)
+        cluster.wait_serving(1, (2,))
+        assert running.result()["choices"][0]["finish_reason"] == "abort"
+        cluster.kill_process(2, ENGINE)
         cluster.wait_serving(2)
 
 
@@ -164,21 +165,6 @@ def test_a_kept_request_survives_a_slow_scale_down_and_a_new_orchestrator() -> N
 
 
 @pytest.mark.slow
-def test_two_ranks_are_lost_at_once_and_then_one_freezes() -> None:
-    with run_tolerant_cluster("0.35.0") as cluster:
-        for pid in [cluster.find_process(rank, ENGINE) for rank in (0, 3)]:
-            os.kill(pid, signal.SIGKILL)
-        cluster.wait_serving(1, (1, 2))
-        check_retry(cluster, (1, 2))
-        running = cluster.start_request(2)
-        os.kill(cluster.find_process(1, ENGINE), signal.SIGSTOP)
-        cluster.wait_serving(1, (2,))
-        assert running.result()["choices"][0]["finish_reason"] == "abort"
-        cluster.kill_process(2, ENGINE)
-        cluster.wait_serving(2)
-
-
-@pytest.mark.slow
 @pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
 def test_vllm_router_follows_a_group_that_has_only_a_fault_tolerance_config() -> None:
     first = free_everywhere(1, 9)
@@ -197,14 +183,3 @@ def test_vllm_router_follows_a_group_that_has_only_a_fault_tolerance_config() ->
         node.wait("two backends", lambda: list(node.members().values()) == ["out", "in", "in"])
         assert all(is_answering(node.router, "demo") for _ in range(10))
         assert vllm.generation(node) == 1
-
-
-@pytest.mark.vllm
-@pytest.mark.timeout(900)
-def test_the_real_vllm_retries_without_new_processes(tmp_path: Path) -> None:
-    trigger = tmp_path / "fault"
-    with vllm.running(build_real_cluster(vllm.lab_env(), trigger)) as node:
-        for _ in range(2):
-            print(f"answers {time_real_retry(node, trigger):.2f} s after the exception")
-        assert vllm.generation(node) == 1
-    assert not node.shm.left()

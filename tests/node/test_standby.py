@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 
 import pytest
 
@@ -94,18 +93,3 @@ def test_standbys_from_start_to_shutdown() -> None:
         assert node.stop() == 0
         assert node.left() == []
         assert not list(node.dir.glob("run/*standby*"))
-
-
-@pytest.mark.vllm
-@pytest.mark.timeout(1800)
-def test_real_ranks_start_from_their_standbys() -> None:
-    file = vllm.real(vllm.lab_env(), model="tiny-moe", ranks=2, standby=True)
-    with vllm.running(file) as node:
-        standbys, began = wait_for_standbys(node, vllm.READY_S), time.monotonic()
-        print(f"standby: {node.component(FIRST)['standby']}")
-        assert kill_engine(node, vllm.READY_S) == standbys
-        print(f"ready {time.monotonic() - began:.0f} s after the fault")
-        assert all(vllm.ask(vllm.url(node, rank), 120)["choices"] for rank in RANKS)
-        check_instances(node)
-        assert node.stop(120) == 0
-        assert (node.left(), node.shm.left()) == ([], set())

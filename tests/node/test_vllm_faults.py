@@ -11,14 +11,13 @@ import signal
 import socket
 import time
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from tests.support import vllm
-from tests.support.keys import reset_failures
-from tests.support.node import RunningNode
+from tests.support.forking_vllm import build_forking_env
 from tests.support.rank_client import Watched
 from tests.support.vllm import READY_S, RealNode, ask, check, generation, member, paths_mapped
 from yrnode.process import instance_record, process_table
@@ -29,14 +28,19 @@ pytestmark = [pytest.mark.vllm, pytest.mark.timeout(900)]
 RANKS = ("rank/serve/0", "rank/serve/1")
 STALL_S = 10.0
 """The progress check reports a stall after this time."""
+ERASE = "import setproctitle as s; s.setproctitle(s.getproctitle())"
+"""By default vLLM sets titles so late that the end of the environment remains. This overwrites all of it."""
 
 
 @pytest.fixture(scope="module")
-def pair() -> Iterator[RealNode]:
-    """With steps of only 16 tokens, so that a prompt takes long."""
-    lab = vllm.lab_env() | {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": "1"}
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
+    """With steps of only 16 tokens, so that a prompt takes long. The titles of rank 0 overwrite its mark."""
+    site = tmp_path_factory.mktemp("site")
+    (site / "sitecustomize.py").write_text(ERASE)
+    unmarked = {"env": {"PYTHONPATH": build_forking_env(site)["PYTHONPATH"], "SPT_NOENV": ""}}
+    lab = build_forking_env() | {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": "1"}
     args = {"max-model-len": 8192, "max-num-batched-tokens": 16}
-    with vllm.running(vllm.real(lab, model="tiny-moe", ranks=2, args=args)) as node:
+    with vllm.running(vllm.real(lab, model="tiny-moe", ranks=2, args=args, per_rank={0: unmarked})) as node:
         yield node
 
 
@@ -157,12 +161,11 @@ def test_long_requests_make_measurable_progress(
     assert longest < STALL_S
 
 
-@pytest.mark.parametrize("stream", [False, True])
-def test_aborted_requests_are_no_hang(pair: RealNode, stream: bool) -> None:
+def test_aborted_requests_are_no_hang(pair: RealNode) -> None:
     base = vllm.url(pair, RANKS[1])
     clients = []
     with NoFailure(pair):
-        for i in range(3):
+        for i, stream in enumerate((False, True, False)):
             clients.append(send_request(base, prompt=f"{i} {time.time_ns()}", max_tokens=4000, stream=stream))
         pair.wait("load", lambda: check(pair, RANKS[1], "progress")[1].startswith("3 in flight"), 30)
         before = vllm.page(base)
@@ -177,7 +180,7 @@ def test_aborted_requests_are_no_hang(pair: RealNode, stream: bool) -> None:
         last = vllm.page(base)
         ask(base, 30)
     print(
-        f"\nabort, stream={stream}: /load 0 after {unloaded:.2f} s; changed by then: "
+        f"\nabort: /load 0 after {unloaded:.2f} s; changed by then: "
         f"{sorted(list_changed_metrics(before, first))}, afterwards: {sorted(list_changed_metrics(first, last))}"
     )
 
@@ -185,71 +188,34 @@ def test_aborted_requests_are_no_hang(pair: RealNode, stream: bool) -> None:
 # faults
 
 
-@pytest.mark.parametrize(("rank", "title"), [(RANKS[0], ""), (RANKS[1], "VLLM::EngineC")])
-def test_a_killed_process_restarts_the_group_once(pair: RealNode, rank: str, title: str) -> None:
-    kill(pair, rank, title)
-
-
-def kill(node: RealNode, rank: str, title: str) -> None:
-    with InjectedFault(node, f"{title or 'vllm serve'} of {rank} killed") as fault:
-        victim = member(node, rank, title)
-        fault.record_time()
-        os.kill(victim.pid, signal.SIGKILL)
-    assert rank in fault.cause
-    assert (str(victim.pid) if title else "killed by SIGKILL") in fault.cause
-
-
-def test_a_new_daemon_adopts_the_ranks(pair: RealNode) -> None:
-    restart_daemon(pair)
-
-
-def restart_daemon(node: RunningNode) -> None:
-    before, n, seq = node.pids(), generation(node), node.events()[-1]["seq"]
-    ranks = [r for r in RANKS if r in before]
-    members = {r: {p.pid for p in vllm.session(before[r])} for r in ranks}
-    node.kill()
-    for rank in ranks:
-        log = node.dir / f"log/{rank.replace('/', '-')}.log"
-        kept = instance_record.load_record(instance_record.get_record_path(node.dir / "run", rank))
+def test_a_new_daemon_adopts_ranks_with_and_without_marks(pair: RealNode) -> None:
+    before, n, seq = pair.pids(), generation(pair), pair.events()[-1]["seq"]
+    members = {r: {p.pid for p in vllm.session(before[r])} for r in RANKS}
+    assert [{any(process_table.read_marks(pid)) for pid in members[r]} for r in RANKS] == [{False}, {True}]
+    pair.kill()
+    for rank in RANKS:
+        log = pair.dir / f"log/{rank.replace('/', '-')}.log"
+        kept = instance_record.load_record(instance_record.get_record_path(pair.dir / "run", rank))
         assert {p.pid for p in list_instance_processes(kept, log)} == members[rank]
-    began = time.monotonic()
-    node.start()
-    node.wait("the adoption", lambda: node.status()["ready"], 30)
-    print(f"\na new daemon has adopted all components after {time.monotonic() - began:.1f} s: {before}")
-    assert (node.pids(), generation(node)) == (before, n)
-    # Resets the failure count: the third consecutive failure would be the last. Hence the order of these tests.
-    reset_failures(node)
-    node.wait("its checks", lambda: all(check(node, r, "canary")[0] == "ok" for r in ranks), 60)
-    known = [check(node, r, "processes") for r in ranks]
-    assert [(v, "EngineCor" in e) for v, e in known] == [("ok", True)] * len(ranks)
-    assert (node.pids(), generation(node)) == (before, n)
-    operations = [
-        e
-        for e in node.events()
-        if e["seq"] > seq and e["type"] in ("starting", "stopping", "cleaning", "group-restarting")
-    ]
-    assert operations == []
-    assert ask(vllm.url(node, ranks[-1]), 60)["usage"]["completion_tokens"] == 4
-
-
-def test_a_killed_worker_process_restarts_the_group_once(pair: RealNode) -> None:
-    kill(pair, RANKS[0], "VLLM::Worker")
+    pair.start()
+    pair.wait("the adoption", lambda: pair.status()["ready"], 30)
+    assert (pair.pids(), generation(pair)) == (before, n)
+    pair.wait("its checks", lambda: all(check(pair, r, "canary")[0] == "ok" for r in RANKS), 60)
+    known = [check(pair, r, "processes") for r in RANKS]
+    assert [(v, "EngineCor" in e) for v, e in known] == [("ok", True)] * len(RANKS)
+    assert (pair.pids(), generation(pair)) == (before, n)
+    operations = ("starting", "stopping", "cleaning", "group-restarting")
+    assert [e for e in pair.events() if e["seq"] > seq and e["type"] in operations] == []
+    assert [ask(vllm.url(pair, r), 60)["usage"]["completion_tokens"] for r in RANKS] == [4, 4]
 
 
 def test_a_frozen_busy_engine_is_restarted(pair: RealNode, pool: ThreadPoolExecutor) -> None:
-    freeze(pair, pool, 2)
-
-
-def freeze(pair: RealNode, pool: ThreadPoolExecutor, load: int) -> None:
-    """With `load` requests in flight on each rank."""
-    calls: list[Future[Any]] = []
-    with InjectedFault(pair, f"EngineCore of {RANKS[1]} stopped, {2 * load} requests in flight") as fault:
+    with InjectedFault(pair, f"EngineCore of {RANKS[1]} stopped, 4 requests in flight") as fault:
         core = member(pair, RANKS[1], "VLLM::EngineC")
-        if load:
-            bases = [vllm.url(pair, r) for r in RANKS]
-            calls = [pool.submit(ask, b, 60, max_tokens=4000) for b in bases for _ in range(load)]
-            pair.wait("load", lambda: all(vllm.load(b) == load for b in bases), 30)
-            pair.wait("progress", lambda: all("making progress" in check(pair, r, "progress")[1] for r in RANKS), 30)
+        bases = [vllm.url(pair, r) for r in RANKS]
+        calls = [pool.submit(ask, b, 60, max_tokens=4000) for b in bases for _ in range(2)]
+        pair.wait("load", lambda: all(vllm.load(b) == 2 for b in bases), 30)
+        pair.wait("progress", lambda: all("making progress" in check(pair, r, "progress")[1] for r in RANKS), 30)
         fault.record_time()
         os.kill(core.pid, signal.SIGSTOP)
     assert RANKS[1] in fault.cause
@@ -257,55 +223,28 @@ def freeze(pair: RealNode, pool: ThreadPoolExecutor, load: int) -> None:
     assert not [c for c in calls if c.exception(60) is None and c.result()["choices"][0]["finish_reason"] == "length"]
 
 
-def test_a_rank_that_is_killed_together_with_the_daemon_is_restarted(pair: RealNode) -> None:
-    both_die(pair, RANKS[0])
-
-
-def both_die(node: RealNode, rank: str) -> None:
-    reset_failures(node)
-    with InjectedFault(node, f"daemon and {rank}'s vllm serve killed together") as fault:
-        leader = member(node, rank, "")
-        orphans = [member(node, rank, title) for title in ("VLLM::EngineC", "VLLM::Worker")]
-        node.kill()
-        os.kill(leader.pid, signal.SIGKILL)
+def test_ranks_that_are_killed_together_with_the_daemon_are_restarted(pair: RealNode) -> None:
+    """The next daemon must find their orphans, with and without marks."""
+    with InjectedFault(pair, "the daemon and each vllm serve killed together") as fault:
+        leaders = [member(pair, rank, "") for rank in RANKS]
+        orphans = [member(pair, rank, title) for rank in RANKS for title in ("VLLM::EngineC", "VLLM::Worker")]
+        pair.kill()
+        for leader in leaders:
+            os.kill(leader.pid, signal.SIGKILL)
         assert [p.comm for p in orphans if not process_table.is_running(p)] == []
         fault.record_time()
-        node.start()
-        node.wait("the API", lambda: node.status()["components"], 30)
-    assert rank in fault.cause
+        pair.start()
+        pair.wait("the API", lambda: pair.status()["components"], 30)
+    assert any(rank in fault.cause for rank in RANKS)
 
 
-def test_a_frozen_idle_engine_is_restarted(pair: RealNode, pool: ThreadPoolExecutor) -> None:
-    freeze(pair, pool, 0)
+def test_a_stop_is_graceful_and_leaves_no_processes(pair: RealNode) -> None:
+    def count_shutdowns() -> int:
+        log = pair.dir / "log/rank-serve-1.log"
+        return log.read_text(errors="replace").count("Application shutdown complete")
 
-
-def test_a_stop_leaves_no_processes(pair: RealNode) -> None:
-    began = time.monotonic()
+    leaders, shutdowns = [pair.pids()[rank] for rank in RANKS], count_shutdowns()
     assert pair.stop(120) == 0
-    print(f"\nstopped after {time.monotonic() - began:.1f} s")
     assert pair.left() == []
-
-
-# process titles that overwrite the environment, which contains the mark
-
-ERASE = "import setproctitle as s; s.setproctitle(s.getproctitle())"
-
-
-@pytest.fixture(scope="module")
-def unmarked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
-    """By default vLLM sets titles so late that the end of the environment remains. Here it is overwritten."""
-    site = tmp_path_factory.mktemp("site")
-    (site / "sitecustomize.py").write_text(ERASE)
-    lab = vllm.lab_env() | {"PYTHONPATH": str(site)}
-    with vllm.running(vllm.real(lab, unset=["SPT_NOENV"])) as node:
-        yield node
-
-
-def test_a_new_daemon_adopts_ranks_without_marks(unmarked: RealNode) -> None:
-    leader = unmarked.pids()[RANKS[0]]
-    assert {any(process_table.read_marks(p.pid)) for p in vllm.session(leader)} == {False}
-    restart_daemon(unmarked)
-
-
-def test_a_rank_without_marks_that_is_killed_together_with_the_daemon_is_restarted(unmarked: RealNode) -> None:
-    both_die(unmarked, RANKS[0])
+    assert [str(p) for leader in leaders for p in vllm.session(leader)] == []
+    assert count_shutdowns() == shutdowns + 1

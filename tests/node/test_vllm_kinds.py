@@ -1,6 +1,6 @@
 """Each kind of real vLLM server becomes ready with a real answer, and its frozen engine is noticed.
 
-Three small models are downloaded from Hugging Face.
+One node runs all of them. Three small models are downloaded from Hugging Face.
 """
 
 from __future__ import annotations
@@ -8,16 +8,21 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support import vllm
-from tests.support.vllm import READY_S, check, member
+from tests.support.forking_vllm import build_forking_env
+from tests.support.revisions import run_command
+from tests.support.vllm import READY_S, RealNode, check, member
+from tests.support.windows import LEASE
 
-pytestmark = [pytest.mark.vllm, pytest.mark.timeout(1800)]
-RANK = "rank/serve/0"
+# The ranks take all CPU time while they start.
+pytestmark = [pytest.mark.vllm, pytest.mark.timeout(1800), pytest.mark.windows({LEASE: 15})]
 DOWNLOAD = """
 import sys, huggingface_hub
 print(huggingface_hub.snapshot_download(sys.argv[1], allow_patterns=["*.json", "*.txt", "model.safetensors"]))
@@ -37,15 +42,14 @@ SERVERS: dict[str, tuple[str, dict[str, Any]]] = {
     "completion": ("tiny-dense", {"uds": "api.sock", "disable-log-stats": True}),
 }
 """The model and its flags. The first three have no flag that shows their kind."""
+SMALL_CACHE = {"kv-cache-memory-bytes": 256 << 20}
+"""The lab's variable would give each server 1 GB."""
 
 
-@pytest.fixture(scope="module")
-def lab(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """With the package that reads sounds, which only these tests need."""
-    env, packages = vllm.lab_env(), tmp_path_factory.mktemp("packages")
-    install = [f"{vllm.LAB}/venv/bin/python", "-m", "pip", "install", "-q", "--no-deps", "--target", packages]
+def install_sound_reader(directory: Path) -> None:
+    """Only these tests need the package."""
+    install = [f"{vllm.LAB}/venv/bin/python", "-m", "pip", "install", "-q", "--no-deps", "--target", directory]
     subprocess.run([*install, "soundfile"], check=True)
-    return env | {"PYTHONPATH": str(packages)}
 
 
 def find_model(lab: dict[str, str], name: str, directory: Path) -> str:
@@ -62,22 +66,45 @@ def find_model(lab: dict[str, str], name: str, directory: Path) -> str:
     ).stdout.strip()
 
 
-@pytest.mark.parametrize("kind", SERVERS)
-def test_it_is_tested_and_a_frozen_engine_is_restarted(lab: dict[str, str], kind: str, tmp_path: Path) -> None:
-    name, args = SERVERS[kind]
-    with vllm.running(vllm.real(lab, model=find_model(lab, name, tmp_path), args=args)) as node:
-        answer = node.wait("an answer", lambda: (c := check(node, RANK, "canary"))[1].startswith(f"{kind}:") and c)
-        print(answer)
-        assert answer[0] == "ok"
-        verified = node.cli("verify", timeout=200)
-        assert verified.returncode == 0, verified.stdout + verified.stderr
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
+    """Each group has the name of its kind."""
+    packages, audio_model = tmp_path_factory.mktemp("packages"), tmp_path_factory.mktemp("audio")
+    lab = build_forking_env(packages)
+    del lab["VLLM_CPU_KVCACHE_SPACE"]
+    with ThreadPoolExecutor(len(SERVERS)) as pool:
+        models = {kind: pool.submit(find_model, lab, name, audio_model) for kind, (name, _) in SERVERS.items()}
+        install_sound_reader(packages)
+    groups = {}
+    for at, (kind, (_, args)) in enumerate(SERVERS.items()):
+        file = vllm.real(lab, model=models[kind].result(), args=SMALL_CACHE | args, devices={"n0": [at]})
+        groups[kind] = file["groups"]["serve"]
+    with vllm.running(file.changed({"groups": groups})) as node:
+        yield node
 
-        pid = node.pids()[RANK]
-        os.kill(member(node, RANK, "EngineCor").pid, signal.SIGSTOP)
-        (restart, *_) = node.wait("the restart", lambda: node.find_events("group-restarting"), 120)
-        assert restart["reason"] == "hung"
-        if kind == "embedding":
-            # vLLM does not start while the socket of its last instance exists.
-            node.wait(
-                "a new rank", lambda: (c := node.component(RANK))["state"] == "ready" and c["pid"] != pid, READY_S
-            )
+
+@pytest.mark.parametrize("kind", SERVERS)
+def test_each_kind_answers_its_test_request(node: RealNode, kind: str) -> None:
+    rank = f"rank/{kind}/0"
+    answer = node.wait("an answer", lambda: (c := check(node, rank, "canary"))[1].startswith(f"{kind}:") and c)
+    print(answer)
+    assert answer[0] == "ok"
+
+
+def test_verify_passes(node: RealNode) -> None:
+    verified = node.cli("verify", timeout=200)
+    assert verified.returncode == 0, verified.stdout + verified.stderr
+
+
+def test_each_frozen_engine_is_noticed_and_a_rank_with_a_socket_restarts(node: RealNode) -> None:
+    """vLLM does not start while the socket of its last instance exists."""
+    rank = "rank/embedding/0"
+    pid, seq = node.pids()[rank], node.events()[-1]["seq"]
+    for engine in [member(node, f"rank/{kind}/0", "EngineCor") for kind in SERVERS]:
+        os.kill(engine.pid, signal.SIGSTOP)
+    reasons = {kind: node.wait_for_event(kind, "group-restarting", seq)["reason"] for kind in SERVERS}
+    assert reasons == dict.fromkeys(SERVERS, "hung")
+    # Their starts would take minutes of CPU time.
+    for kind in SERVERS.keys() - {"embedding"}:
+        run_command(node, "stop", kind)
+    node.wait("a new rank", lambda: (c := node.component(rank))["state"] == "ready" and c["pid"] != pid, READY_S)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 
 import aiohttp
@@ -28,9 +29,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not NGINX.exists(), reason="n
 
 @pytest.fixture
 def start_nginx(tmp_path, spawn):
-    """Returns the URL for completions."""
+    """Returns the URL for completions. `inherited`: directives that replace the defaults of nginx."""
 
-    async def start(relay, settings):
+    async def start(relay, settings, inherited=""):
         directory = tmp_path / settings
         directory.mkdir()
         port = allocate_ports(1)
@@ -38,7 +39,7 @@ def start_nginx(tmp_path, spawn):
         server = f"listen 127.0.0.1:{port}; {SETTINGS[settings].replace(ENDPOINT, relay.url)}"
         (directory / "nginx.conf").write_text(
             "daemon off; master_process off; pid nginx.pid; error_log stderr; events {}"
-            f"http {{ access_log off; {paths} server {{ {server} }} }}"
+            f"http {{ access_log off; {paths} {inherited} server {{ {server} }} }}"
         )
         spawn([NGINX, "-e", "stderr", "-p", directory, "-c", "nginx.conf"])
         await until((directory / "nginx.pid").exists)
@@ -91,6 +92,8 @@ async def test_the_manual_admits_a_large_body_and_passes_on_the_address(start_ng
 
 
 async def test_the_manual_lets_a_request_outlast_the_default_timeout(start_nginx):
+    """A timeout of 1 s stands for the default of 60 s."""
+    assert re.search(r"proxy_read_timeout [1-9]\d*h;", SETTINGS["manual"])
     arrived = asyncio.Event()
     may_respond = asyncio.Event()
 
@@ -100,8 +103,9 @@ async def test_the_manual_lets_a_request_outlast_the_default_timeout(start_nginx
         return web.json_response({})
 
     async with relay_before(respond_late) as relay:
-        manual = asyncio.ensure_future(relay.http.post(await start_nginx(relay, "manual"), json={"prompt": "a"}))
+        urls = {name: await start_nginx(relay, name, "proxy_read_timeout 1s;") for name in SETTINGS}
+        manual = asyncio.ensure_future(relay.http.post(urls["manual"], json={"prompt": "a"}))
         await until(arrived.is_set)
-        defaults = await relay.http.post(await start_nginx(relay, "defaults"), json={"prompt": "b"})
+        defaults = await relay.http.post(urls["defaults"], json={"prompt": "b"})
         may_respond.set()
         assert (defaults.status, (await manual).status) == (504, 200)

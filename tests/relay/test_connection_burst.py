@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.asyncio]
 CONNECTIONS = 3000
 STREAMS = 100
 QUOTA_PERIOD_S = 0.1
+CPU_SHARE = 0.35
 GROUP = {"model": "tiny", "args": {"fake-token-time": 0.2, "num-gpu-blocks-override": 200_000}}
 STREAM = {"prompt": "a", "max_tokens": 20_000, "ignore_eos": True}
 """It outlasts the test. The fake vLLM takes one new request in each step, so short streams would never all run."""
@@ -50,7 +51,7 @@ def limiting_cpu(pid, share):
 
     def throttle():
         with contextlib.suppress(ProcessLookupError):
-            while share < 1 and not done.wait(QUOTA_PERIOD_S * share):
+            while not done.wait(QUOTA_PERIOD_S * share):
                 os.kill(pid, signal.SIGSTOP)
                 time.sleep(QUOTA_PERIOD_S * (1 - share))
                 os.kill(pid, signal.SIGCONT)
@@ -75,8 +76,7 @@ async def connect_and_request(url, tls):
         return (await reader.read()).partition(b"\r\n")[0].decode()
 
 
-@pytest.mark.parametrize("share", [1, 0.35], ids=["unlimited", "starved"])
-async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
+async def test_streams_of_a_starved_relay_outlast_a_burst_of_connections(tmp_path):
     certs = make_certs(tmp_path)
     files = {"cert": str(certs.cert("server")), "key": str(certs.key("server"))}
     tls = ssl.create_default_context(cafile=certs.ca)
@@ -105,7 +105,7 @@ async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
             streams = [start_stream(times) for times in arrivals]
             await until(lambda: all(arrivals), 120)
             began_at = time.monotonic()
-            with limiting_cpu(worker, share):
+            with limiting_cpu(worker, CPU_SHARE):
                 burst = (connect_and_request(url, tls) for _ in range(CONNECTIONS))
                 responses = await asyncio.wait_for(asyncio.gather(*burst, return_exceptions=True), scale(600))
             burst_s = time.monotonic() - began_at
@@ -122,5 +122,5 @@ async def test_streams_outlast_a_burst_of_connections(share, tmp_path):
         assert (errors, states) == ([], {"serving"})
         assert set(map(str, responses)) == {"HTTP/1.0 200 OK"}
         assert not node.find_events("incident-opened")
-        assert share == 1 or "router.relay.processes" in str(node.find_events("check-failed"))
+        assert "router.relay.processes" in str(node.find_events("check-failed"))
         node.wait("the end of the problem", lambda: "router.relay.processes" not in str(node.status()["problems"]))

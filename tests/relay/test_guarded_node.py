@@ -21,7 +21,6 @@ COMPLETION = "/v1/completions", {"model": "demo", "prompt": "a", "max_tokens": 1
 LISTING = "/instances/add", {"type": "prefill", "instances": []}
 FILES = {
     "relay": lambda: two_replicas(kind="relay"),
-    "replicas": lambda: two_replicas(relay=True),
     "stages": lambda: split(relay=True),
 }
 

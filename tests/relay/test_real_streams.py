@@ -12,6 +12,7 @@ import pytest
 
 from tests.support import recited, vllm
 from tests.support.certs import make_certs
+from tests.support.forking_vllm import build_forking_env
 from tests.support.relayed_node import relayed
 from tests.support.sdk_clients import KEY, stream_during
 
@@ -20,11 +21,14 @@ TOOLS = Path(__file__).parents[1] / "tools"
 PYTHON = f"{vllm.LAB}/venv/bin/python"
 PROGRAMS = {"vllm": f"{vllm.LAB}/venv/bin/vllm"}
 ROUTER = {"kind": "vllm-router"}
+SPECULATION = {"method": "ngram", "num_speculative_tokens": 3, "prompt_lookup_max": 3}
+PLAIN_CASES = ("hidden", "forced")
+"""tests/ascend/test_resumed_streams.py has the other cases without speculation."""
 
 
 @pytest.fixture(scope="module")
 def group(tmp_path_factory):
-    env = vllm.lab_env()
+    env = build_forking_env()
     model = tmp_path_factory.mktemp("reciting")
     subprocess.run(
         [PYTHON, TOOLS / "make_reciting_model.py", model, json.dumps(recited.ANSWERS)], env=env, check=True
@@ -33,23 +37,20 @@ def group(tmp_path_factory):
     return {"model": str(model), "args": args, "env": vllm.select_rank_env(env)}
 
 
-@pytest.mark.parametrize(
-    "speculation",
-    [
-        False,
-        {"method": "ngram", "num_speculative_tokens": 3, "prompt_lookup_max": 3},
-    ],
-    ids=["plain", "speculative"],
-)
-async def test_a_cut_after_any_event_changes_nothing(group, speculation):
-    group = {**group, "args": {**group["args"], "speculative-config": speculation}}
-    with relayed({"blue": group}, ROUTER, PROGRAMS) as node:
-        node.wait_for_state()
-        assert node.get_proof("blue") == "an interrupted test stream was resumed"
-        router = node.component("router")["checks"]["health"]["detail"].partition("/health")[0]
-        assert await recited.list_unequal_answers(router, recited.COMPLETION_CASES) == []
-        assert await recited.list_unequal_answers(node.get_rank_url("blue"), recited.AGENT_CASES) == []
-        assert node.status()["groups"]["blue"]["generation"] == 1
+async def test_a_cut_after_any_event_changes_nothing(group):
+    speculating = {**group, "args": {**group["args"], "speculative-config": SPECULATION}}
+    # The two nodes start at the same time.
+    with (
+        relayed({"blue": group}, ROUTER, PROGRAMS) as plain,
+        relayed({"blue": speculating}, ROUTER, PROGRAMS) as speculative,
+    ):
+        for node, cases in ((plain, PLAIN_CASES), (speculative, recited.COMPLETION_CASES)):
+            node.wait_for_state()
+            assert node.get_proof("blue") == "an interrupted test stream was resumed"
+            router = node.component("router")["checks"]["health"]["detail"].partition("/health")[0]
+            assert await recited.list_unequal_answers(router, cases, 8) == []
+        assert await recited.list_unequal_answers(speculative.get_rank_url("blue"), recited.AGENT_CASES, 8) == []
+        assert [node.status()["groups"]["blue"]["generation"] for node in (plain, speculative)] == [1, 1]
 
 
 async def test_ten_kills_lose_no_stream_of_the_real_clients(group, tmp_path):

@@ -85,9 +85,9 @@ async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
         assert node.left() == []
 
 
-@pytest.mark.parametrize("groups", [{"serve": FAKE}, {"blue": SLOW, "green": SLOW}], ids=["one group", "replicas"])
-async def test_a_deadly_request_crashes_two_engines(groups):
-    with relayed(groups, relay={"processes": 2}) as node:
+async def test_a_deadly_request_crashes_two_engines():
+    """The replicas start slowly, so that both are down for a while."""
+    with relayed({"blue": SLOW, "green": SLOW}, relay={"processes": 2}) as node:
         node.wait_for_state()
         await send_deadly_among_streams(node, {**REQUEST, "prompt": "[fake:crash]"}, REQUEST)
 

@@ -60,32 +60,35 @@ def test_the_status_names_each_running_router_of_an_earlier_version():
     assert list_advised_commands(two) == [([], {"b": RESTART})]
 
 
+@pytest.fixture(scope="module")
+def node():
+    with relayed(REPLICAS, {"kind": "vllm-router", "args": {"policy": "round_robin"}}) as node:
+        node.wait_for_state()
+        yield node
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not VLLM_ROUTER, reason="YRNODE_VLLM_ROUTER is not set")
-async def test_bad_requests_get_their_errors_and_restart_nothing():
+async def test_bad_requests_get_their_errors_and_restart_nothing(node):
     """Each replica gets both kinds of request. The next test has replicas that get only bad ones."""
-    with relayed(REPLICAS, {"kind": "vllm-router", "args": {"policy": "round_robin"}}) as node:
-        node.wait_for_state()
-        url, pids = node.url, node.pids()
-        async with open_client() as http:
-            whole = await read_stream(http, url, REQUEST)
-            assert not whole.error
-            bad = asyncio.gather(*(read_stream(http, url, body) for body in BAD_REQUESTS))
-            while not bad.done():
-                assert await read_stream(http, url, REQUEST) == whole
-                assert node.status()["service"]["state"] == "serving"
-                assert node.pids() == pids
-        assert [ERROR_MARK in answer.error["message"] for answer in bad.result()] == [True] * len(BAD_REQUESTS)
+    url, pids = node.url, node.pids()
+    async with open_client() as http:
+        whole = await read_stream(http, url, REQUEST)
+        assert not whole.error
+        bad = asyncio.gather(*(read_stream(http, url, body) for body in BAD_REQUESTS))
+        while not bad.done():
+            assert await read_stream(http, url, REQUEST) == whole
+            assert node.status()["service"]["state"] == "serving"
+            assert node.pids() == pids
+    assert [ERROR_MARK in answer.error["message"] for answer in bad.result()] == [True] * len(BAD_REQUESTS)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not VLLM_ROUTER, reason="YRNODE_VLLM_ROUTER is not set")
-async def test_bad_requests_alone_make_no_replica_unhealthy():
-    with relayed(REPLICAS, {"kind": "vllm-router", "args": {"policy": "round_robin"}}) as node:
-        node.wait_for_state()
-        async with open_client() as http:
-            answers = await asyncio.gather(*(read_stream(http, node.url, body) for body in BAD_REQUESTS))
-        assert all(answer.error for answer in answers)
-        assert node.find_events("unhealthy") == []
+async def test_bad_requests_alone_make_no_replica_unhealthy(node):
+    async with open_client() as http:
+        answers = await asyncio.gather(*(read_stream(http, node.url, body) for body in BAD_REQUESTS))
+    assert all(answer.error for answer in answers)
+    assert node.find_events("unhealthy") == []

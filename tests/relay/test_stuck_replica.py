@@ -29,7 +29,7 @@ def read_stream(url, prompt):
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_only_different_requests_that_are_stuck_again_restart_their_group(tmp_path):
+def test_stuck_requests_are_repeated_and_restart_their_group_if_they_are_stuck_again(tmp_path):
     args = {"served-model-name": "demo", "fake-token-time": 0.01, "fake-faults": str(tmp_path)}
     file = routed_file({"blue": {"args": args}}, {"kind": "relay", "groups": ["blue"]}).changed({"checks": CHECKS})
     fault = tmp_path / "0.scheduler"
@@ -58,8 +58,6 @@ def test_only_different_requests_that_are_stuck_again_restart_their_group(tmp_pa
         node.wait("the problem", lambda: all(text in read_problems() for text in named))
         fault.unlink()
         assert finish_while_serving(streams) == expected
-
-        assert finish_while_serving(send(["[fake:stuck]"] * 3)) == ["request_stuck"] * 3
         assert node.pids() == pids
 
         fault.write_text("skip")

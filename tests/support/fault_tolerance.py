@@ -13,13 +13,12 @@ from typing import Any
 
 from tests.support import vllm
 from tests.support.cluster import RunningCluster
-from tests.support.cluster_file import NO_PROBES, ClusterFile, cluster_file, fake_group, free_everywhere
+from tests.support.cluster_file import NO_PROBES, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode
 from tests.support.rank_client import ask
 from tests.support.routed_node import FAKE_PROXY, list_proxy_servers
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 
-PLUGIN = Path(__file__).parents[1] / "tools/vllm_fault_plugin"
 ALL = (0, 1, 2, 3)
 ENGINE, WORKER, API_SERVER = "EngineCor", "Worker", ""
 
@@ -105,13 +104,6 @@ def is_answering(url: str, model: str) -> bool:
         return bool(ask(url, 60, model=model, max_tokens=1)["choices"][0]["finish_reason"] == "length")
     except (OSError, ValueError):
         return False
-
-
-def build_real_cluster(lab: dict[str, str], trigger: Path) -> ClusterFile:
-    """Two real ranks, which raise an exception in the next step after `trigger` was created."""
-    env = lab | {"PYTHONPATH": str(PLUGIN), "INJECT_FAULT_FILE": str(trigger)}
-    args = {"enable-fault-tolerance": True, "all2all-backend": "deepep_low_latency"}
-    return vllm.real(env, model="tiny-moe", ranks=2, args=args)
 
 
 def time_real_retry(node: RunningNode, trigger: Path) -> float:

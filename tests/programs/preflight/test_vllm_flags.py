@@ -22,7 +22,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, Account, ComponentSpec
 from yrnode.programs.base.preflight import query
 from yrnode.programs.vllm.preflight import vllm_flags
-from yrnode.programs.vllm.preflight.vllm_flags import check_flags
+from yrnode.programs.vllm.preflight.vllm_flags import FlagStage, check_flags, check_ranks
 from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE
 
 FAKE = (sys.executable, "-m", "yrnode.fake_vllm")
@@ -250,20 +250,18 @@ def test_a_parser_that_hangs_is_killed(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.vllm
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("flags", "detail"),
-    [
-        (("--max-num-seqz", "8"), "unrecognized arguments: --max-num-seqz"),
-        (("--enable-auto-tool-choice",), "--enable-auto-tool-choice requires --tool-call-parser"),
-    ],
-)
-def test_real_vllm_accepts_the_running_flags_and_rejects_the_new(
-    monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], detail: str
-) -> None:
+def test_real_vllm_accepts_the_running_flags_and_rejects_the_new(monkeypatch: pytest.MonkeyPatch) -> None:
     # At low priority, the import takes minutes on a busy host.
     monkeypatch.setattr(vllm_flags, "QUERY", replace(vllm_flags.QUERY, timeout_s=800.0))
     env, program = lab_env(), (f"{LAB}/venv/bin/vllm",)
     running = build_rank(
         *env["COMMON"].split(), "--data-parallel-rpc-port", RPC_PORT_PLACEHOLDER, program=program, **env
     )
-    assert check_flags(replace(running, argv=running.argv + flags), running) == FlagCheck(FlagResult.REJECTED, detail)
+    details = {
+        ("--max-num-seqz", "8"): "unrecognized arguments: --max-num-seqz",
+        ("--enable-auto-tool-choice",): "--enable-auto-tool-choice requires --tool-call-parser",
+    }
+    known, *new = check_ranks([running, *(replace(running, argv=running.argv + flags) for flags in details)])
+    assert known.stage > FlagStage.FLAGS, known
+    expected = [(FlagResult.REJECTED, FlagStage.FLAGS, detail) for detail in details.values()]
+    assert [(check.result, check.stage, check.detail) for check in new] == expected
