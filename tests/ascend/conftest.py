@@ -3,6 +3,8 @@
 The mark `releases` names those that have what it tests.
 """
 
+from pathlib import Path
+
 import pytest
 
 from tests.support.ascend import create_lab
@@ -16,6 +18,23 @@ def pytest_generate_tests(metafunc):
         releases = [release for release in RELEASES if release in named]
         releases = releases[-1:] if find_mark("one_release") else releases
         metafunc.parametrize("lab", releases, indirect=True, scope="session")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items):
+    """The tests of a shared stack stay together and in the order of their file.
+
+    pytest groups them by the position of the release in each test's own list, which differs between tests.
+    """
+
+    def get_position(item):
+        indices = [index for name, index in item.callspec.indices.items() if name != "lab"]
+        return item.path, RELEASES.index(item.callspec.params["lab"]), indices, item.location[1]
+
+    own = [at for at, item in enumerate(items) if item.path.parent == Path(__file__).parent]
+    places = [at for at in own if "lab" in items[at].fixturenames]
+    for at, item in zip(places, sorted((items[at] for at in places), key=get_position), strict=True):
+        items[at] = item
 
 
 @pytest.fixture(scope="session")

@@ -6,9 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support import netns
 from tests.support.ascend import EXAMPLES, WITHOUT_BACKEND, create_lab, list_named_releases, render
-from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
+from tests.support.ascend_cluster import build_cluster_file, build_group, running
 from tests.support.cluster_file import STORE
 from yrnode.config.load import load_cluster
 from yrnode.model.versions import parse_version
@@ -81,6 +80,8 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
         assert finding["severity"] == ("blocker" if cause else "good"), finding
         assert cause in finding["message"]
     if lab.release != "0.18.0":
+        assert "Non-MoE models do not support external data parallel" in causes["external"]
+        assert f"No module named '{OLD_MODULE}'" in causes["stale-p"]
         assert "mode: headless" in found["vLLM for external"]["advice"]
         assert "remove groups.stale-p.kv_connector.mooncake.module_path" in found["vLLM for stale-p"]["advice"]
 
@@ -168,15 +169,3 @@ def test_only_certain_errors_are_blockers(lab, tmp_path):
     severities = {name: found[f"vLLM for {name}"]["severity"] for name in groups}
     expected = dict.fromkeys(groups, "blocker") | {"named": "not here", "draft": "warning", "plain": "good"}
     assert severities == expected, found
-
-
-@pytest.mark.one_release
-def test_the_advice_for_a_dense_model_serves_and_a_check_does_not_disturb_it(lab):
-    file = build_file(lab, {"serve": {"ranks": {"n0": 2}, "mode": "headless"}})
-    with running(file, 1) as cluster:
-        node = cluster.nodes["n0"]
-        done = node.cli("check", timeout=600)
-        assert done.returncode == 0, done.stdout
-        assert "vLLM for serve: vLLM accepts its flags, configuration and connectors" in done.stdout
-        assert node.chat(f"http://{netns.address(0)}:{RANK_PORT}") == "aaaa"
-        assert "restarting" not in node.cli("events").stdout

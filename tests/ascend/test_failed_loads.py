@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.ascend.seeded_faults import CHANGES, fail_a_load_of_each_replica, run_faults
 from tests.support.ascend_releases import WITH_STORE
 from tests.support.block_cluster import FAILED, RELAY, RIGHT, WRONG, A, B, block_cluster, create_text
 
@@ -19,11 +20,9 @@ def cluster(lab, tmp_path_factory):
     changes = {
         "groups.a.model": model,
         "groups.b.model": model,
-        "datasystem.breaker.batch_size": "4MB",
-        "groups.b.tensor_parallel": 2,
         "groups.b.kv_connector.extra": {"kv_load_failure_policy": "recompute"},
     }
-    with block_cluster(lab, changes) as started:
+    with block_cluster(lab, CHANGES | changes) as started:
         yield started
 
 
@@ -94,3 +93,18 @@ def test_a_load_may_take_much_longer_than_the_timeouts(cluster):
     with cluster.fault("copy-in", "sleep 7"):
         assert cluster.count_hits(A, document + "y") >= len(document)
     assert cluster.read_report("n0").openings == before.openings
+
+
+@pytest.mark.timeout(3600)
+def test_through_the_relay_seeded_faults_cause_no_wrong_and_no_failed_response(cluster):
+    ranks = cluster.nodes.pids("rank")
+    before = {node: cluster.read_report(node).calls["load"] for node in ("n0", "n1")}
+    bad_responses = run_faults(cluster, first=[fail_a_load_of_each_replica])
+    reports = {node: cluster.read_report(node) for node in before}
+    print(*reports.values(), sep="\n")
+    assert bad_responses == []
+    assert cluster.nodes.pids("rank") == ranks
+    for node, report in reports.items():
+        assert report.calls["load"].failed > before[node].failed
+        assert report.calls["load"].succeeded > before[node].succeeded
+    cluster.wait_until_shared()

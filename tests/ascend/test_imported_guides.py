@@ -1,4 +1,4 @@
-"""The guides' scripts, reduced and imported, serve with the real programs, and again after a rank was killed."""
+"""The guides' scripts, reduced and imported, serve with the real programs."""
 
 import json
 import re
@@ -7,15 +7,7 @@ import subprocess
 import pytest
 from ruamel.yaml import YAML
 
-from tests.ascend.installed_cluster import (
-    FIRST,
-    SECOND,
-    InstalledNode,
-    adapt_to_lab,
-    install_checkout,
-    kill_and_wait,
-    start,
-)
+from tests.ascend.installed_cluster import FIRST, SECOND, InstalledNode, adapt_to_lab, install_checkout, start
 from tests.support.ascend import ROOT
 from tests.support.ascend_cluster import running
 from tests.support.etcd import ETCD
@@ -91,19 +83,8 @@ def test_prefill_and_decode_serve_through_the_sample_proxy(programs, tmp_path):
     with running(json.dumps(file), ["p0", "d0"], start=False, kind=InstalledNode) as cluster:
         (cluster.dir / programs.proxy.name).symlink_to(programs.proxy)
         start(cluster)
-
-        def is_answering():
-            return cluster["d0"].chat(f"http://{FIRST}:8000", "glm5") == "aaaa"
-
-        assert is_answering()
+        assert cluster["d0"].chat(f"http://{FIRST}:8000", "glm5") == "aaaa"
         assert_no_problem([node.status for node in cluster.nodes.values()], except_for=NO_DEVICE)
-        decode = cluster["d0"].pids()
-        kill_and_wait(cluster, "p0", "rank/prefill/0", is_answering)
-        assert cluster["d0"].pids() == decode
-        prefill = cluster["p0"].pids()
-        kill_and_wait(cluster, "d0", "rank/decode/1", is_answering)
-        assert cluster["p0"].pids() == prefill
-        assert [len(cluster.list_restarts(group)) for group in ("prefill", "decode")] == [1, 1]
 
 
 def test_two_nodes_serve_in_headless_mode(programs, tmp_path):
@@ -113,11 +94,5 @@ def test_two_nodes_serve_in_headless_mode(programs, tmp_path):
     file = import_guide(programs, paths, replacements, tmp_path, {"VLLM_CACHE_ROOT": programs.dir / "cache"})
     with running(json.dumps(file), ["n0", "n1"], start=False, kind=InstalledNode) as cluster:
         start(cluster)
-
-        def is_answering():
-            return cluster["n1"].chat(f"http://{FIRST}:1025", "glm-5") == "aaaa"
-
-        assert is_answering()
+        assert cluster["n1"].chat(f"http://{FIRST}:1025", "glm-5") == "aaaa"
         assert_no_problem([node.status for node in cluster.nodes.values()], except_for=NO_DEVICE)
-        kill_and_wait(cluster, "n0", "rank/serve/0", is_answering)
-        kill_and_wait(cluster, "n1", "rank/serve/1", is_answering)

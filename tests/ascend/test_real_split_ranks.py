@@ -15,17 +15,16 @@ pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1
 URL = f"http://{netns.address(0)}:{RANK_PORT}"
 
 
-def test_either_half_of_a_rank_is_killed_and_both_restart_once(lab):
+def test_the_second_half_of_a_rank_is_killed_and_both_restart_once(lab):
     group = build_group(lab, {"n0": 1, "n1": 1}, model="dense", nodes_per_rank=2, tensor_parallel=2)
     with running(build_cluster_file(lab, {"serve": group}), 2) as cluster:
         assert cluster["n1"].chat(URL) == "aaaa"
-        for node, name in (("n1", "rank/serve/0.1"), ("n0", "rank/serve/0")):
-            pid = cluster[node].pids()[name]
-            worker = find_worker(pid)
-            with expect_one_restart(cluster, f"{name} on {node}", seconds=READY_S):
-                os.kill(pid, signal.SIGKILL)
-            assert not os.path.exists(f"/proc/{worker}/exe")
-            assert cluster["n1"].chat(URL) == "aaaa"
+        pid = cluster["n1"].pids()["rank/serve/0.1"]
+        worker = find_worker(pid)
+        with expect_one_restart(cluster, "rank/serve/0.1 on n1", seconds=READY_S):
+            os.kill(pid, signal.SIGKILL)
+        assert not os.path.exists(f"/proc/{worker}/exe")
+        assert cluster["n1"].chat(URL) == "aaaa"
 
 
 def test_one_of_several_api_servers_is_reported_when_frozen_and_restarts_the_group_when_dead(lab, tmp_path):

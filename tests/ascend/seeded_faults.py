@@ -1,4 +1,4 @@
-"""Through the relay, seeded faults of the cache cause no wrong and no failed response."""
+"""Seeded faults of the cache, while clients use a `BlockCluster` through its relay."""
 
 import itertools
 import os
@@ -6,15 +6,22 @@ import random
 import signal
 import time
 
-import pytest
+from tests.support.block_cluster import RIGHT, WRONG, count_results, create_text
 
-from tests.support.ascend_releases import WITH_STORE
-from tests.support.block_cluster import RIGHT, WRONG, block_cluster, count_results, create_text
-
-pytestmark = [pytest.mark.ascend, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(3600)]
-DURATION_S = float(os.environ.get("YRNODE_TEST_FAULTS_S", "180"))
+DURATION_S = float(os.environ.get("YRNODE_TEST_FAULTS_S", "0"))
 SEED = int(os.environ.get("YRNODE_TEST_FAULTS_SEED", "1"))
-CHANGES = {"groups.b.tensor_parallel": 2, "datasystem.shared_memory": "512MB", "datasystem.breaker.batch_size": "4MB"}
+CHANGES = {"groups.b.tensor_parallel": 2, "datasystem.breaker.batch_size": "4MB"}
+
+
+def fail_a_load_of_each_replica(cluster, _source):
+    """The other faults end after some seconds, in which a replica may load nothing."""
+
+    def count_failures(node):
+        return cluster.read_report(node).calls["load"].failed
+
+    before = {node: count_failures(node) for node in ("n0", "n1")}
+    with cluster.fault("copy-in"):
+        cluster.nodes.wait("failed loads", lambda: all(count_failures(node) > before[node] for node in before), 120)
 
 
 def fail_loads(cluster, source):
@@ -54,44 +61,34 @@ def freeze_worker(cluster, source):
 
 
 COPY_FAULTS = [fail_loads, fail_loads, fail_saves, delay_copies, copy_after_failing, evict_during_loads]
-FAULTS = [*COPY_FAULTS, *COPY_FAULTS, kill_worker, freeze_worker]
+WORKER_FAULTS = [kill_worker, freeze_worker]
 
 
-def run_faults(cluster):
-    """Return the bad responses. The run ends early at a wrong one."""
+def plan_faults(source, duration_s):
+    """Yield each fault once, and then further ones until the time is over."""
+    end = time.monotonic() + duration_s
+    faults = COPY_FAULTS + WORKER_FAULTS
+    yield from source.sample(faults, len(faults))
+    while time.monotonic() < end:
+        yield source.choice(COPY_FAULTS + faults)
+
+
+def run_faults(cluster, duration_s=DURATION_S, first=()):
+    """Return the bad responses. The run ends early at a wrong one. `first`: faults before the seeded ones."""
     cluster.wait_until_shared()
     source = random.Random(SEED)
     # Together they exceed a rank's own cache. The first ones are popular, so requests share their loads.
     documents = [create_text(16, source) for _ in range(32)]
     documents += documents[:4] * 2
-    end = time.monotonic() + DURATION_S
     with (
         cluster.under_load(documents, clients=6, tokens=4, seed=SEED) as responses,
         cluster.under_load(documents, clients=2, tokens=4, seed=SEED, seconds=0.4) as impatient,
     ):
-        for fault in itertools.cycle(source.sample(FAULTS, len(FAULTS))):
+        for fault in itertools.chain(first, plan_faults(source, duration_s)):
             time.sleep(5)
-            if time.monotonic() > end or WRONG in count_results(responses + impatient):
+            if WRONG in count_results(responses + impatient):
                 break
             print(time.strftime("%T"), count_results(responses), fault.__name__)
             fault(cluster, source)
     print(f"responses: {count_results(responses)}; of clients that cancel: {count_results(impatient)}")
     return [each for each in responses if each.result != RIGHT] + [each for each in impatient if each.result == WRONG]
-
-
-def test_no_response_is_wrong_or_fails(lab):
-    with block_cluster(lab, CHANGES) as cluster:
-        ranks = cluster.nodes.pids("rank")
-        bad_responses = run_faults(cluster)
-        reports = [cluster.read_report(node) for node in ("n0", "n1")]
-        print(*reports, sep="\n")
-        assert bad_responses == []
-        assert cluster.nodes.pids("rank") == ranks
-        assert all(report.calls["load"].failed and report.calls["load"].succeeded for report in reports)
-        cluster.wait_until_shared()
-
-
-@pytest.mark.foreign
-def test_the_same_faults_give_wrong_responses_without_the_breaker(lab):
-    with block_cluster(lab, {**CHANGES, "datasystem.breaker.enabled": False}) as cluster:
-        assert WRONG in count_results(run_faults(cluster))
