@@ -9,8 +9,7 @@ VLLM := .vllm
 ASCEND := .ascend
 # The releases of vllm-ascend for the tests, oldest first.
 RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1
-LABS := $(RELEASES:%=$(ASCEND)/%/.installed)
-NEWEST_LAB := $(lastword $(LABS))
+NEWEST_LAB := $(ASCEND)/$(lastword $(RELEASES))/.installed
 ROUTER := .vllm-router
 ROUTER_RELEASE := vllm-router==0.1.17
 AGENT_RELEASES := @anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.4 opencode-ai@1.19.5
@@ -46,7 +45,7 @@ endef
 .PHONY: demo lint docs manual surface examples packages lock clean
 .PHONY: test quick-suite test-acceptance test-all test-release
 .PHONY: etcd parts systemd-python chromium podman docker qemu
-.PHONY: vllm-lab ascend-labs arm-package other-versions coding-agents
+.PHONY: vllm-lab arm-package other-versions coding-agents
 .PHONY: bench outages week
 demo: $(VENV)/.demo etcd
 	@$(VENV)/bin/yrnode demo $(or $(ARGS),--relay)
@@ -157,8 +156,6 @@ vllm-lab: $(VLLM)/env.sh
 # A real vllm-ascend without an NPU: 2 GB and two minutes to install for each release.
 $(ASCEND)/%/.installed:
 	tests/tools/ascend_lab/install.sh $* $(ASCEND)/$* $(USABLE_PYTHON)
-
-ascend-labs: $(LABS)
 
 # The environment of the quick start. The tests install this checkout into it.
 $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev

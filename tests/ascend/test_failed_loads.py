@@ -9,7 +9,7 @@ from tests.ascend.seeded_faults import CHANGES, fail_a_load_of_each_replica, run
 from tests.support.ascend_releases import WITH_STORE
 from tests.support.block_cluster import FAILED, RELAY, RIGHT, WRONG, A, B, block_cluster, create_text
 
-pytestmark = [pytest.mark.ascend, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(scope="module")

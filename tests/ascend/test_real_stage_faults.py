@@ -12,7 +12,7 @@ from tests.support.stage_faults import API_SERVER, CHECKS, ENGINE, TOKENS, Load,
 from tests.support.streams import TEXT
 from tests.support.text_client import TextClient, build_body
 
-pytestmark = [pytest.mark.ascend, pytest.mark.releases("0.23.0.post1"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.releases("0.23.0.post1"), pytest.mark.timeout(1800)]
 TRANSFER_S = 0.25
 """The connector copies one request at a time, so each also waits for those of the other clients."""
 LOAD = Load(clients=10, stream_s=3, expect_text=lambda _: "a" * TOKENS)

@@ -21,6 +21,7 @@ from tests.support.ascend_cluster import (
 from tests.support.rank_client import check, url
 from tests.support.revisions import apply_changes
 from tests.support.waiting import repeat_for
+from yrnode.programs.etcd.certificate_authority import issue_certificates
 
 TRAFFIC_WINDOW_S = 30.0
 pytestmark = [
@@ -38,10 +39,13 @@ def stack(lab, tmp_path_factory):
     """The worker of decode raises an exception if it has to compute a prompt."""
     faults = tmp_path_factory.mktemp("faults")
     (faults / "prompt").write_text("raise")
+    # Only with certificates does a node read the traffic of another.
+    authority = tmp_path_factory.mktemp("tls") / "ca"
+    issue_certificates(authority, {"all": [netns.address(0), netns.address(1)]})
     # The cache worker shows that the machine of decode is up while its daemon is away.
     file = build_prefill_decode_file(lab, cache=True, env=RECITING_ENV | {"ASCEND_LAB_FAULTS": str(faults)})
     parsers = {f"groups.{name}.args.{flag}": on for name in file["groups"] for flag, on in recited.PARSERS.items()}
-    with running(file.changed({"router.relay": True, **parsers}), 2) as cluster:
+    with running(file.changed({"router.relay": True, "etcd.tls": authority / "all", **parsers}), 2) as cluster:
         yield cluster
         # The failure of a test does not reach a fixture.
         print_logs(cluster)

@@ -25,6 +25,7 @@ pytestmark = [
     pytest.mark.one_release,
     pytest.mark.timeout(2400),
     # Three real ranks take all CPU time while they start.
+    pytest.mark.heavy,
     pytest.mark.windows({LEASE: 15}),
 ]
 EXAMPLE = ROOT / "config" / "glm5-w8a8-a2-pd-8node-v2.yaml"

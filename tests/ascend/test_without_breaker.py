@@ -6,7 +6,13 @@ from tests.ascend.seeded_faults import CHANGES, DURATION_S, run_faults
 from tests.support.ascend_releases import WITH_STORE
 from tests.support.block_cluster import WRONG, block_cluster, count_results
 
-pytestmark = [pytest.mark.ascend, pytest.mark.foreign, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.ascend,
+    pytest.mark.heavy,
+    pytest.mark.foreign,
+    pytest.mark.releases(*WITH_STORE),
+    pytest.mark.timeout(3600),
+]
 
 
 def test_seeded_faults_give_wrong_responses_without_the_breaker(lab):

@@ -13,7 +13,7 @@ from tests.ci import timing
 from tests.ci.job_queue import PYTEST, collect_tests, run_queue
 from tests.ci.results import read_results, summarize_results
 from tests.ci.schedule import DEFAULT_SLOTS, plan_jobs
-from tests.ci.suites import LARGE_INSTALLATIONS, SUITES, list_names
+from tests.ci.suites import SUITES, list_installations, list_names
 
 PASSED = pytest.ExitCode.OK
 FAILED = pytest.ExitCode.TESTS_FAILED
@@ -46,9 +46,8 @@ def run_queued_tests(arguments, options):
 
 def install_programs(tests):
     """Return whether the large programs that these tests need are installed."""
-    needs = {need for test in tests for need in (test.file, *test.marks)}
-    targets = [target for need, target in LARGE_INSTALLATIONS.items() if need in needs]
-    return not targets or subprocess.call(["make", "--no-print-directory", *targets]) == 0
+    targets = list_installations(tests)
+    return not targets or subprocess.call(["make", "--no-print-directory", "-j2", *targets]) == 0
 
 
 def run_parts(options, arguments):

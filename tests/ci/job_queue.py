@@ -44,7 +44,7 @@ class RunningJob:
         selection = Path(self._files.name, "tests.json")
         selection.write_text(json.dumps([test.id for test in job.tests]))
         is_background = job.lane is Lane.BACKGROUND
-        env = {**os.environ, "YRNODE_TEST_SLOT": f"{slot}/{slots}" if job.lane is Lane.SHARED else "0/1"}
+        env = {**os.environ, "YRNODE_TEST_SLOT": f"{slot}/{slots}"}
         if is_background:
             env["YRNODE_TEST_DEADLINE_FACTOR"] = str(scale(BACKGROUND_DEADLINE_FACTOR))
         with self._output.open("w") as output:
@@ -74,7 +74,7 @@ def run_queue(jobs, arguments, slots):
         while waiting or running:
             if job := choose_job(waiting, [each.job for each in running], slots):
                 waiting.remove(job)
-                taken = {each.slot for each in running if each.job.lane is Lane.SHARED}
+                taken = {each.slot for each in running if each.job.lane is not Lane.BACKGROUND}
                 free_slot = min(set(range(slots)) - taken, default=0)
                 running.append(RunningJob(job, arguments, free_slot, slots))
             elif ended := next((each for each in running if each.process.poll() is not None), None):

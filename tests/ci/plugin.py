@@ -9,7 +9,7 @@ import pytest
 
 from tests.ci.results import Result, add_result, read_results
 from tests.ci.suites import KINDS, RELEASE_PATHS, SCENARIO_TESTS, list_names
-from tests.support.ascend_releases import RELEASES
+from tests.support.ascend_releases import NEWEST, find_release
 
 WORST_FIRST = ("failed", "xfailed", "skipped", "passed")
 
@@ -62,21 +62,13 @@ def read_outcome(report):
     return "skipped", report.longrepr[-1].removeprefix("Skipped: ")
 
 
-def list_repetitions(items):
-    """The tests of the Ascend lab that also run on a newer release."""
-    by_test = defaultdict(list)
-    for release in RELEASES:
-        for item in items:
-            if release in item.name and item.get_closest_marker("ascend"):
-                by_test[item.nodeid.replace(release, "")].append(item)
-    return [item for oldest_first in by_test.values() for item in oldest_first[:-1]]
-
-
 def derive_marks(item):
     marks = {mark.name for mark in item.iter_markers()}
-    if marks & {"arm", "ascend", "vllm"}:
+    if "arm" in marks:
         yield "heavy"
-    if "foreign" in marks or (item.nodeid.startswith(RELEASE_PATHS) and marks.intersection(KINDS)):
+    uses_older_lab = "ascend" in marks and find_release(item.nodeid) != NEWEST
+    is_in_release_path = item.nodeid.startswith(RELEASE_PATHS) and marks.intersection(KINDS)
+    if "foreign" in marks or uses_older_lab or is_in_release_path:
         yield "release"
     if list_names(item.nodeid).intersection(SCENARIO_TESTS):
         yield "scenario"
@@ -84,8 +76,6 @@ def derive_marks(item):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    for item in list_repetitions(items):
-        item.add_marker("foreign")
     for item in items:
         for mark in derive_marks(item):
             item.add_marker(mark)

@@ -12,6 +12,7 @@ ASSUMED_SECONDS = {"arm": 600, "ascend": 200, "vllm": 120, "slow": 90, "long": 2
 
 class Lane(str, Enum):
     SHARED = "shared"  # a stack that mostly waits, and takes one slot
+    ENGINE = "engine"  # a stack with a real vLLM, which takes one slot, and starts too slowly beside another one
     ALONE = "alone"  # a stack that would lose nodes if it were starved of CPU time, and takes all slots
     BACKGROUND = "background"  # a simulation, which takes no slot, and only the CPU time that the stacks leave
 
@@ -28,7 +29,9 @@ class QueuedTest(NamedTuple):
     def lane(self):
         if self.file.startswith("tests/simulation/"):
             return Lane.BACKGROUND
-        return Lane.ALONE if "heavy" in self.marks else Lane.SHARED
+        if "heavy" in self.marks:
+            return Lane.ALONE
+        return Lane.ENGINE if {"ascend", "vllm"}.intersection(self.marks) else Lane.SHARED
 
 
 class Job(NamedTuple):
@@ -60,10 +63,14 @@ def plan_jobs(tests, seconds_per_test):
 
 def choose_job(waiting, running, slots):
     """Return the first waiting job for which there is room, or None."""
-    lanes = [job.lane for job in running]
+    stacks = [job.lane for job in running if job.lane is not Lane.BACKGROUND]
+    has_slot = Lane.ALONE not in stacks and len(stacks) < slots
     has_room = {
-        Lane.SHARED: Lane.ALONE not in lanes and lanes.count(Lane.SHARED) < slots,
-        Lane.ALONE: Lane.ALONE not in lanes and Lane.SHARED not in lanes,
-        Lane.BACKGROUND: lanes.count(Lane.BACKGROUND) < min(BACKGROUND_JOBS, slots),
+        Lane.SHARED: has_slot,
+        Lane.ENGINE: has_slot and Lane.ENGINE not in stacks,
+        Lane.ALONE: not stacks,
+        Lane.BACKGROUND: len(running) - len(stacks) < min(BACKGROUND_JOBS, slots),
     }
-    return next((job for job in waiting if has_room[job.lane]), None)
+    # The real engines run one after another, so together they are the longest job.
+    engines_first = sorted(waiting, key=lambda job: job.lane is not Lane.ENGINE)
+    return next((job for job in engines_first if has_room[job.lane]), None)

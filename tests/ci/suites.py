@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from tests.ci.acceptance import SCENARIOS
+from tests.support.ascend_releases import find_release
 
 KINDS = ("arm", "ascend", "vllm", "slow", "long")
 """A test without one of these marks is fast."""
@@ -21,12 +22,11 @@ QUICK_PATHS = (
 )
 """`make test` runs their fast tests: decisions, the rules of the source and the interface, and one real stack."""
 RELEASE_PATHS = ("tests/arm/", "tests/packaging/", "tests/versions/")
-"""Their tests that are not fast get the mark `release`, as do all with the mark `foreign`."""
+"""Their tests that are not fast get the mark `release`, as do those of `foreign` programs and older labs."""
 SCENARIO_TESTS = tuple(sorted({f"tests/{test}" for tests in SCENARIOS.values() for test in tests}))
 """They get the mark `scenario`."""
 LARGE_INSTALLATIONS = {
     "vllm": "vllm-lab",
-    "ascend": "ascend-labs",
     "arm": "arm-package",
     "tests/versions/test_other_versions.py": "other-versions",
     "tests/ascend/test_real_agents.py": "coding-agents",
@@ -52,6 +52,13 @@ class Suite(NamedTuple):
 def list_names(test_id):
     """Return the names that select a test: that of its file, that of its function, and its own."""
     return {test_id.partition("::")[0], test_id.partition("[")[0], test_id}
+
+
+def list_installations(tests):
+    """Return the targets of the Makefile for the large programs that these tests need."""
+    needs = {need for test in tests for need in (test.file, *test.marks)}
+    labs = {f".ascend/{find_release(test.id)}/.installed" for test in tests if "ascend" in test.marks}
+    return [target for need, target in LARGE_INSTALLATIONS.items() if need in needs] + sorted(labs)
 
 
 def _by_default(paths):

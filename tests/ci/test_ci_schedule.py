@@ -11,7 +11,7 @@ TESTS = [
     QueuedTest("tests/simulation/b.py::seeds", ["slow"]),
 ]
 A_SHARED, A_ALONE, SEEDS = "tests/a.py (shared)", "tests/a.py (alone)", "tests/simulation/b.py (background)"
-SHARED, ALONE, BACKGROUND = Lane
+SHARED, ENGINE, ALONE, BACKGROUND = Lane
 
 
 @pytest.mark.parametrize(
@@ -34,6 +34,11 @@ def test_a_measured_time_replaces_the_estimate(measured, order):
         ([ALONE, SHARED], [SHARED], SHARED),
         ([ALONE, SHARED], [ALONE], None),
         ([SHARED], [SHARED] * 3, None),
+        ([SHARED, ENGINE], [SHARED] * 2, ENGINE),
+        ([ENGINE, SHARED], [ENGINE], SHARED),
+        ([ENGINE, SHARED], [ENGINE, SHARED, SHARED], None),
+        ([ENGINE], [ALONE], None),
+        ([ALONE], [ENGINE], None),
         ([SHARED, BACKGROUND], [SHARED] * 3, BACKGROUND),
         ([SHARED, BACKGROUND], [ALONE, BACKGROUND], BACKGROUND),
         ([BACKGROUND], [BACKGROUND] * 2, None),

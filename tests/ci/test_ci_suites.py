@@ -54,7 +54,7 @@ def test_workers(): pass
 def test_trait(): pass
 
 @pytest.mark.ascend
-@pytest.mark.parametrize("release", ["0.26.0rc1", "0.18.0"])
+@pytest.mark.parametrize("release", ["0.35.0rc1", "0.18.0"])
 def test_lab(release): pass
 """
 
@@ -70,23 +70,24 @@ def list_passed(output):
     return passed
 
 
-def test_each_test_runs_once_and_real_engines_run_alone(run_suite):
+def test_each_test_runs_once_in_its_lane(run_suite):
     output = run_suite(OF_EACH_KIND, "all", "-v").stdout
     assert list_passed(output) == {
         "fast tests": ["test_fast"],
         "test_x.py (shared)": ["test_light"],
-        "test_x.py (alone)": ["test_workers", "test_lab[0.26.0rc1]"],
+        "test_x.py (alone)": ["test_workers"],
+        "test_x.py (engine)": ["test_lab[0.35.0rc1]"],
     }
-    assert "      2  test_x.py (alone)" in output.partition("minutes  tests  file")[2]
+    assert "      1  test_x.py (alone)" in output.partition("minutes  tests  file")[2]
     output = run_suite(OF_EACH_KIND, "release", "-v").stdout
-    assert list_passed(output) == {"test_x.py (alone)": ["test_trait", "test_lab[0.18.0]"]}
+    assert list_passed(output) == {"test_x.py (engine)": ["test_trait", "test_lab[0.18.0]"]}
 
 
 @pytest.mark.parametrize("selection", [["-m", "ascend"], ["-k", "test_lab"], ["test_x.py::test_lab"]])
 def test_a_part_installs_only_what_it_needs(run_suite, tmp_path, selection):
-    (tmp_path / "Makefile").write_text("ascend-labs:\n\ttouch installed\n")
+    (tmp_path / "Makefile").write_text(".ascend/0.18.0/.installed:\n\ttouch installed\n")
     done = run_suite(OF_EACH_KIND, "release", "-v", "--install", *selection)
-    assert list_passed(done.stdout) == {"test_x.py (alone)": ["test_lab[0.18.0]"]}
+    assert list_passed(done.stdout) == {"test_x.py (engine)": ["test_lab[0.18.0]"]}
     assert (tmp_path / "installed").exists()
 
 

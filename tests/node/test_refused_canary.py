@@ -36,7 +36,7 @@ def create_file(directory: Path) -> ClusterFile:
     vllm = directory / "vllm"
     vllm.write_text(WRAPPER)
     vllm.chmod(0o755)
-    words = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=x", "-days", "1"]
+    words = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=x", "-days", "99"]
     pair = ["-keyout", f"{directory}/key.pem", "-out", f"{directory}/cert.pem"]
     subprocess.run(["openssl", "req", "-x509", *words, *pair], check=True, capture_output=True)
     tls = {"ssl-certfile": directory / "cert.pem", "ssl-keyfile": directory / "key.pem", "root-path": "/v"}

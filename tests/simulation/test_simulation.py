@@ -61,6 +61,7 @@ def test_no_decision_depends_on_the_culprit(seeds: range) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("seed", range(2))
 def test_256_nodes(seed: int) -> None:

@@ -1,4 +1,4 @@
-"""Real vllm-ascend without an NPU: the labs that `make ascend-labs` installs (tests/tools/ascend_lab/README.md)."""
+"""Real vllm-ascend without an NPU: the labs that the Makefile installs (tests/tools/ascend_lab/README.md)."""
 
 from __future__ import annotations
 

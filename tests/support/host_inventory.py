@@ -1,5 +1,7 @@
 """All that a deployment may change on a test host, for a comparison before and after."""
 
+import os
+
 _SCRIPT = """
 deep="/etc /usr/lib/yrnode /usr/lib/systemd/system /var/lib/yrnode* /var/log /run/yrnode /srv /models /tmp /dev/shm"
 find $deep -name __pycache__ -prune -o -printf '%p %M %u %l\\n'
@@ -17,7 +19,13 @@ _IGNORED = (*(f"/etc/{name}" for name in _LEFT_BY_USERADD), "/etc/cni", "/dev/sh
 
 def take_inventory(host):
     """Return lines for its files, users, units, nftables, addresses, processes, containers and images."""
-    return {line for line in host.run("sh", "-c", _SCRIPT).splitlines() if not line.startswith(_IGNORED)}
+    lines = host.run("sh", "-c", _SCRIPT).splitlines()
+    return {line for line in lines if not line.startswith(_IGNORED) and not _is_in_own_home(line)}
+
+
+def _is_in_own_home(line):
+    """The host sees the home of this machine, where the real programs of other tests create directories."""
+    return line.startswith("/root/") and os.path.lexists(line.split()[0])
 
 
 def list_changes(host, before):
