@@ -47,8 +47,17 @@ def test_a_real_rank_serves_without_an_external_cache(node: RealNode) -> None:
     assert done.returncode == 0, report
     assert report["completion"] is True
     assert report["external_cache_hits"] == "not configured"
-    assert report["ranks"]["rank/serve/0"]["local_hits"] > 0
+    # Each rank gets the prompt of the other.
+    assert [rank["local_hits"] for rank in report["ranks"].values()] == [0, 0]
     print(f"\nreal vLLM ready {node.component('rank/serve/0')['start_duration_s']} s after its start")
+
+
+def test_a_repeated_prompt_counts_as_a_local_hit(node: RealNode) -> None:
+    def count_hits() -> float:
+        vllm.ask(vllm.url(node, RANKS[0]), 60, prompt=[5] * 300)
+        return json.loads(node.get("/cache")[1])["ranks"][RANKS[0]]["tokens"]["total"]["local_hits"]
+
+    node.wait("a hit", count_hits)
 
 
 def test_the_log_shows_the_phases_of_the_start(node: RealNode) -> None:

@@ -10,13 +10,11 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from tests.node.revisions.blue_green import GROUPS, BlueGreen, in_both_groups
-from tests.support import vllm
 from tests.support.cluster_file import REMOVED, fake_group
 from tests.support.node import RunningNode
 from tests.support.rank_client import ask
 from tests.support.revisions import (
     apply_changes,
-    change_file,
     get_target,
     read_command_line,
     read_file,
@@ -161,19 +159,12 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
     assert nodes.pids("rank").items() > ranks.items()
 
 
-@pytest.mark.vllm
-@pytest.mark.timeout(4 * vllm.READY_S)
+@pytest.mark.long
 @pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
-def test_no_request_is_lost_with_real_vllm_and_its_parser_rejects_a_wrong_flag() -> None:
-    lab = vllm.lab_env()
+def test_no_request_is_lost_behind_vllm_router_and_a_wrong_flag_restarts_nothing() -> None:
     with closing(BlueGreen(ROUTER)) as nodes:
         node = nodes["n0"]
-        flags = {"max-model-len": 512, "max-num-batched-tokens": 512, "enforce-eager": True, "dtype": "float32"}
-        args = {"served-model-name": "demo", "max-num-seqs": 64, **flags}
-        change_file(node, in_both_groups({"model": f"{lab['MODELS']}/tiny-dense", "args": args}))
-        change_file(node, {"groups.blue.ranks": {"n0": 1}, "groups.green.devices": REMOVED})
-        change_file(node, {"bin.vllm": f"{vllm.LAB}/venv/bin/vllm", "env": vllm.select_rank_env(lab)})
-        nodes.start_serving(vllm.READY_S)
+        nodes.start_serving()
         router = nodes.pids("router")
         with nodes.expect_no_outage():
             changes = {"groups.blue.port": nodes.spare_port, "groups.blue.args.max-num-seqs": 65}

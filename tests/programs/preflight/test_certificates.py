@@ -34,7 +34,7 @@ FILE = Path("/c/node.crt")
 )
 def test_access_to_etcd(tmp_path: Path, text: str, verdict: str, words: str) -> None:
     (found,) = host_checks.check_etcd_access(create_context(tmp_path, text))
-    assert (found.severity.value, words in found.message) == (verdict, True), found
+    assert (found.severity.value, words in f"{found.message}.") == (verdict, True), found
     if verdict == "warning":
         assert "web page" in found.needed
         assert ("yrnode certs" in found.advice) is ("external" not in text)
@@ -46,6 +46,7 @@ def test_access_to_etcd(tmp_path: Path, text: str, verdict: str, words: str) -> 
         (-400 * DAY, "blocker", "expired on 2000-"),
         (0, "blocker", "expired on 2001-09-09"),
         (60, "warning", "expires on 2001-09-09, in 0 days"),
+        (1.2 * DAY, "warning", "in 1 day."),
         (29.9 * DAY, "warning", "in 30 days"),
         (30 * DAY, "good", "is valid until 2001-10-09"),
         (3650 * DAY, "good", "is valid until 2011-"),
@@ -54,7 +55,7 @@ def test_access_to_etcd(tmp_path: Path, text: str, verdict: str, words: str) -> 
 def test_the_expiry_of_a_certificate(left: float, verdict: str, words: str) -> None:
     now = 1e9
     found = preflight_certificates.evaluate_certificates(FILE, now + left, now, "renew it")
-    assert (found.severity.value, words in found.message) == (verdict, True), found
+    assert (found.severity.value, words in f"{found.message}.") == (verdict, True), found
     # Running components must be adopted, whatever has expired.
     assert not found.blocks_start
 

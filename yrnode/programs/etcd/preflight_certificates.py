@@ -88,6 +88,6 @@ def evaluate_certificates(file: Path, expiry: float, now: float, advice: str) ->
             NAME, Severity.BLOCKER, f"{file} expired on {date}", "a valid certificate", advice, is_expiring=True
         )
     if days < MIN_DAYS:
-        message = f"{file} expires on {date}, in {days:.0f} days"
+        message = f"{file} expires on {date}, in {days:.0f} {'day' if round(days) == 1 else 'days'}"
         return Finding(NAME, Severity.WARNING, message, f"more than {MIN_DAYS} days", advice, is_expiring=True)
     return Finding.ok(NAME, f"{file} is valid until {date}")
