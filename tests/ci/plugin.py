@@ -68,7 +68,7 @@ def derive_marks(item):
         yield "heavy"
     uses_older_lab = "ascend" in marks and find_release(item.nodeid) != NEWEST
     is_in_release_path = item.nodeid.startswith(RELEASE_PATHS) and marks.intersection(KINDS)
-    if "foreign" in marks or uses_older_lab or is_in_release_path:
+    if marks & {"foreign", "vllm"} or uses_older_lab or is_in_release_path:
         yield "release"
     if list_names(item.nodeid).intersection(SCENARIO_TESTS):
         yield "scenario"

@@ -22,7 +22,7 @@ QUICK_PATHS = (
 )
 """`make test` runs their fast tests: decisions, the rules of the source and the interface, and one real stack."""
 RELEASE_PATHS = ("tests/arm/", "tests/packaging/", "tests/versions/")
-"""Their tests that are not fast get the mark `release`, as do those of `foreign` programs and older labs."""
+"""Their tests that are not fast get the mark `release`, as do `foreign` ones, vLLM on CPU and older labs."""
 SCENARIO_TESTS = tuple(sorted({f"tests/{test}" for tests in SCENARIOS.values() for test in tests}))
 """They get the mark `scenario`."""
 LARGE_INSTALLATIONS = {

@@ -49,9 +49,12 @@ def test_light(): pass
 @pytest.mark.heavy
 def test_workers(): pass
 
-@pytest.mark.vllm
+@pytest.mark.ascend
 @pytest.mark.foreign
 def test_trait(): pass
+
+@pytest.mark.vllm
+def test_on_cpu(): pass
 
 @pytest.mark.ascend
 @pytest.mark.parametrize("release", ["0.35.0rc1", "0.18.0"])
@@ -80,10 +83,10 @@ def test_each_test_runs_once_in_its_lane(run_suite):
     }
     assert "      1  test_x.py (alone)" in output.partition("minutes  tests  file")[2]
     output = run_suite(OF_EACH_KIND, "release", "-v").stdout
-    assert list_passed(output) == {"test_x.py (engine)": ["test_trait", "test_lab[0.18.0]"]}
+    assert list_passed(output) == {"test_x.py (engine)": ["test_trait", "test_on_cpu", "test_lab[0.18.0]"]}
 
 
-@pytest.mark.parametrize("selection", [["-m", "ascend"], ["-k", "test_lab"], ["test_x.py::test_lab"]])
+@pytest.mark.parametrize("selection", [["-m", "ascend and not foreign"], ["-k", "test_lab"], ["test_x.py::test_lab"]])
 def test_a_part_installs_only_what_it_needs(run_suite, tmp_path, selection):
     (tmp_path / "Makefile").write_text(".ascend/0.18.0/.installed:\n\ttouch installed\n")
     done = run_suite(OF_EACH_KIND, "release", "-v", "--install", *selection)

@@ -32,7 +32,7 @@ ARGS = {"max-model-len": 512, "max-num-seqs": 4, "max-num-batched-tokens": 512, 
 def lab_env() -> dict[str, str]:
     """What the lab's env.sh sets."""
     if not LAB:
-        pytest.skip("YRNODE_VLLM_LAB is not set; use make test-all")
+        pytest.skip("YRNODE_VLLM_LAB is not set; use make test-release")
     script = ["bash", "-c", ". $0/env.sh; env -0", LAB]
     done = subprocess.run(script, capture_output=True, text=True, check=True, env={"PATH": "/usr/bin:/bin"})
     return dict(w.split("=", 1) for w in done.stdout.split("\0") if "=" in w)
