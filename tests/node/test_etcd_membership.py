@@ -8,16 +8,20 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
+import pytest
+
 from tests.support.cluster_file import node_file
 from tests.support.node_state import create_node_state
+from yrnode.api.status import describe_component_cause
 from yrnode.config.load import load_cluster
 from yrnode.model.cause import Reason
-from yrnode.model.check_result import fail, unknown
+from yrnode.model.check_result import fail, ok, unknown
 from yrnode.model.cluster import ClusterState
 from yrnode.model.etcd_member import SavedMembership
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.components import component
+from yrnode.policy.ranks.stuck_starts import find_failing_gate
 from yrnode.process import json_file
 from yrnode.process.launch import InstanceOwner
 from yrnode.programs.base.hooks import HookContext
@@ -88,12 +92,39 @@ async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Pa
         await member.close()
 
 
-def test_waiting_for_other_members_extends_the_start_timeout() -> None:
-    gate = CheckSpec("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False)
-    spec = ComponentSpec("etcd", "etcd", Tier.ETCD, (), {}, Path(), Path(), start_timeout_s=60.0, checks=(gate,))
+def create_member_state(state=ComponentState.STARTING):
+    quorum = CheckSpec("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False)
+    gates = (quorum, CheckSpec("write", period_s=10.0, timeout_s=2.0, gate=True))
+    spec = ComponentSpec("etcd", "etcd", Tier.ETCD, (), {}, Path(), Path(), start_timeout_s=60.0, checks=gates)
     node_state = create_node_state([spec], 0.0)
-    starting = {"state": ComponentState.STARTING, "instance": "i1", "deadline": 60.0}
-    node_state.adopt_component(replace(node_state.components["etcd"], **starting))
+    node_state.adopt_component(replace(node_state.components["etcd"], state=state, instance="i1", deadline=60.0))
+    return node_state
+
+
+def test_a_start_waits_for_the_quorum_although_that_check_has_passed_before():
+    node_state = create_member_state()
+    node_state.record_result("etcd", "i1", "quorum", ok("1 of 1 members available"), 1.0)
+    node_state.record_result("etcd", "i1", "write", fail("no response within 2 s"), 2.0)
+    node_state.record_result("etcd", "i1", "quorum", fail("waits for n1, n2: no quorum", waits=1.0), 50.0)
+    member = node_state.components["etcd"]
+    reason = describe_component_cause(member, node_state.create_snapshot(50.0))
+    assert reason == "waits for check quorum (waits for n1, n2: no quorum)"
+    assert find_failing_gate(member, 50.0) == ""
+
+    node_state.record_result("etcd", "i1", "quorum", ok("2 of 3 members available"), 51.0)
+    assert node_state.components["etcd"].missing_gates == ["write"]
+
+
+@pytest.mark.parametrize("state", [ComponentState.READY, ComponentState.UNHEALTHY])
+def test_a_quorum_that_is_lost_after_the_start_is_no_missing_gate(state):
+    node_state = create_member_state(state)
+    node_state.record_result("etcd", "i1", "quorum", ok("3 of 3 members available"), 1.0)
+    node_state.record_result("etcd", "i1", "quorum", fail("waits for n1, n2: no quorum", waits=1.0), 2.0)
+    assert "quorum" not in node_state.components["etcd"].missing_gates
+
+
+def test_waiting_for_other_members_extends_the_start_timeout() -> None:
+    node_state = create_member_state()
     for at, result, deadline in (
         (10.0, fail("no answer"), 60.0),
         (50.0, fail("waits for n1, n2", waits=1.0), 110.0),

@@ -108,6 +108,9 @@ class NodeState(NodeView):
             result = qualify_result(view, check, result)
         history = health.add_result(previous, self.redact_result(result, previous.last_result), now, spec)
         waiting = view.state is ComponentState.STARTING and result.measurements.get("waits")
+        if waiting:
+            # An earlier pass does not count: while etcd replays its log, it may list a single member.
+            history = replace(history, passed=False)
         deadline = view.deadline
         if waiting and deadline is not None:
             deadline = now + start_limit.get_limit(view, self.groups)
