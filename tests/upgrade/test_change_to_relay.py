@@ -8,9 +8,10 @@ from functools import partial
 import pytest
 
 from tests.support.cluster_file import REMOVED, free_everywhere
+from tests.support.node import manage
 from tests.support.releases import VERSION_0_3_0, VERSION_0_4_0
 from tests.support.revisions import apply_changes, change_file, run_command
-from tests.support.routed_node import PROXY, VLLM_ROUTER, D, P, running, split
+from tests.support.routed_node import PROXY, VLLM_ROUTER, D, Node, P, running, split
 from tests.support.several_routers import SeveralRouters, get_other
 from tests.support.steady_client import SteadyClient
 from tests.upgrade.upgraded_node import UpgradedMachine, start_old_cluster
@@ -138,7 +139,9 @@ def test_the_proxy_stays_if_the_handoff_fails():
 
 @pytest.mark.usefixtures("quick_commands")
 def test_the_advice_for_a_failed_handoff_works_without_a_restart():
-    with running(split(kind="relay")) as node:
+    """The status says `ready` only until the handoff has failed, so the test waits for the event."""
+    with manage(Node(split(kind="relay"), "n0")) as node:
+        node.wait_for_event("yrnode", "node-ready")
         pids = node.pids()
         node.wait("the advice", lambda: "ascend-proxy" in node.cli("status").stdout)
         print(node.cli("status").stdout)
