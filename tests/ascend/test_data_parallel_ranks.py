@@ -1,7 +1,8 @@
 """Two real ranks of a model with experts, on two nodes, with balance scheduling. The tests share one stack."""
 
+import contextlib
 import json
-from concurrent.futures import ThreadPoolExecutor
+import urllib.request
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.support.ascend_cluster import (
     print_logs,
     running,
 )
+from tests.support.node import open_url
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 STALL_S = 15
@@ -40,16 +42,31 @@ def cluster(lab, faults):
         print_logs(started)
 
 
-def test_a_rank_that_balance_scheduling_starves_is_not_restarted(cluster):
-    node, tokens = cluster["n0"], round(2 * STALL_S / STEP_S)
+@contextlib.contextmanager
+def start_answer(node, tokens):
+    """Yield the stream of the first rank after its first token. The gauge of running requests counts canaries too."""
     body = {"model": MODEL, "prompt": "a", "max_tokens": tokens, "ignore_eos": True}
-    with ThreadPoolExecutor() as pool:
-        long = [pool.submit(node.request, f"{BASES[0]}/v1/completions", body, READY_S) for _ in range(2)]
-        full = 'vllm:num_requests_running{engine="0",model_name="tiny"} 2'
-        cluster.wait("a full rank", lambda: full in node.request(f"{BASES[0]}/metrics")[1])
+    data = json.dumps(body | {"stream": True, "stream_options": {"include_usage": True}}).encode()
+    request = urllib.request.Request(f"{BASES[0]}/v1/completions", data, {"Content-Type": "application/json"})
+    with node.namespace.entered():
+        stream = open_url(request, timeout=READY_S)
+    with stream:
+        assert stream.readline().startswith(b"data: ")
+        yield stream
+
+
+def count_tokens(stream):
+    *_, last_chunk, end = (line.removeprefix(b"data: ") for line in stream if line.strip())
+    assert end.strip() == b"[DONE]"
+    return json.loads(last_chunk)["usage"]["completion_tokens"]
+
+
+def test_a_rank_that_balance_scheduling_starves_is_not_restarted(cluster):
+    node, tokens = cluster["n0"], round(3 * STALL_S / STEP_S)
+    with start_answer(node, tokens) as first, start_answer(node, tokens) as second:
         assert not node.chat(BASES[1], seconds=1.5 * STALL_S), "the other rank is starved"
         assert node.chat(BASES[1], seconds=READY_S)
-        assert [json.loads(answer.result()[1])["usage"]["completion_tokens"] for answer in long] == [tokens] * 2
+        assert [count_tokens(first), count_tokens(second)] == [tokens] * 2
     assert not cluster.list_restarts("serve")
     assert not any(each.find_events("unhealthy") for each in cluster.nodes.values())
 
