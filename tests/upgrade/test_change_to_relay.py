@@ -139,7 +139,7 @@ def test_the_proxy_stays_if_the_handoff_fails():
 
 @pytest.mark.usefixtures("quick_commands")
 def test_the_advice_for_a_failed_handoff_works_without_a_restart():
-    """The status says `ready` only until the handoff has failed, so the test waits for the event."""
+    """The status reports `ready` only until the handoff has failed, so the test waits for the event."""
     with manage(Node(split(kind="relay"), "n0")) as node:
         node.wait_for_event("yrnode", "node-ready")
         pids = node.pids()
