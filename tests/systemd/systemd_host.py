@@ -37,8 +37,13 @@ class SystemdHost:
 
     def __init__(self, *bind: Path, init: str = "systemd") -> None:
         self.dir = Path(tempfile.mkdtemp(prefix="yrbox-", dir="/tmp"))
-        paths = dict.fromkeys(str(p) for p in (ROOT, Path(sys.base_prefix), *bind))
-        self._env = {**os.environ, "YRNODE_BOX_BIND": " ".join(paths), "YRNODE_BOX_INIT": init}
+        paths = dict.fromkeys(str(p) for p in (ROOT, *bind))
+        self._env = {
+            **os.environ,
+            "YRNODE_BOX_BIND": " ".join(paths),
+            "YRNODE_BOX_PYTHON": sys.base_prefix,
+            "YRNODE_BOX_INIT": init,
+        }
         started = self._call_script("start")
         if started.returncode:
             self.close()

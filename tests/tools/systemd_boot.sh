@@ -9,6 +9,7 @@
 #   systemd_boot.sh stop DIR         orderly shutdown, then remove everything; also after a start that failed
 # DIR holds the state of one machine; several can run side by side.
 # YRNODE_BOX_BIND="path ..."   paths to bind read-write: others are copies of the host's, /tmp, /run and /dev/shm empty
+# YRNODE_BOX_PYTHON=prefix     a Python installation, which is bound read-only if it is on another file system
 # YRNODE_BOX_CGROUP=v2|hybrid  v2 (default): one cgroup2 tree. hybrid: v1 controllers plus unified, where the host
 #                              has v1 mounts
 # YRNODE_BOX_INIT=none          no systemd: PID 1 only reaps orphans, as in a container
@@ -73,6 +74,9 @@ stage2() {  # in the new namespaces: build the root, pivot, become systemd
   else
     mount -t cgroup2 cgroup2 "$R/sys/fs/cgroup"
   fi
+  # It is never writable, because it may be the host's /usr.
+  n=${YRNODE_BOX_PYTHON:-}
+  [ -d "$R$n/bin" ] || { mkdir -p "$R$n"; mount --bind -o ro "$n" "$R$n"; }
   for n in ${YRNODE_BOX_BIND:-}; do
     if [ -d "$n" ]; then mkdir -p "$R$n"; else mkdir -p "$R$(dirname "$n")"; : >"$R$n"; fi
     mount --rbind "$n" "$R$n"
@@ -173,5 +177,5 @@ case ${1:-} in
   cut-power) cut_power "$2";;
   boot) boot "$2" nsenter "--net=/proc/$3/ns/net" unshare --ipc;;
   stop) stop "$2";;
-  *) sed -n 2,16p "$0";;
+  *) sed -n 2,17p "$0";;
 esac
