@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from enum import Enum
+from functools import cached_property
 
 from yrnode.model.formats import OpenEnum
 
@@ -24,7 +25,7 @@ class Tier(str, Enum):
     ROUTER = "router"
     RELAY = "relay"
 
-    @property
+    @cached_property
     def order(self) -> int:
         return list(Tier).index(self)
 
