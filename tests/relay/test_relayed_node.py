@@ -8,6 +8,7 @@ import signal
 
 import pytest
 
+from tests.support.commands import call_yrnode
 from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import COMMAND, FAKE, relayed, send_deadly_among_streams
 from tests.support.revisions import change_file
@@ -17,8 +18,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.long
 REQUEST = {"model": "tiny", "prompt": "a secret prompt", "max_tokens": 100}
 REPLICAS = {"blue": FAKE, "green": FAKE}
-SLOW = {**FAKE, "args": {**FAKE["args"], "fake-load-time": 15}}
 PROXY = {"script": str(FAKE_PROXY)}
+WEIGHTS_HEADER = b"\x02" + bytes(7) + b"{}"
 
 
 def kill_at(node, count, component="rank/serve/0"):
@@ -26,15 +27,15 @@ def kill_at(node, count, component="rank/serve/0"):
 
 
 async def run_cli(node, *words):
-    done = await asyncio.to_thread(node.cli, *words, timeout=300)
+    done = await asyncio.to_thread(call_yrnode, *words, "--config", node.config, "--node", node.name)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-async def change(node, changes):
+async def change(node, changes, *options):
     change_file(node, changes)
     print(await run_cli(node, "apply", str(node.config), "--yes"))
-    return json.loads(await run_cli(node, "rollout", "--yes", "-o", "json"))["steps"]
+    return json.loads(await run_cli(node, "rollout", *options, "--yes", "-o", "json"))["steps"]
 
 
 @contextlib.asynccontextmanager
@@ -85,10 +86,12 @@ async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
         assert node.left() == []
 
 
-async def test_a_deadly_request_crashes_two_engines():
-    """The replicas start slowly, so that both are down for a while."""
-    with relayed({"blue": SLOW, "green": SLOW}, relay={"processes": 2}) as node:
+async def test_a_deadly_request_crashes_two_engines(tmp_path):
+    """The replicas restart slowly, so that both are down for a while."""
+    group = {**FAKE, "args": {**FAKE["args"], "fake-faults": tmp_path}}
+    with relayed({"blue": group, "green": group}, relay={"processes": 2}) as node:
         node.wait_for_state()
+        (tmp_path / "0.engine-start").write_text("lasting hang 15")
         await send_deadly_among_streams(node, {**REQUEST, "prompt": "[fake:crash]"}, REQUEST)
 
 
@@ -111,42 +114,52 @@ async def test_planned_work_and_a_proxy_that_is_never_idle():
         node.wait("its stop", lambda: node.component("relay")["state"] == "stopped")
         await run_cli(node, "start", "router", "--yes")
         node.wait_for_state()
-        steps = await change(node, {"router.relay": False})
+        steps = await change(node, {"router.relay": False}, "--dry-run")
         assert [step["target"] for step in steps] == ["router", "blue", "green"]
+        await run_cli(node, "rollout", "router", "--yes")
         assert "relay" not in node.status()["components"]
 
 
-async def test_new_weights_end_a_stream_with_an_error(tmp_path):
-    weights = tmp_path / "model.safetensors"
-    header = b"\x02" + bytes(7) + b"{}"
-    weights.write_bytes(header + b"old" * 100)
-    (tmp_path / "config.json").write_text('{"model_type": "demo"}')
-    with relayed({"serve": {"model": str(tmp_path), "args": {**FAKE["args"], "served-model-name": "tiny"}}}) as node:
-        node.wait_for_state()
-        weights.write_bytes(header + b"new" * 100)
-        async with open_client() as http:
-            answer = await read_stream(http, node.url, REQUEST, kill_at(node, 20))
-        assert answer.error["message"] == "the stream cannot continue: the model's weights have changed"
+@pytest.fixture(scope="module")
+def weights(tmp_path_factory):
+    model = tmp_path_factory.mktemp("model")
+    (model / "config.json").write_text('{"model_type": "demo"}')
+    (model / "model.safetensors").write_bytes(WEIGHTS_HEADER + b"old" * 100)
+    return model / "model.safetensors"
 
 
-async def test_a_rank_without_resumption_serves_and_the_status_says_so():
-    with relayed({"serve": FAKE}) as node:
-        node.wait_for_state()
-        next(node.dir.rglob("resumption.json")).with_suffix(".off").write_text("a server has died in it")
-        os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
-        node.wait_for_state("not-serving")
-        node.wait_for_state()
-        node.wait("the problem", lambda: "serves without resumption: a server has died" in node.cli("status").stdout)
-        async with open_client() as http:
-            assert (await read_stream(http, node.url, REQUEST)).parts["finish"] == "length"
-            assert (await read_stream(http, node.url, REQUEST, kill_at(node, 20))).error["code"] == "stream_lost"
+@pytest.fixture(scope="module")
+def node(weights):
+    """The tests share it, in their order."""
+    group = {"model": str(weights.parent), "args": {**FAKE["args"], "served-model-name": "tiny"}}
+    with relayed({"serve": group}, COMMAND, restarts={"group_max_delay": "1s"}) as found:
+        yield found
 
 
-def test_a_dead_relay_is_an_incident_and_restarts_alone():
-    with relayed({"serve": FAKE}, COMMAND) as node:
-        node.wait_for_state()
-        before = node.pids()
-        os.kill(before["relay"], signal.SIGKILL)
-        node.wait("the end of the incident", lambda: node.find_events("incident-closed"))
-        node.wait_for_state()
-        assert [name for name, pid in node.pids().items() if pid != before[name]] == ["relay"]
+def test_a_dead_relay_is_an_incident_and_restarts_alone(node):
+    node.wait_for_state()
+    before = node.pids()
+    os.kill(before["relay"], signal.SIGKILL)
+    node.wait("the end of the incident", lambda: node.find_events("incident-closed"))
+    node.wait_for_state()
+    assert [name for name, pid in node.pids().items() if pid != before[name]] == ["relay"]
+
+
+async def test_new_weights_end_a_stream_with_an_error(node, weights):
+    node.wait_for_state()
+    weights.write_bytes(WEIGHTS_HEADER + b"new" * 100)
+    async with open_client() as http:
+        answer = await read_stream(http, node.url, REQUEST, kill_at(node, 20))
+    assert answer.error["message"] == "the stream cannot continue: the model's weights have changed"
+
+
+async def test_a_rank_without_resumption_serves_and_the_status_says_so(node):
+    node.wait_for_state()
+    next(node.dir.rglob("resumption.json")).with_suffix(".off").write_text("a server has died in it")
+    os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
+    node.wait_for_state("not-serving")
+    node.wait_for_state()
+    node.wait("the problem", lambda: "serves without resumption: a server has died" in node.cli("status").stdout)
+    async with open_client() as http:
+        assert (await read_stream(http, node.url, REQUEST)).parts["finish"] == "length"
+        assert (await read_stream(http, node.url, REQUEST, kill_at(node, 20))).error["code"] == "stream_lost"
