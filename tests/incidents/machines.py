@@ -23,7 +23,15 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from tests.support import netns
-from tests.support.cluster_file import NO_PROBES, REMOVED, Changes, ClusterFile, cluster_file, fake_group
+from tests.support.cluster_file import (
+    DEFAULT_WORKER_TIMES,
+    NO_PROBES,
+    REMOVED,
+    Changes,
+    ClusterFile,
+    cluster_file,
+    fake_group,
+)
 from tests.support.etcd import ETCD
 from tests.support.freezable_mount import FreezableMount
 from tests.support.node import BIN
@@ -34,7 +42,6 @@ from yrnode.process import process_table
 NODES = ("n0", "n1", "n2")
 ETCD_PORT, RANK_PORT, ROUTER_PORT = 21000, 21010, 21020
 ETCD_URL = f"http://{netns.address(0)}:{ETCD_PORT}"
-DEFAULT_WORKER_TIMES = {"datasystem.node_timeout": REMOVED, "datasystem.node_dead_timeout": REMOVED}
 _PROGRAMS = {
     "vllm": [sys.executable, "-m", "yrnode.fake_vllm"],
     "dscli": [str(BIN / "dscli")],

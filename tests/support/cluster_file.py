@@ -26,6 +26,8 @@ SMALL_WORKER = {
     # vLLM does not use a worker's stream cache, whose threads take two thirds of its idle CPU time.
     "args": {"sc_regular_socket_num": 0, "sc_stream_socket_num": 0},
 }
+DEFAULT_WORKER_TIMES = {"datasystem.node_timeout": REMOVED, "datasystem.node_dead_timeout": REMOVED}
+"""Changes for several workers, so that a busy machine does not cost one of them its place in the ring."""
 NO_PROBES = {"rank.answers": {"mode": "off"}, "rank.speed": {"mode": "off"}}
 """The `checks` of a test that takes the requests or tokens of a rank for its own."""
 RARE_TESTS = {"rank.canary": {"period": "30m"}, "rank.cache": {"period": "30m"}, **NO_PROBES}
