@@ -14,7 +14,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState, Fence, KnownNames, NodeRegistration, OperatorRequest, is_later
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.limits import DAY_S, END, MAX_NAME_LENGTH
-from yrnode.model.revision import RolloutState
+from yrnode.model.revision import CurrentRevision, RolloutState
 from yrnode.store import codec
 from yrnode.store.cluster import apply_events
 from yrnode.store.keys import ClusterKeys
@@ -93,6 +93,7 @@ def test_records_can_be_read_after_they_were_written(kind: type) -> None:
         (PhaseReport, b'{"generation":1,"phase":"is gone"}', "phase: "),
         (PhaseReport, b'{"generation":1,"phase":"clean","rpc_port":0}', "rpc_port: "),
         (GroupRecord, b'{"generation":1,"state":"running"}', "cause: "),
+        (CurrentRevision, b'{"id":1e999}', "id: "),
     ],
 )
 def test_the_invalid_field_is_named(kind: type, value: bytes, wrong: str) -> None:

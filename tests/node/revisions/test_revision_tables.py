@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.node.revisions.two_revisions import Edits, TwoRevisions, load
+from tests.node.revisions.two_revisions import RENDERER, Edits, TwoRevisions, load
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
 from yrnode.explain.incidents.groups import evaluate_group
@@ -396,3 +396,9 @@ def test_a_group_whose_record_was_lost_with_its_fenced_node_is_not_starting() ->
     assert evaluate_group("green", two.create_snapshot(), (), None).condition is Condition.STARTING
     state.cluster = replace(state.cluster, fences={"c": Fence("root")})
     assert evaluate_group("green", two.create_snapshot(), (), None).condition is Condition.UNREACHABLE
+
+
+def test_the_limits_of_the_file_reach_the_decisions() -> None:
+    changes = {"restarts.limit": 3, "restarts.recovery_timeout": "4s"}
+    default, changed = (RENDERER.render_revision(loaded, loaded).settings for loaded in (load(1), load(1, changes)))
+    assert (default.restart_limit, changed.restart_limit, changed.recovery_timeout_s) == (None, 3, 4)

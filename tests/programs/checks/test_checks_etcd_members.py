@@ -78,7 +78,8 @@ async def test_a_lost_quorum_is_not_a_failure_of_the_member(trio: list[Etcd], co
         assert (one.status, one.measurements) == (CheckStatus.FAIL, {"waits": 1.0})
         assert "n1, n2" in one.detail
         assert "1 of 3" in one.detail
-        assert (await read(trio, context)).status is CheckStatus.UNKNOWN
+        own = await read(trio, context)
+        assert (own.status, "this member responds" in own.detail) == (CheckStatus.UNKNOWN, True)
 
         # A frozen member fails, with or without a quorum.
         trio[0].freeze()

@@ -56,6 +56,14 @@ async def test_a_file_that_changes_is_good_whatever_its_text_and_time(
     assert path.stat().st_mtime < 1
 
 
+async def test_a_file_time_may_jump_in_both_directions(check: WorkerLivenessCheck, path: Path, clock: Clock) -> None:
+    write(path)
+    for days in (365, 0, -365, 0):
+        os.utime(path, (0, time.time() + days * 86400))
+        clock.now += 3.1
+        assert (await check.probe(SUBJECT)).status is OK
+
+
 async def test_a_file_that_does_not_change_is_stale(check: WorkerLivenessCheck, path: Path, clock: Clock) -> None:
     write(path)
     assert (await check.probe(SUBJECT)).status is OK
