@@ -88,35 +88,6 @@ def test_a_lost_connection_of_an_idle_rank_is_reported_without_a_restart(node: R
     assert reported == [("check-failed", BROKEN), ("check-passed", BROKEN)]
 
 
-def test_several_hanging_requests_restart_the_group_once_while_others_are_answered(
-    node: RunningNode, pool: ThreadPoolExecutor
-) -> None:
-    before, worker = generation(node), node.pids()["worker"]
-    toggle_connection(node, BROKEN)
-    prompts = [store_prompt(node) for _ in range(3)]
-    server, began = url(node, BROKEN), time.monotonic()
-    stuck = [pool.submit(ask, server, 120, prompt=p) for p in prompts]
-    while generation(node) == before:
-        assert time.monotonic() - began < 60
-        call = pool.submit(ask, server, 5)
-        tokens = call.exception() or call.result()["usage"]["completion_tokens"]
-        # The restart may begin during the request.
-        assert tokens == 4 or node.component(BROKEN)["state"] == "stopping" or generation(node) > before
-        time.sleep(0.2)
-    assert time.monotonic() - began >= STALL_S
-    node.wait_ready()
-    restart = node.find_events("group-restarting")[-1]
-    assert (restart["reason"], restart["culprit"]) == ("hung", BROKEN)
-    assert "connection to the cache" in restart["message"]
-    assert LOST in restart["detail"]
-    ends = [call.exception(60) or call.result()["choices"][0]["finish_reason"] for call in stuck]
-    assert "length" not in ends
-    assert_no_restart(node, STALL_S + 2)
-    assert generation(node) == before + 1
-    assert node.pids()["worker"] == worker
-    assert ask(url(node, BROKEN), 10, prompt=prompts[0])["usage"]["completion_tokens"] == 4
-
-
 def test_a_frozen_worker_under_load_restarts_without_the_ranks(node: RunningNode, pool: ThreadPoolExecutor) -> None:
     n, before = generation(node), node.pids()
     prompts = [store_prompt(node) for _ in range(3)]

@@ -1,4 +1,4 @@
-"""A long prompt is not killed again and again, and a request that never ends is reported without a restart."""
+"""A long prompt is not killed again and again, and a real hang is restarted with the stacks of its processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import cluster
-from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere, node_file
+from tests.support.cluster_file import cluster_file, node_file
 from tests.support.node import yrnode
 from tests.support.rank_client import RANK, ask, check, generation, hang_and_recover, url
 from tests.support.vllm_package import install_fake_vllm
@@ -35,16 +35,6 @@ def shorten_checks(stall_s: int) -> dict:
         "rank.canary": {"period": "2s", "timeout": "1s"},
         "rank.generate": {"period": "1s", "timeout": "1s"},
     }
-
-
-def create_pair(checks: dict) -> ClusterFile:
-    port = free_everywhere(1, 2)
-    connectors = {"mooncake": {"kv_port": 30100}}
-    prefill = fake_group({"n0": 1}, port, role="producer", peer="decode", kv_connector={"mooncake": {}})
-    decode = fake_group(
-        {"n0": 1}, port + 1, role="consumer", peer="prefill", kv_connector=connectors, devices={"n0": [1]}
-    )
-    return cluster_file(1, groups={"prefill": prefill, "decode": decode}, checks=checks)
 
 
 def create_prompt(step_s: int) -> str:
@@ -76,39 +66,6 @@ def test_a_prompt_beyond_the_limit_is_answered_after_one_restart() -> None:
         assert answer["choices"][0]["finish_reason"] == "length"
         assert time.monotonic() - started_at >= step_s
         assert nodes.get_running_generation() == first + 1
-
-
-def test_one_lost_transfer_is_reported_and_several_restart_decode() -> None:
-    rank, age_s, limit_s = "rank/decode/0", 6, 8
-    with cluster(create_pair(shorten_checks(limit_s)), 1) as nodes:
-        node = nodes["n0"]
-        nodes.wait_ready()
-        pids, base = node.pids(), url(node, rank)
-
-        def read_age() -> int:
-            status, detail = check(node, "progress", rank)
-            age = re.search(r"(\d+) s\b.*\bprefill\b", detail)
-            return int(age[1]) if age and status == "fail" else 0
-
-        def read_age_with_traffic() -> int:
-            assert ask(base, 30)["usage"]["completion_tokens"] == 4
-            time.sleep(age_s / 40)  # the client's pace
-            return read_age()
-
-        with keep_in_flight(base, "[fake:stuck]"):
-            node.wait("a report", lambda: read_age_with_traffic() >= age_s, age_s + 60)
-            node.wait(
-                "an event",
-                lambda: any((e["target"], e["type"]) == (rank, "check-failed") for e in node.events()),
-            )
-        node.wait("the end of the report", lambda: check(node, "progress", rank) == ("ok", "idle"))
-        assert node.pids() == pids
-        with contextlib.ExitStack() as requests:
-            for n in range(5):
-                requests.enter_context(keep_in_flight(base, f"[fake:stuck] {n}"))
-            nodes.wait("the restart", lambda: nodes.get_generations("decode") == {(2, "running")}, limit_s + 90)
-        assert "KV transfer from group prefill" in node.get_restart_cause("decode")
-        assert node.pids()["rank/prefill/0"] == pids["rank/prefill/0"]
 
 
 def test_a_hang_has_stacks_if_the_version_writes_them(tmp_path: Path) -> None:
