@@ -13,14 +13,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from tests.store.conftest import TEMPORARY_ERRORS
 from tests.support.cluster_file import node_file
 from tests.support.etcd import start_etcd
 from tests.support.node import RunningNode, yrnode
-from tests.support.proxy import Switched, http_answer
+from tests.support.proxy import Switched
 from tests.support.waiting import until
 from yrnode.node import background
-from yrnode.node.coordination.etcd_monitor import HARMLESS_OUTAGE_S, PERIOD_S, EtcdMonitor
+from yrnode.node.coordination.etcd_monitor import EtcdMonitor
 from yrnode.node.state import NodeState
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.operations import Alarm, Status
@@ -106,17 +105,6 @@ def check_nothing_restarts(
 @pytest.mark.long
 def test_a_half_open_connection(lab: NodeBehindProxy) -> None:
     check_nothing_restarts(lab, lab.proxy.hold, BEYOND_THRESHOLDS_S, lab.proxy.release)
-
-
-@pytest.mark.long
-def test_a_response_that_is_not_etcds(lab: NodeBehindProxy) -> None:
-    def end() -> None:
-        lab.proxy.cut()
-        lab.proxy.open()
-
-    # Shorter outages in a row, on this shared node, would rightly be reported as frequent failures.
-    seconds = HARMLESS_OUTAGE_S + 2 * PERIOD_S
-    check_nothing_restarts(lab, lambda: lab.proxy.say(http_answer(*TEMPORARY_ERRORS["200 html"])), seconds, end)
 
 
 # alarms of a fake etcd

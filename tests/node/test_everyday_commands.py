@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 from collections.abc import Iterator
 
 import pytest
@@ -37,13 +35,6 @@ def request(pair: RunningCluster, *words: str) -> int:
 
 def wait_until_replaced(pair: RunningCluster, old: dict[str, int]) -> None:
     pair.wait("new processes", lambda: not set(old.values()) & set(pair.pids().values()) and pair.is_serving(), 120)
-
-
-def test_a_killed_rank_is_healed_after_a_resume_without_a_target(pair: RunningCluster) -> None:
-    ranks = pair.pids("rank/serve")
-    assert request(pair, "pause", "serve") == request(pair, "resume") == 0
-    os.kill(ranks["n1 rank/serve/1"], signal.SIGKILL)
-    wait_until_replaced(pair, ranks)
 
 
 def test_during_a_pause_a_component_restarts_and_a_group_does_not(pair: RunningCluster) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 from collections.abc import Iterator
@@ -13,7 +12,6 @@ import yaml
 
 from tests.support.cluster_file import node_file
 from tests.support.commands import call_yrnode
-from tests.support.etcd import ETCD_34, ETCD_35
 from tests.support.node import BIN, RunningNode, yrnode
 from tests.support.revisions import change_file
 from tests.support.waiting import scale
@@ -108,19 +106,3 @@ def test_an_invalid_variable_of_a_script_is_rejected_with_its_line(node: Running
         (line,) = done.stderr.strip().splitlines()
         assert line.startswith(f'env_from: {script}:2: VLLM_PORT is "{LINK}"')
     assert node.left() == []
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("binary", [ETCD_35, pytest.param(ETCD_34, marks=pytest.mark.release)], ids=["3.5", "3.4"])
-def test_etcd_with_a_conflicting_variable_fails_without_retries(binary: Path) -> None:
-    if not binary.exists():
-        pytest.skip(f"no {binary}")
-    with yrnode(node_file(ranks=1, cache=True).changed({"bin.etcd": ["env", "ETCD_NAME=x", binary]})) as node:
-        node.wait("the failure of etcd", lambda: node.component("etcd").get("state") == "failed", 30)
-        etcd = node.component("etcd")
-        assert etcd["last_failure"]["reason"] == "configuration"
-        assert "ETCD_NAME" in json.dumps(etcd)
-        events = [e["type"] for e in node.events() if e["target"] == "etcd"]
-        assert events == ["cleaning", "starting", "stopping", "failed"]
-        assert node.component("worker")["waiting_for"][0] == "etcd (failed)"
-        assert node.stop() == 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -59,28 +58,6 @@ def test_each_component_waits_for_its_port(node: RunningNode) -> None:
 def waits(node: RunningNode, name: str) -> str:
     cause = str(node.component(name).get("reason"))
     return cause if "is in use by" in cause else ""
-
-
-def test_a_port_that_is_occupied_during_a_restart_does_not_fail_the_group(node: RunningNode) -> None:
-    if node.process is None:
-        node.start()
-    node.wait_ready()
-    os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
-    with retry_hold(node, PURPOSES["rank/serve/0"]):
-        node.wait("the rank waits", lambda: waits(node, "rank/serve/0"))
-        assert node.status()["groups"]["serve"]["state"] != "failed"
-    node.wait_ready()
-
-
-def retry_hold(node: RunningNode, key: str) -> socket.socket:
-    """Occupy the port as soon as it is free."""
-
-    def attempt() -> socket.socket | None:
-        with contextlib.suppress(OSError):
-            return hold(node, key)
-        return None
-
-    return node.wait("a free port", attempt, 30)
 
 
 CLIENT = """

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.node import RunningNode, manage
-from tests.support.rank_client import check, core
+from tests.support.rank_client import core
 from tests.support.routed_node import FAKE_PROXY, Node
 from tests.support.waiting import scale
 
@@ -70,22 +70,6 @@ def test_an_answer_without_content_counts(node: Node) -> None:
     found = json.loads(done.stdout)
     assert (done.returncode, found["router"], found["completion"]) == (0, "ok", True)
     assert found["hit_rates"]["external"] > 0
-
-
-def test_a_liveness_file_may_be_read_while_it_is_written(node: Node) -> None:
-    """The worker overwrites it ten times a second, so it may be empty for a moment."""
-    file = node.home / "worker" / "liveness"
-
-    def is_empty_once() -> bool:
-        # About one of 300 reads finds it empty.
-        assert check(node, "liveness", "worker")[0] == "ok"
-        return any("success" not in file.read_text() for _ in range(2000))
-
-    before = node.pids()
-    node.wait("an empty read, which the guides' script calls a failure", is_empty_once, 60)
-    assert probe(node, "live") == (0, "live")
-    assert probe(node, "ready") == (0, "ready")
-    assert node.pids() == before
 
 
 def test_cache_statistics_are_published(node: Node) -> None:

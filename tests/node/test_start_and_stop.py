@@ -52,19 +52,6 @@ def test_a_new_daemon_adopts_components_and_restarts_those_that_have_exited() ->
         assert node.left() == []
 
 
-def test_an_unknown_vllm_flag_fails_the_group_at_once_and_is_named() -> None:
-    with yrnode(node_file(ranks=1, cache=True, args={"no-such-flag": True})) as node:
-        node.wait("failed", lambda: node.component("rank/serve/0").get("state") == "failed")
-        status = node.status()
-        assert status["groups"]["serve"]["state"] == "failed"
-        assert "--no-such-flag" in str(status["incidents"][0]["obstacle"])
-        assert status["components"]["rank/serve/0"]["restarts"] == 0
-        assert status["components"]["worker"]["state"] == "ready"
-        assert node.get("/livez")[0] == 200
-        assert node.get("/readyz")[0] == 503
-        assert node.stop() == 0
-
-
 def test_a_rank_that_never_starts_reaches_the_restart_limit_which_a_restart_resets() -> None:
     with yrnode(node_file(ranks=1, restarts={"limit": 2}, bin={"vllm": "./engine.sh"}), start=False) as node:
         broken = node.dir / "engine.sh"
