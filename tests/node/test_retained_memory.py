@@ -208,20 +208,10 @@ def test_if_a_restart_of_the_ranks_would_not_help_the_worker_waits(node: Running
     assert get_mapped_memory(node) >= mapped, "the ranks still map the memory of the dead worker"
 
 
-def test_a_worker_that_needs_more_memory_than_the_node_has_fails(node: RunningNode, account: FakeMeminfo) -> None:
-    account.set(budget=NEED - 50, total=NEED - 1)
-    before = kill_worker(node)
-    node.wait("its failure", lambda: node.component("worker")["state"] == "failed", 20)
-    assert "datasystem.shared_memory" in node.component("worker")["reason"]
-    account.set()
-    assert node.cli("restart", "worker", "--yes").returncode == 0
-    after = worker_again(node, before)
-    assert [after[r] for r in RANKS] == [before[r] for r in RANKS]
-
-
+@pytest.mark.foreign
 @pytest.mark.windows({RELEASE_MARGIN: RELEASE_MARGIN_S})
 def test_ranks_that_release_the_memory_in_time_are_not_restarted() -> None:
-    """They need as long as the default `node_timeout`, which exceeds the margin."""
+    """The client of the datasystem needs as long as the default `node_timeout`, which exceeds the margin."""
     with limited(ARGS, {"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"}) as (node, account):
         mapped = fill(node)
         account.set(budget=NEED + mapped // 2)

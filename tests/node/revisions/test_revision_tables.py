@@ -402,3 +402,21 @@ def test_the_limits_of_the_file_reach_the_decisions() -> None:
     changes = {"restarts.limit": 3, "restarts.recovery_timeout": "4s"}
     default, changed = (RENDERER.render_revision(loaded, loaded).settings for loaded in (load(1), load(1, changes)))
     assert (default.restart_limit, changed.restart_limit, changed.recovery_timeout_s) == (None, 3, 4)
+
+
+@pytest.mark.parametrize(
+    ("args", "count"),
+    [
+        ({}, 0),
+        ({"enable-fault-tolerance": True}, 2),
+        ({"fault-tolerance-config": {"engine_recovery_timeout_sec": 120}}, 2),
+    ],
+)
+def test_each_flag_of_fault_tolerance_makes_the_ranks_tolerant(args: dict[str, object], count: int) -> None:
+    loaded = load(1, {"groups.blue.args": {"served-model-name": "m", **args}})
+    assert len(RENDERER.render_revision(loaded, loaded).layouts["blue"].tolerant_ranks) == count
+
+
+def test_ranks_get_the_node_timeout_to_release_the_memory_of_a_dead_worker() -> None:
+    worker = TwoRevisions({}, {"datasystem.node_timeout": "25s"}).state.components["worker"]
+    assert worker.spec.required_memory.client_timeout_s == 25
