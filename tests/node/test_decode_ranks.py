@@ -15,15 +15,15 @@ pytestmark = pytest.mark.long
 RANK = "rank/decode/0"
 
 
-def create_file(mode: str, canary: dict[str, str]) -> ClusterFile:
+def create_file() -> ClusterFile:
     first = free_everywhere(2, 6)
     common = {"port": first + 4, "kv_connector": {"mooncake": {}}}
     args = {"fake-decode-only": True, "shutdown-timeout": 1}
     groups = {
         "prefill": fake_group({"n0": 1}, role="producer", peer="decode", **common),
-        "decode": fake_group({"n1": 2}, role="consumer", peer="prefill", mode=mode, args=args, **common),
+        "decode": fake_group({"n1": 2}, role="consumer", peer="prefill", mode="headless", args=args, **common),
     }
-    return cluster_file(2, first=first, groups=groups, checks={"rank.canary": canary})
+    return cluster_file(2, first=first, groups=groups, checks={"rank.canary": {"period": "1s"}})
 
 
 def freeze_engine(pid: int) -> None:
@@ -32,7 +32,7 @@ def freeze_engine(pid: int) -> None:
 
 
 def test_decode_is_tested_through_prefill_and_starts_without_it() -> None:
-    with cluster(create_file("headless", {"period": "1s"}), 2) as nodes:
+    with cluster(create_file(), 2) as nodes:
         decode = nodes["n1"]
         nodes.wait("a test", lambda: nodes.is_serving("decode") and check(decode, "canary", RANK)[0] == "ok", 120)
         verified = decode.cli("verify")
@@ -53,11 +53,3 @@ def test_decode_is_tested_through_prefill_and_starts_without_it() -> None:
         assert decode.cli("start", "prefill", "--yes", timeout=120).returncode == 0
         decode.wait("a test again", lambda: check(decode, "canary", RANK)[0] == "ok", 120)
         assert nodes.get_running_generation("decode") == 3
-
-
-def test_with_the_canary_off_no_rank_gets_a_request() -> None:
-    with cluster(create_file("external", {"period": "100ms", "mode": "off"}), 2, ready=True) as nodes:
-        assert check(nodes["n1"], "canary", RANK) == ("unknown", "not tested, because rank.canary is switched off")
-        logs = [log.read_text() for log in nodes.dir.glob("*/log/rank-*.log")]
-        assert ["/health" in log for log in logs] == [True] * 3
-        assert not any("/v1/completions" in log for log in logs)

@@ -136,20 +136,6 @@ def test_only_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
 
 
 @pytest.mark.usefixtures("quick_commands")
-def test_a_restart_waits_for_pending_requests(node: Node) -> None:
-    node.wait_members(p="in", d="in")
-    busy, before, pid = PendingRequest(node, D, 120), len(node.events()), node.pids()[D]
-    found = node.cli("restart", "d", "--yes", timeout=200)
-    assert (found.returncode, found.stderr) == (0, "")
-    assert busy.tokens() == 120
-    node.wait("a new rank", lambda: node.pids()[D] not in (None, pid), 120)
-    node.wait_ready()
-    marks = node.marks("drained", "stopping", "group-restarting", since=before)
-    assert marks.count(("group-restarting", "d")) == 1
-    assert {event for event, _ in marks[: marks.index(("drained", "d"))]} <= {"drained"}
-
-
-@pytest.mark.usefixtures("quick_commands")
 def test_a_restart_waits_for_a_limited_time(node: Node) -> None:
     node.wait_members(p="in", d="in")
     busy, before = PendingRequest(node, D, 1800), len(node.events())

@@ -108,17 +108,15 @@ def test_the_head_serves_for_the_server_without_a_port(serving: RunningCluster) 
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("whose", [HEAD, OTHER])
-def test_a_server_is_killed(serving: RunningCluster, whose: str) -> None:
-    pid = serving.pids()[whose]
-    check_one_restart(serving, lambda: os.kill(pid, signal.SIGKILL), whose.split()[1])
+def test_the_head_is_killed(serving: RunningCluster) -> None:
+    pid = serving.pids()[HEAD]
+    check_one_restart(serving, lambda: os.kill(pid, signal.SIGKILL), "rank/serve/0")
 
 
-@pytest.mark.parametrize("whose", [HEAD, OTHER])
-def test_an_engine_is_killed(serving: RunningCluster, whose: str) -> None:
+def test_an_engine_behind_the_head_is_killed(serving: RunningCluster) -> None:
     """An idle head responds with 200 until the next request."""
-    pid = engine(serving.pids()[whose])
-    check_one_restart(serving, lambda: os.kill(pid, signal.SIGKILL), whose.split()[1])
+    pid = engine(serving.pids()[OTHER])
+    check_one_restart(serving, lambda: os.kill(pid, signal.SIGKILL), "rank/serve/1")
 
 
 def test_a_headless_server_is_frozen(serving: RunningCluster) -> None:

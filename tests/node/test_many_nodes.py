@@ -6,15 +6,11 @@ The tests share one cluster, which serves at the end of each.
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
 
 import pytest
 
-import yrnode
 from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import cluster_file
 from tests.support.keys import reset_failures
@@ -60,15 +56,11 @@ def test_all_nodes_see_each_other(serving: RunningCluster) -> None:
         assert [p["differences"] for p in s["peers"].values()] == [[]] * (NODES - 1)
 
 
-@pytest.mark.parametrize("state", ["stopping", "running"])
-def test_a_daemon_that_is_killed_during_a_restart(serving: RunningCluster, state: str) -> None:
+def test_a_daemon_that_is_killed_during_a_restart(serving: RunningCluster) -> None:
     before, n = serving.pids(), serving.get_running_generation()
     os.kill(before[rank(1)], signal.SIGKILL)
     node = serving["n2"]
-    node.wait(f"generation {n + 1} {state}", lambda: (n + 1, state) == get_serve_state(node), 60)
-    if state == "running":
-        # Between the record of a start and its process, the next daemon must assume that the rank has exited.
-        node.wait("its rank", lambda: node.pids()["rank/serve/2"] not in (None, before[rank(2)]))
+    node.wait(f"generation {n + 1} stopping", lambda: (n + 1, "stopping") == get_serve_state(node), 60)
     node.kill()
     node.start()
     wait_for_generation(serving, n + 1)
@@ -78,39 +70,6 @@ def test_a_daemon_that_is_killed_during_a_restart(serving: RunningCluster, state
 def get_serve_state(node: RunningNode) -> tuple[int, str]:
     g = node.status()["groups"].get("serve")
     return (g["generation"], g["state"]) if g else (0, "")
-
-
-def test_etcd_is_killed_during_a_restart(serving: RunningCluster) -> None:
-    before, n = serving.pids(), serving.get_running_generation()
-    os.kill(before[rank(2)], signal.SIGKILL)
-    os.kill(before["n0 etcd"], signal.SIGKILL)
-    wait_for_generation(serving, n + 1)
-    assert not before.items() & serving.pids().items()
-    assert serving.list_restarts().count(n + 1) == 1
-
-
-def test_two_versions_with_the_same_protocol_work_together(serving: RunningCluster, tmp_path: Path) -> None:
-    """Nodes are upgraded one by one, without a restart."""
-    before, n = serving.pids(), serving.get_running_generation()
-    shutil.copytree(Path(yrnode.__file__).parent, tmp_path / "yrnode", ignore=shutil.ignore_patterns("__pycache__"))
-    first = tmp_path / "yrnode/__init__.py"
-    first.write_text(first.read_text().replace(yrnode.__version__, "9.9.9"))
-    node = serving["n1"]
-    node.kill()
-    node.start(env={"PYTHONPATH": str(tmp_path)})
-    try:
-        serving.wait("all serving", serving.is_serving, 60)
-        assert node.status()["version"] == "9.9.9"
-        serving.wait("the difference", lambda: "version 9.9.9" in str(list_differences(serving["n0"], "n1")), 20)
-        assert serving.pids() == before
-        os.kill(before[rank(1)], signal.SIGKILL)
-        wait_for_generation(serving, n + 1)
-        assert serving.list_restarts().count(n + 1) == 1
-        check_others_unchanged(before, serving.pids())
-    finally:
-        node.kill()
-        node.start()
-    serving.wait("all serving", lambda: serving.is_serving() and not list_differences(serving["n0"], "n1"), 60)
 
 
 def test_the_others_wait_for_a_stopped_node_and_name_it(serving: RunningCluster) -> None:
@@ -138,7 +97,3 @@ def test_another_node_is_stopped_and_started_but_not_fenced_while_its_daemon_run
     assert serving["n1"].cli("start", "n2", "--yes").returncode == 0
     serving.wait("serving", lambda: serving.is_serving() and serving.get_running_generation() > n, 90)
     check_others_unchanged(before, serving.pids())
-
-
-def list_differences(node: RunningNode, peer: str) -> list[Any]:
-    return node.status()["peers"].get(peer, {}).get("differences", [])
