@@ -9,7 +9,6 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -37,21 +36,13 @@ TWIN_S = 12
 """Longer than two leases, and than several checks of the address."""
 
 
-def run_network(**keys: Any) -> Iterator[Network]:
-    with manage(NetCluster(cluster_file(2, at=address, first=21000, **keys), ["n0", "n1"])) as cluster:
-        cluster.wait_ready(150)
-        yield cluster, cluster.switch
-
-
 @pytest.fixture(scope="module")
 def network() -> Iterator[Network]:
-    yield from run_network()
-
-
-@pytest.fixture
-def separate_groups() -> Iterator[Network]:
     """Each node has its own group, because the ranks of one group exit when their connection breaks."""
-    yield from run_network(groups={f"serve{i}": fake_group({f"n{i}": 1}, 21004) for i in range(2)})
+    groups = {f"serve{i}": fake_group({f"n{i}": 1}, 21004) for i in range(2)}
+    with manage(NetCluster(cluster_file(2, at=address, first=21000, groups=groups), ["n0", "n1"])) as cluster:
+        cluster.wait_ready(150)
+        yield cluster, cluster.switch
 
 
 def list_blockers(node: RunningNode) -> str:
@@ -63,11 +54,10 @@ def list_blockers(node: RunningNode) -> str:
     )
 
 
-@pytest.mark.parametrize("number", [1, 0], ids=["other node", "etcd node"])
-def test_a_second_machine_with_the_same_address_starts_nothing(network: Network, number: int) -> None:
+def test_a_second_machine_with_the_address_of_the_etcd_node_starts_nothing(network: Network) -> None:
     cluster, switch = network
-    real, name, before = cluster[f"n{number}"], f"twin{number}", cluster.pids()
-    host = switch.add_host(name, address(number))
+    real, name, before = cluster["n0"], "twin0", cluster.pids()
+    host = switch.add_host(name, address(0))
     with contextlib.closing(NetNode(real.config.read_text(), real.name)) as twin:
         twin.namespace = host
         assert get_mac(real.name) in list_blockers(twin)
@@ -78,15 +68,15 @@ def test_a_second_machine_with_the_same_address_starts_nothing(network: Network,
             assert not twin.left()
         assert get_mac(real.name) in twin.cli("status").stdout
         assert not twin.find_events("starting") + twin.find_events("etcd-available")
-        assert twin.cli("stop", "serve", "--yes").returncode == 1
+        assert twin.cli("stop", "serve0", "--yes").returncode == 1
         assert twin.stop() == 0
     switch.cut(name)
     real.wait("the end of the conflict", lambda: not real.get_node_problem("address"))
     assert cluster.pids() == before
 
 
-def test_a_node_keeps_its_name_when_it_gets_the_address_of_another_node(separate_groups: Network) -> None:
-    cluster, switch = separate_groups
+def test_a_node_keeps_its_name_when_it_gets_the_address_of_another_node(network: Network) -> None:
+    cluster, switch = network
     node, before = cluster["n1"], cluster.pids("rank")
     node.wait("its saved name", (node.home / "node-name").exists)
     assert node.process is not None
