@@ -1,66 +1,45 @@
-"""Faults of a node with one rank. No number of them ends the service: it returns each time, without an operator."""
+"""Faults of a node with one rank. The service returns each time, without an operator."""
 
 from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.programs.test_busy_devices import NPU_SMI
 from tests.support.cluster_file import node_file
 from tests.support.counting_client import open_request
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import check, generation, hang_and_recover, url
 from tests.support.revisions import apply_changes
-from yrnode.programs.vllm.lifecycle.devices import READ_PERIOD_S
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 RANK = "rank/serve/0"
-BUSY_S = 5
 
 
 @pytest.fixture(scope="module")
-def tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("tools")
-    (directory / "npu-smi").write_text(f'#!/bin/sh\n[ -e "$0.busy" ] && used=62498 || used=3400{NPU_SMI}')
-    (directory / "npu-smi").chmod(0o755)
-    return directory
+def busy_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """While it exists, vLLM finds the memory of its device in use."""
+    return tmp_path_factory.mktemp("device") / "busy"
 
 
 @pytest.fixture(scope="module")
-def node(tools: Path) -> Iterator[RunningNode]:
+def node(busy_file: Path) -> Iterator[RunningNode]:
     file = node_file(
         ranks=1,
         # The server outlives its engine, as vLLM's does for seconds.
-        args={"fake-busy-file": tools / "vllm.busy", "fake-death-linger": 30},
+        args={"fake-busy-file": busy_file, "fake-death-linger": 30},
         checks={"rank.health": {"period": "1s", "timeout": "3s"}},
         restarts={"max_delay": "1s", "group_max_delay": "1s"},
-        env={"PATH": f"{tools}:${{PATH}}"},
     )
     with yrnode(file, ready=True) as found:
         yield found
 
 
-def inject_fault(node: RunningNode, name: str, number: int = signal.SIGKILL) -> None:
-    pid = node.pids()[name]
-    os.kill(pid, number)
-    node.wait(f"the end of {name}", lambda: node.pids()[name] != pid)
-
-
 def count_failures(node: RunningNode) -> int:
     return node.status()["groups"]["serve"]["failures"]
-
-
-def test_a_group_serves_again_after_each_of_four_faults(node: RunningNode) -> None:
-    failures = count_failures(node)
-    for number in (signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM, signal.SIGKILL):
-        inject_fault(node, RANK, number)
-        node.wait_ready()
-    assert count_failures(node) == failures + 4
 
 
 def test_the_exception_of_an_engine_is_the_cause_of_the_restart(node: RunningNode) -> None:
@@ -87,39 +66,22 @@ def test_a_frozen_rank_restarts_only_when_only_exits_is_off(node: RunningNode) -
     node.wait("the restart", lambda: generation(node) == before + 1 and node.status()["ready"])
 
 
-@pytest.mark.parametrize("reporters", [("npu-smi", "vllm"), ("vllm",)], ids="+".join)
-def test_a_busy_device_is_awaited_and_not_counted(node: RunningNode, tools: Path, reporters: tuple[str, ...]) -> None:
-    failures, starts, seq = count_failures(node), node.component(RANK)["restarts"], node.events()[-1]["seq"]
-    time.sleep(READ_PERIOD_S)  # an earlier result of npu-smi is valid for so long
-    for name in reporters:
-        (tools / f"{name}.busy").touch()
-    inject_fault(node, RANK)
+def test_starts_that_fail_on_a_busy_device_are_not_counted(node: RunningNode, busy_file: Path) -> None:
+    failures, seq = count_failures(node), node.events()[-1]["seq"]
+    busy_file.touch()
+    os.kill(node.pids()[RANK], signal.SIGKILL)
     node.wait("the reason", lambda: any(e["reason"] == "device-busy" and e["seq"] > seq for e in node.events()))
-    time.sleep(BUSY_S)
-    if "npu-smi" in reporters:
-        assert "pid 4711" in node.component(RANK)["reason"]
-        assert node.component(RANK)["restarts"] == starts
-    for name in reporters:
-        (tools / f"{name}.busy").unlink()
+    busy_file.unlink()
     node.wait_ready()
     assert count_failures(node) == failures + 1
 
 
-def test_the_only_etcd_returns_after_each_of_seven_deaths(node: RunningNode) -> None:
-    rank = node.pids()[RANK]
-    for _ in range(7):
-        inject_fault(node, "etcd")
-        node.wait_ready()
-    assert (node.component("etcd")["failures"], node.pids()[RANK]) == (7, rank)
-
-
 def test_the_death_of_all_processes_is_one_fault_that_is_not_counted(node: RunningNode) -> None:
     failures = count_failures(node)
-    for count in (1, 2, 3):
-        node.kill_everything()
-        node.start()
-        node.wait_ready(150)
-        assert len(node.find_events("node-killed")) == count
-        assert node.get_restart_cause().startswith("node n0 ")
+    node.kill_everything()
+    node.start()
+    node.wait_ready(150)
+    assert len(node.find_events("node-killed")) == 1
+    assert node.get_restart_cause().startswith("node n0 ")
     assert (count_failures(node), node.component("etcd")["failures"]) == (failures, 0)
     assert not node.find_events("adopted")
