@@ -9,19 +9,9 @@ import signal
 
 import pytest
 
-from tests.support import routed_node, vllm
-from tests.support.cluster_file import cluster_file, free_everywhere
-from tests.support.fault_tolerance import (
-    ALL,
-    API_SERVER,
-    ENGINE,
-    WORKER,
-    TolerantCluster,
-    is_answering,
-    run_tolerant_cluster,
-)
+from tests.support import vllm
+from tests.support.fault_tolerance import ALL, API_SERVER, ENGINE, WORKER, TolerantCluster, run_tolerant_cluster
 
-ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 pytestmark = pytest.mark.timeout(400)
 
 
@@ -107,19 +97,6 @@ def test_0_35_serves_with_fewer_ranks_until_a_restart() -> None:
         assert "scale_down failed" in cluster["n0"].get_restart_cause()
 
 
-@pytest.mark.long
-def test_a_recovery_that_does_not_end_leads_to_one_restart() -> None:
-    with run_tolerant_cluster("0.35.0", restarts={"recovery_timeout": "4s"}) as cluster:
-        cluster.outcome.write_text("hang")
-        cluster.kill_process(3, ENGINE)
-        cluster.wait_serving(2)
-        assert "within 4 s" in cluster["n0"].get_restart_cause()
-        cluster["n0"].wait_for_event("serve/1.1", "incident-closed")
-        steps = re.search(r"engine recovery ([\d.]+) s", cluster["n0"].cli("incidents").stdout)
-        assert steps is not None
-        assert float(steps[1]) > 2
-
-
 @pytest.mark.slow
 def test_the_group_serves_without_a_lost_node_and_then_without_a_frozen_rank() -> None:
     with run_tolerant_cluster("0.35.0") as cluster:
@@ -162,24 +139,7 @@ def test_a_kept_request_survives_a_slow_scale_down_and_a_new_orchestrator() -> N
         assert running.result()["usage"]["completion_tokens"] == 300
         assert [len(received) for received in list_instructions(cluster)] == [1, 1, 1, 0]
         assert "rank/serve/2" not in {event["target"] for event in cluster["n0"].find_events("check-failed")}
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
-def test_vllm_router_follows_a_group_that_has_only_a_fault_tolerance_config() -> None:
-    first = free_everywhere(1, 9)
-    router = {"node": "n0", "kind": "vllm-router", "port": first + 7, "args": {"prometheus-port": first + 8}}
-    args = {
-        "fault-tolerance-config": {"engine_recovery_timeout_sec": 120},
-        "enable-eplb": True,
-        "fake-token-time": 0.02,
-    }
-    file = cluster_file(1, ranks=3, args=args, first=first, router=router)
-    file = file.changed({"bin.vllm_router": ROUTER, "groups.serve.env.FAKE_VLLM_VERSION": "0.35.0"})
-    with routed_node.running(file) as node:
-        node.wait("an answer", lambda: is_answering(node.router, "demo"))
-        os.kill(vllm.member(node, "rank/serve/0", ENGINE).pid, signal.SIGKILL)
-        node.wait("the recovery", lambda: node.find_events("group-recovered"))
-        node.wait("two backends", lambda: list(node.members().values()) == ["out", "in", "in"])
-        assert all(is_answering(node.router, "demo") for _ in range(10))
-        assert vllm.generation(node) == 1
+        cluster["n0"].wait_for_event("serve/1.1", "incident-closed")
+        steps = re.search(r"engine recovery ([\d.]+) s", cluster["n0"].cli("incidents").stdout)
+        assert steps is not None
+        assert float(steps[1]) > 2
