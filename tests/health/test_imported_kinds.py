@@ -10,6 +10,8 @@ import os
 import signal
 import sys
 import urllib.request
+from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -30,6 +32,10 @@ server = socket.create_server(("{ADDRESS}", int(sys.argv[2])))
 while True:
     server.accept()[0].close()
 """
+REQUESTS = {
+    "check-pooling": ("embeddings", {"input": "a text"}),
+    "check-no-stats": ("completions", {"prompt": "a text", "max_tokens": 4}),
+}
 CHECKS = {
     "rank.progress": {"period": "500ms", "stall_timeout": "10s"},
     "rank.canary": {"timeout": "3s"},
@@ -92,29 +98,28 @@ def test_the_master_starts_before_its_rank_and_again_after_an_exit(node):
     node.wait("a new master", lambda: (c := node.component("service/master"))["state"] == "ready" and c["pid"] != old)
 
 
-@pytest.mark.parametrize(
-    ("kind", "path", "body"),
-    [
-        ("check-pooling", "embeddings", {"input": "a text"}),
-        ("check-no-stats", "completions", {"prompt": "a text", "max_tokens": 4}),
-    ],
-)
-def test_a_server_restarts_only_when_its_engine_hangs(node, directory, first_port, kind, path, body):
-    def send():
+def test_a_server_restarts_only_when_its_engine_hangs(node, directory, first_port):
+    """Both kinds hang together, because each hang lasts until the stall limit."""
+
+    def send(kind):
+        path, body = REQUESTS[kind]
         url = f"http://{ADDRESS}:{first_port + KINDS.index(kind)}/v1/{path}"
         data = json.dumps({"model": "hub/demo", **body}).encode()
         request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=scale(30)) as answer:
             return json.load(answer)
 
-    with crowd(2, send) as results:
-        node.wait("answers", lambda: sum(results) >= 20, 120)
-        assert get_generation(node, kind) == 1
-        (directory / kind / "0.engine").write_text("hang")
-        node.wait("the restart", lambda: get_generation(node, kind) == 2, 240)
-    assert node.wait_for_event(kind, "group-restarting")["reason"] == "hung"
+    with ExitStack() as clients:
+        results = [clients.enter_context(crowd(2, partial(send, kind))) for kind in REQUESTS]
+        node.wait("answers", lambda: min(map(sum, results)) >= 20, 120)
+        for kind in REQUESTS:
+            assert get_generation(node, kind) == 1
+            (directory / kind / "0.engine").write_text("hang")
+        node.wait("the restarts", lambda: all(get_generation(node, kind) == 2 for kind in REQUESTS), 240)
     node.wait_ready(180)
-    assert send()
+    for kind in REQUESTS:
+        assert node.wait_for_event(kind, "group-restarting")["reason"] == "hung"
+        assert send(kind)
 
 
 @pytest.mark.parametrize("kind", ["check-encoder", "check-listen-address", "pool-service"])
