@@ -12,13 +12,13 @@ import pytest
 
 from tests.support.accounts import closed_directory, users_of
 from tests.support.cluster import RunningCluster
-from tests.support.cluster_file import ClusterFile, address, cluster_file
+from tests.support.cluster_file import DEFAULT_WORKER_TIMES, ClusterFile, address, cluster_file
 from tests.support.etcd import ETCD_35, ETCDCTL, find_executable
 from tests.support.node import RunningNode
 from tests.support.revisions import read_file
 from tests.support.waiting import scale
 
-pytestmark = [pytest.mark.long, pytest.mark.heavy]
+pytestmark = pytest.mark.long
 ETCD = find_executable(ETCD_35)
 """The program itself: the script beside Python needs an interpreter that other users may not reach."""
 ETCD_USER = "nobody" if os.geteuid() == 0 and not closed_directory(ETCD) else ""
@@ -41,7 +41,7 @@ class NodeWithCerts(RunningNode):
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[RunningCluster]:
-    file = cluster_file(2, cache=True).changed({"etcd.tls": "./certs", "bin.etcd": ETCD})
+    file = cluster_file(2, cache=True).changed({"etcd.tls": "./certs", "bin.etcd": ETCD, **DEFAULT_WORKER_TIMES})
     if ETCD_USER:
         file = file.changed({"etcd.user": ETCD_USER})
     found = RunningCluster(file, ["n0", "n1"], NodeWithCerts)
@@ -51,6 +51,9 @@ def cluster() -> Iterator[RunningCluster]:
         found.start()
         found.wait_ready()
         yield found
+        # A worker with replaced certificates cannot reach etcd, and would use its whole grace period.
+        for node in found.nodes.values():
+            node.kill_everything()
     finally:
         found.close()
 

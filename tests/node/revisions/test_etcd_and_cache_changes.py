@@ -12,7 +12,7 @@ import pytest
 from tests.programs.preflight.test_model_files import model as create_model
 from tests.support import etcd_nodes, rank_client, vllm
 from tests.support.changing_cluster import SEQS, ChangingCluster, changing_cluster, get_config
-from tests.support.cluster_file import REMOVED, address
+from tests.support.cluster_file import DEFAULT_WORKER_TIMES, REMOVED, address
 from tests.support.etcd import ETCD
 from tests.support.node import BIN
 from tests.support.revisions import get_target, read_command_line, run_command
@@ -87,6 +87,37 @@ def apply_fixed_keys_locally(c: ChangingCluster) -> None:
     c.wait("members", lambda: etcd_nodes.has_all_members(c))
     assert etcd_nodes.list_members(c["n0"]).keys() == c.nodes.keys()
     assert list((c.dir / "n1/other").rglob("*serve*"))
+
+
+def test_a_worker_joins_the_running_cache_and_another_one_leaves() -> None:
+    """Before the tests that share a node, so that the two stacks do not run at the same time."""
+    with changing_cluster(3, {"n0": 1}, cache=True) as c:
+        later = c.file["nodes"]["n2"]
+        c.change({"nodes.n2": REMOVED, **DEFAULT_WORKER_TIMES})
+        c.distribute_file()
+        c["n0"].start()
+        c["n1"].start()
+        c.wait_for_target(good=1)
+        c.wait_for_target("cache", good=1)
+        c.change({"nodes.n2": later})
+        replace_node_with_worker(c)
+
+
+def replace_node_with_worker(c: ChangingCluster) -> None:
+    c.change({"nodes.n1": REMOVED})
+    c.change({"groups.serve.ranks": {"n0": 1, "n2": 1}})
+    worker = c.pids()["n0 worker"]
+    output = c.apply()
+    assert "the worker of n2 joins the running cache" in output
+    assert "the worker of n1 leaves the cache now" in output
+    c.wait_for_config(unused_nodes=["n1"])
+    c.write_file("n2")
+    c["n2"].start()
+    c.wait_for_target("cache", pending=False)
+    assert "cache" not in run_command(c["n2"], "rollout")
+    assert c.pids()["n0 worker"] == worker
+    assert c.pids().keys() == {"n0 etcd", "n0 worker", "n0 rank/serve/0", "n2 worker", "n2 rank/serve/1"}
+    assert rank_client.ask(f"http://{address(2)}:{c.port}", 60)["choices"]
 
 
 @pytest.fixture(scope="module")
@@ -196,34 +227,3 @@ def test_a_wrong_flag_rolls_back_and_an_upgrade_restarts_no_rank(
     assert f"{flag.rpartition('.')[2]}=150" in read_command_line(pid)
     assert is_upgraded(pid)
     assert c.pids("rank") == ranks
-
-
-@pytest.mark.heavy
-def test_a_worker_joins_the_running_cache_and_another_one_leaves() -> None:
-    with changing_cluster(3, {"n0": 1}, cache=True) as c:
-        later = c.file["nodes"]["n2"]
-        c.change({"nodes.n2": REMOVED})
-        c.distribute_file()
-        c["n0"].start()
-        c["n1"].start()
-        c.wait_for_target(good=1)
-        c.wait_for_target("cache", good=1)
-        c.change({"nodes.n2": later})
-        replace_node_with_worker(c)
-
-
-def replace_node_with_worker(c: ChangingCluster) -> None:
-    c.change({"nodes.n1": REMOVED})
-    c.change({"groups.serve.ranks": {"n0": 1, "n2": 1}})
-    worker = c.pids()["n0 worker"]
-    output = c.apply()
-    assert "the worker of n2 joins the running cache" in output
-    assert "the worker of n1 leaves the cache now" in output
-    c.wait_for_config(unused_nodes=["n1"])
-    c.write_file("n2")
-    c["n2"].start()
-    c.wait_for_target("cache", pending=False)
-    assert "cache" not in run_command(c["n2"], "rollout")
-    assert c.pids()["n0 worker"] == worker
-    assert c.pids().keys() == {"n0 etcd", "n0 worker", "n0 rank/serve/0", "n2 worker", "n2 rank/serve/1"}
-    assert rank_client.ask(f"http://{address(2)}:{c.port}", 60)["choices"]
