@@ -15,7 +15,14 @@ from collections import defaultdict
 from pathlib import Path
 
 from tests.support.cluster import RunningCluster
-from tests.support.cluster_file import REMOVED, address, cluster_file, fake_group, free_everywhere
+from tests.support.cluster_file import (
+    DEFAULT_WORKER_TIMES,
+    REMOVED,
+    address,
+    cluster_file,
+    fake_group,
+    free_everywhere,
+)
 from tests.support.node import RunningNode
 from tests.support.revisions import change_file
 from tests.support.routed_node import FAKE_PROXY
@@ -64,6 +71,7 @@ class Scenario:
         router = {"node": "n0", "script": FAKE_PROXY, "port": first + 7, "prefill": "p", "decode": "d"}
         programs = {"python": "python", "vllm": ["python", "-m", fake_vllm]}
         file = cluster_file(2 + has_spare, cache=True, first=first, groups=groups, router=router, bin=programs)
+        file = file.changed(DEFAULT_WORKER_TIMES)
         if "command notify" in lines:
             # The file is missing, so nothing is sent.
             file["notify"] = {"nodes": ["n0"], "receivers": {"ops": {"kind": "json", "url_file": "./missing"}}}

@@ -10,7 +10,7 @@ from tests.interface.surface_lines import describe_json, list_missing
 from tests.support.node import BIN
 from yrnode.interface.outputs import COMMAND_OUTPUTS
 
-pytestmark = [pytest.mark.long, pytest.mark.heavy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
