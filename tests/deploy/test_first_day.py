@@ -1,5 +1,6 @@
-"""Four empty hosts become a cluster, which then grows. The tests share it, in their order."""
+"""Empty hosts become a cluster, which then grows. The tests share it, in their order."""
 
+import contextlib
 import shlex
 import time
 
@@ -15,23 +16,31 @@ INIT, DEPLOY, STATUS, VERIFY = list_commands("docs/tutorials/several-machines.md
 VALUES = {"/models/GLM-5.2-w4a8": MODEL, "10.0.0.100": ADDRESS, "etcd=./etcd": f"etcd={ETCD}"}
 
 
-@pytest.fixture(scope="module")
-def site(installed):
-    with SshSite(installed) as site:
-        for init in ("systemd", "none", "none", "none"):
-            site.add_host(init)
+@contextlib.contextmanager
+def follow_tutorial(program, host_count):
+    with SshSite(program) as site:
+        site.add_host("systemd")
+        for _ in range(host_count - 1):
+            site.add_host()
+        values = {**VALUES, "npu[1-4]": f"npu[1-{host_count}]"}
         with site.unchanged():
             began_at = time.monotonic()
             # These hosts have vLLM and the cache without a container.
             words = shlex.split(INIT.replace("--image $IMAGE", ""))
-            site.run(*(VALUES.get(word, word) for word in words[1:]))
+            site.run(*(values.get(word, word) for word in words[1:]))
         site.output = site.run(*DEPLOY.split()[1:], "--yes", "--timeout=5m")
         site.first_text = site.file.read_text()
         print(f"{site.first_text}\n{time.monotonic() - began_at:.0f} s, {len(site.first_text.splitlines())} lines")
         yield site
 
 
-def test_two_commands(site):
+@pytest.fixture(scope="module")
+def site(installed):
+    with follow_tutorial(installed, 2) as site:
+        yield site
+
+
+def assert_serves_as_in_tutorial(site):
     assert site.output.endswith(f"model demo at http://{ADDRESS}:8000/v1\n")
     assert "max-model-len: 32768 tokens in replica1, " in site.output
     assert site.complete(site.output) == 4
@@ -41,8 +50,18 @@ def test_two_commands(site):
     secret = first.sh("cd /etc/yrnode; runuser -u guest -- find . -type f ! -readable | sort")
     assert secret.split() == ["./certs/node.key", "./cluster.yaml"]
     assert "SERVING" in site.operate(*STATUS.split()[1:]).stdout
-    assert "4 of 4 ranks tested" in site.operate(*VERIFY.split()[1:]).stdout
+    assert f"{len(site.hosts)} of {len(site.hosts)} ranks tested" in site.operate(*VERIFY.split()[1:]).stdout
     assert "cluster.yaml equals revision 1" in site.operate("apply", "--dry-run").stdout
+
+
+@pytest.mark.release
+def test_the_four_hosts_of_the_tutorial(installed):
+    with follow_tutorial(installed, 4) as site:
+        assert_serves_as_in_tutorial(site)
+
+
+def test_two_commands(site):
+    assert_serves_as_in_tutorial(site)
 
 
 def test_a_second_run_changes_nothing(site):
@@ -52,15 +71,15 @@ def test_a_second_run_changes_nothing(site):
     assert {file: file.stat().st_mtime_ns for file in site.dir.rglob("*")} == local
 
 
-def test_a_fifth_host_joins_and_the_first_file_is_stale(site):
+def test_a_third_host_joins_and_the_first_file_is_stale(site):
     before = {name: host.pids() for name, host in site.hosts.items()}
-    fifth = site.add_host()
+    third = site.add_host()
     file = site.read_file()
     site.change(
         {
-            "nodes.npu5.address": "10.77.0.5",
-            "groups.replica5": {**file["groups"]["replica1"], "ranks": {"npu5": 1}},
-            "router.groups": [*file["router"]["groups"], "replica5"],
+            "nodes.npu3.address": "10.77.0.3",
+            "groups.replica3": {**file["groups"]["replica1"], "ranks": {"npu3": 1}},
+            "router.groups": [*file["router"]["groups"], "replica3"],
         }
     )
     with site.desk.entered(), SteadyClient(f"http://{ADDRESS}:8000") as client:
@@ -68,8 +87,8 @@ def test_a_fifth_host_joins_and_the_first_file_is_stale(site):
     client.assert_nothing_lost()
     print(f"{client.sent} requests, none lost")
     assert "differs from the running revision 1" in output
-    assert fifth.status()["traffic"]["groups"]["replica5"]
-    assert "10.77.0.5:6600" in str(site.hosts["npu1"].status()["router"])
+    assert third.status()["traffic"]["groups"]["replica3"]
+    assert "10.77.0.3:6600" in str(site.hosts["npu1"].status()["router"])
     assert {name: site.hosts[name].pids() for name in before} == before
 
     site.file.write_text(site.first_text)
