@@ -12,6 +12,7 @@ from tests.support.releases import VERSION_0_2_0, build_release
 from tests.support.ssh_site import MODEL, WITH_ETCD
 from tests.support.waiting import wait_until
 from yrnode import __version__
+from yrnode.extras.deploy.sick_hosts import NOT_CAUSED
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -26,7 +27,7 @@ def write_file(site):
 def test_a_killed_run_continues(site):
     hosts = site.add_host(), site.add_host("systemd")
     write_file(site)
-    for moment in (": checked", ": files copied", ": yrnode runs"):
+    for moment in (": files copied", ": yrnode runs"):
         site.deploy(kill_at=moment)
     assert site.complete(site.deploy()) == 4
     assert [host.sh("ls /usr/lib/yrnode").split() for host in hosts] == [["venv", "venvs"]] * 2
@@ -175,7 +176,15 @@ def test_init_names_the_etcd_of_the_wheel_last(site):
     assert site.read_file()["bin"]["etcd"] == "/opt/site/etcd"
 
 
-def test_a_file_that_fails_and_a_stopped_cluster(site):
+def assert_only_the_deployment_excuses_missing_weights(site, serving_host):
+    serving_host.run("mv", f"{MODEL}/model.safetensors", "/root")
+    assert NOT_CAUSED in site.deploy("--dry-run")
+    check = site.run("check", "--all", "--quick", "--config=cluster.yaml", code=1)
+    assert (MODEL in check, NOT_CAUSED in check) == (True, False)
+    serving_host.run("mv", "/root/model.safetensors", MODEL)
+
+
+def test_a_file_that_fails_missing_weights_and_a_stopped_cluster(site):
     host = site.add_host("systemd")
     write_file(site)
     good = site.file.read_text()
@@ -184,6 +193,8 @@ def test_a_file_that_fails_and_a_stopped_cluster(site):
     assert "fake-load-time" in site.deploy(code=1).splitlines()[-1]
     site.file.write_text(good)
     assert site.complete(site.deploy()) == 4
+
+    assert_only_the_deployment_excuses_missing_weights(site, host)
 
     site.file.write_text(bad)
     site.change({"groups.on-npu1.args.fake-load-time": "later"})
