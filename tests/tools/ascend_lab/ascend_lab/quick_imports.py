@@ -28,6 +28,7 @@ def compute_once(name: str, compute: Callable[[], Any]) -> Any:
     result = compute()
     # Some processes may not write there.
     with suppress(OSError):
+        CACHE.mkdir(exist_ok=True)
         descriptor, draft = tempfile.mkstemp(dir=CACHE)
         with open(descriptor, "wb") as output:
             pickle.dump(result, output)
