@@ -77,11 +77,12 @@ def test_a_request_through_prefill_and_decode_counts_once(cluster, monkeypatch):
 
 
 @pytest.mark.releases("0.26.0rc1", "0.35.0rc1")
-async def test_a_cut_after_any_event_changes_nothing(cluster):
+async def test_a_cut_stream_continues_through_prefill_and_decode(cluster):
+    """test_resumed_streams.py cuts the same streams after each of their events."""
     generation = cluster.get_running_generation("decode")
     cluster.wait("the proof", lambda: check(cluster["n1"], "resume", DECODE)[1] == PROVEN)
     with cluster["n0"].namespace.entered():
-        assert await recited.list_unequal_answers(url(cluster["n0"], "router"), CASES, 12) == []
+        assert await recited.list_unequal_answers(url(cluster["n0"], "router"), CASES, 12, step=6) == []
     assert cluster.get_running_generation("decode") == generation
 
 

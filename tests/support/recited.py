@@ -57,12 +57,12 @@ AGENT_CASES = tuple(name for name, case in CASES.items() if case[0] in (MESSAGES
 COMPLETION_CASES = tuple(name for name in CASES if name not in AGENT_CASES)
 
 
-async def list_unequal_answers(url, names, at_once=4):
+async def list_unequal_answers(url, names, at_once=4, step=1):
     """Return the first broken answers of each case that differ from the unbroken one, which precedes them."""
     unequal = []
-    async for name, whole, broken in cut_everywhere(url, {name: CASES[name][:2] for name in names}, at_once):
+    async for name, whole, broken in cut_everywhere(url, {name: CASES[name][:2] for name in names}, at_once, step):
         key, text = CASES[name][2:]
         assert text in whole.parts.get(key, ""), whole
-        if wrong := [(at, answer) for at, answer in enumerate(broken) if answer != whole]:
+        if wrong := [(at, answer) for at, answer in broken.items() if answer != whole]:
             unequal.append((name, whole, wrong[:3]))
     return unequal

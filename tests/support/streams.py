@@ -55,10 +55,10 @@ async def read_any_stream(http, url, path, body):
         return join_events([json.loads(line[5:]) async for line in response.content if line.startswith(b"data: {")])
 
 
-async def cut_everywhere(url, cases, at_once=4):
+async def cut_everywhere(url, cases, at_once=4, step=1):
     """Break each case once after each of its events. Yield its name, its unbroken answer, and the broken ones.
 
-    `cases`: a path and a body for each name.
+    `cases`: a path and a body for each name. `step`: the distance of the cuts, except at the ends of a stream.
     """
     cut = set()
     slots = asyncio.Semaphore(at_once)
@@ -86,8 +86,9 @@ async def cut_everywhere(url, cases, at_once=4):
         for name, (path, body) in cases.items():
             whole = await read_any_stream(relay.http, url, path, body)
             cut.clear()
-            broken = await asyncio.gather(*(read_broken(path, body, place) for place in range(whole.events + 1)))
+            places = [at for at in range(whole.events + 1) if at % step == 0 or not 2 < at < whole.events - 2]
+            broken = await asyncio.gather(*(read_broken(path, body, place) for place in places))
             print(f"{name}: {broken.count(whole)} of {len(broken)} equal, {len(cut)} cut")
             # Steps merge on a busy host, so a stream may end before its cut.
-            assert len(cut) > whole.events / 4
-            yield name, whole, broken
+            assert len(cut) > (len(places) - 1) / 4
+            yield name, whole, dict(zip(places, broken, strict=True))
