@@ -7,7 +7,7 @@ import pytest
 from tests.support import images
 from tests.support.images import BROKEN_IMAGE, IMAGE, LIMITS, NEW_IMAGE
 from tests.support.releases import VERSION_0_4_0, build_release
-from tests.support.ssh_site import SshSite
+from tests.support.ssh_site import VENV, SshSite
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), images.needs_podman]
@@ -70,8 +70,8 @@ class ContainerNode:
 
 
 @pytest.fixture(scope="class", params=RUNTIMES)
-def node(request, installed):
-    with SshSite(installed) as site:
+def node(request):
+    with SshSite(VENV / "bin/yrnode") as site:
         yield ContainerNode(site, request.param)
 
 

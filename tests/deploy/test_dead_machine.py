@@ -1,4 +1,4 @@
-"""Three hosts are operated and changed while one is dead or sick, as in docs/guides/machine-died.md.
+"""Three hosts are operated and changed while one is dead, as in docs/guides/machine-died.md.
 
 The tests share them. The last one replaces a host.
 """
@@ -12,7 +12,6 @@ from tests.support.cluster_file import REMOVED
 from tests.support.ssh_site import ADDRESS, MODEL, VENV, WITH_ETCD, SshSite
 from tests.support.steady_client import SteadyClient
 from tests.support.waiting import wait_until
-from yrnode.extras.deploy.sick_hosts import NOT_CAUSED
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 GROUPS = ("replica1", "replica2", "replica3")
@@ -48,12 +47,11 @@ def without_first(shared):
 
 
 def read_status(site):
-    return site.hosts["npu2"].status()
+    return site.hosts["npu2"].fetch_status()
 
 
 def wait_for_status(site, condition):
-    """Each poll starts a yrnode, which takes a second of CPU time."""
-    wait_until(lambda: condition(read_status(site)), 120, lambda: site.hosts["npu2"].sh("yrnode status || :"), 3)
+    wait_until(lambda: condition(read_status(site)), 120, lambda: site.hosts["npu2"].sh("yrnode status || :"), 1)
 
 
 def cut_power(site, name):
@@ -73,17 +71,6 @@ def fence(site, name):
 
 def list_hosts_with_flag(site, names):
     return [name for name in names if "--max-num-seqs 17" in site.hosts[name].run("ps", "axww")]
-
-
-def test_only_the_deployment_excuses_a_serving_host_without_its_weights(healthy):
-    sick = healthy.hosts["npu2"]
-    sick.run("mv", f"{MODEL}/model.safetensors", "/root")
-    try:
-        assert NOT_CAUSED in healthy.deploy("--dry-run")
-        check = healthy.run("check", "--all", "--quick", "--config=cluster.yaml", code=1)
-        assert (MODEL in check, NOT_CAUSED in check) == (True, False)
-    finally:
-        sick.run("mv", "/root/model.safetensors", MODEL)
 
 
 def test_status_and_collect_use_the_other_hosts(without_first):

@@ -18,8 +18,8 @@ TEXT = """it's "a b" $(id) `id`"""
 
 
 @pytest.fixture(scope="module")
-def site(installed):
-    with SshSite(installed) as site:
+def site():
+    with SshSite(VENV / "bin/yrnode") as site:
         for _ in range(3):
             add_podman(site.add_host())
         # Streams then overlap, so each drain has some.

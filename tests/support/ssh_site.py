@@ -14,7 +14,9 @@ from pathlib import Path
 from tests.support import netns
 from tests.support.cluster_file import ClusterFile
 from tests.support.etcd import ETCD
+from tests.support.node import open_url
 from tests.support.pages import ROOT
+from tests.support.waiting import scale
 from tests.systemd.systemd_host import SystemdHost
 
 VENV = Path(sys.prefix)
@@ -76,8 +78,17 @@ class SshHost(SystemdHost):
     def status(self):
         return json.loads(self.run("yrnode", "status", "-o", "json", check=False))
 
+    def fetch_status(self):
+        """From the API of a running daemon, because the command takes more than a second of CPU time."""
+
+        def fetch():
+            with open_url("http://127.0.0.1:8470/status", timeout=scale(30)) as response:
+                return json.load(response)
+
+        return self.in_net(fetch)
+
     def pids(self):
-        return {name: component["pid"] for name, component in self.status()["components"].items()}
+        return {name: component["pid"] for name, component in self.fetch_status()["components"].items()}
 
     def fingerprint(self):
         """Its installed files, its revisions, and its processes that are supervised."""
@@ -85,6 +96,12 @@ class SshHost(SystemdHost):
         files = self.sh(f"find {places} -name __pycache__ -prune -o ! -type d -printf '%p %T@\\n' 2>&1 | sort")
         daemon = self.run("cat", "/var/lib/yrnode/yrnode.lock", check=False)
         return set(files.splitlines()), daemon, daemon and self.pids()
+
+    def close(self):
+        # An orderly shutdown would take seconds to drain a node whose peers are gone.
+        if (self.dir / "pid").exists():
+            self._call_script("cut-power")
+        super().close()
 
 
 class SshSite(contextlib.ExitStack):
