@@ -23,7 +23,7 @@ from tests.support.steady_client import SteadyClient
 from tests.support.waiting import repeat_for, scale
 from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("quick_commands")]
 
 RANK = "rank/p/0"
 PAUSE_REASON = "paused-before-the-upgrade"
@@ -92,9 +92,7 @@ def merge_items(items):
 def read_answers(node):
     """Return the codes of routes and commands, and their answers together with the metrics and the keys in etcd."""
     answers = {route: node.get(route) for route in ROUTES}
-    for command in COMMANDS:
-        result = node.cli(*command.split(), "-o", "json")
-        answers[command] = result.returncode, result.stdout
+    answers |= zip(COMMANDS, node.run_queries(f"{command} -o json" for command in COMMANDS), strict=True)
     values = {name: json.loads(body) for name, (_, body) in answers.items()}
     values["metrics"] = dict.fromkeys(re.findall(r"^# TYPE (.*)", node.get("/metrics")[1], re.MULTILINE))
     stored = post(etcd_url(node), "kv/range", {"key": encoded("/yrnode/"), "range_end": encoded("/yrnode0")})
@@ -109,7 +107,7 @@ def read_identities(node):
 def read_revisions(node):
     """Return the texts of the first and the current one."""
     numbers = 1, node.status()["config"]["revision"]
-    return [node.cli("config", "show", str(number)).stdout for number in numbers]
+    return [text for _, text in node.run_queries(f"config show {number}" for number in numbers)]
 
 
 def list_pending(node):
@@ -157,7 +155,6 @@ def use_old_release(node, release):
     node.program = old_program
 
 
-@pytest.mark.usefixtures("quick_commands")
 @pytest.mark.parametrize("release", VERSIONS)
 def test_an_upgrade_under_load(release):
     spare = fake_group({"n0": 1}, free_everywhere(1), devices={"n0": [7]})

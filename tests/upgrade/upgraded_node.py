@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import signal
+import subprocess
 import sys
 from functools import partial
 
 from tests.incidents.machines import Machine
-from tests.support import routed_node
+from tests.support import commands, routed_node
 from tests.support.cluster import RunningCluster
 from tests.support.cluster_file import name_nodes
 from tests.support.node import BIN
@@ -19,12 +21,29 @@ from yrnode.model.substitutes import SUBSTITUTES
 
 EVENT_KEYS = ("seq", "at", "target", "type", "reason", "message", "detail", "instance", "generation", "culprit")
 DAMAGE = re.compile(r".*(ignored|lost data|unreadable|Traceback|internal error|record restored).*")
+RUN_COMMANDS = """
+import json, runpy, sys
+
+call_yrnode = runpy.run_path(sys.argv[1])["call_yrnode"]
+results = [call_yrnode(*words) for words in json.loads(sys.argv[2])]
+print(json.dumps([(result.returncode, result.stdout) for result in results]))
+"""
 
 
 class UpgradedNode(routed_node.Node):
     def __init__(self, release, *arguments):
         super().__init__(*arguments)
         self.program = self._old_program = build_release(release) / "yrnode"
+
+    def run_queries(self, queries):
+        """Return the exit code and stdout of each command. They share an interpreter, whose start takes longest."""
+        lines = [[*query.split(), *self._which] for query in queries]
+        if self.program == self._old_program:
+            argv = [self.program.with_name("python"), "-I", "-c", RUN_COMMANDS, commands.__file__, json.dumps(lines)]
+            done = subprocess.run(argv, stdout=subprocess.PIPE, timeout=scale(180), check=True)
+            return [tuple(result) for result in json.loads(done.stdout)]
+        results = [commands.call_yrnode(*words) for words in lines]
+        return [(result.returncode, result.stdout) for result in results]
 
     def upgrade(self, ending=signal.SIGUSR1):
         self._replace_daemon(BIN / "yrnode", ending)
