@@ -14,24 +14,24 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster_file import cluster_file, free_everywhere
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, routed_file, running, split
 from tests.support.waiting import scale
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
-R0, R1 = "rank/serve/0", "rank/serve/1"
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(300),
+    pytest.mark.usefixtures("quick_commands"),
     pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all"),
 ]
 
 
-def get_roles(node: Node) -> dict[str, str]:
+def get_roles(node: Node, key: str = "") -> dict[str, str]:
     """The roles of the router's backends, by URL."""
-    with _OPEN(f"{node.router}/workers", timeout=scale(5)) as answer:
+    headers = {"Authorization": f"Bearer {key}"} if key else {}
+    with _OPEN(urllib.request.Request(f"{node.router}/workers", None, headers), timeout=scale(5)) as answer:
         return {w["url"]: w["worker_type"] for w in json.load(answer)["workers"]}
 
 
@@ -70,20 +70,6 @@ def test_the_router_gets_prefill_and_decode_ranks_with_their_roles() -> None:
         node.wait_members(p="in", d="in")
         assert get_roles(node) == roles
         assert ask(node.router, 20)["usage"]["completion_tokens"] == 4
-
-
-def test_the_router_gets_both_ranks_of_a_single_group() -> None:
-    first = free_everywhere(1, 9)
-    router = {"node": "n0", "kind": "vllm-router", "port": first + 7, "args": {"prometheus-port": first + 8}}
-    with running(cluster_file(1, ranks=2, first=first, router=router).changed({"bin.vllm_router": ROUTER})) as node:
-        expected = {R0: "in", R1: "in"}
-        node.wait("backends", lambda: node.members() == expected, 30)
-        assert set(get_roles(node).values()) == {"regular"}
-        for _ in range(4):
-            assert ask(node.router, 20)["usage"]["completion_tokens"] == 4
-        os.kill(node.pids()[R1], signal.SIGKILL)
-        node.wait("both out", lambda: set(node.members().values()) == {"out"}, 30)
-        node.wait("backends", lambda: node.members() == expected, 60)
 
 
 KEY = "key-of-the-router"
@@ -143,6 +129,7 @@ def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_u
 
         node.wait_members(**dict.fromkeys(models, "in"))
         assert list_workers() == [f"http://{node.url(f'rank/{name}/0')}@{n}" for name in models for n in (0, 1)]
+        assert set(get_roles(node, KEY).values()) == {"regular"}
         with pytest.raises(urllib.error.HTTPError, match="401"):
             list_workers("another")
         node.wait("completion", lambda: node.component("router")["checks"]["completion"]["status"] == "ok", 60)

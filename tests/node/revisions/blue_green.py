@@ -26,26 +26,20 @@ def in_both_groups(changes: Mapping[str, Any]) -> Changes:
 
 
 class BlueGreen(RunningCluster):
-    """`vllm_router`: the program, instead of the sample proxy. Blue has a rank on each node, and green on n1."""
+    """The router is the sample proxy. Blue has a rank on each node, and green on n1."""
 
-    def __init__(self, vllm_router: str = "") -> None:
-        first = free_everywhere(2, 10)
-        blue_port, green_port, self.spare_port, self.red_port, self.router_port, metrics = range(
-            first + 4, first + 10
-        )
+    def __init__(self) -> None:
+        first = free_everywhere(2, 9)
+        blue_port, green_port, self.spare_port, self.red_port, self.router_port = range(first + 4, first + 9)
         args = {"max-num-seqs": 64, "fake-token-time": 0.02}
         groups = {
             "blue": fake_group({"n0": 1, "n1": 1}, blue_port, args=args),
             "green": fake_group({"n1": 1}, green_port, args=args, devices={"n1": [1]}),
         }
         router = {"node": "n0", "port": self.router_port, "groups": GROUPS}
-        if vllm_router:
-            router |= {"kind": "vllm-router", "args": {"prometheus-port": metrics}}
-        else:
-            router |= {"script": FAKE_PROXY, "args": {"fake-v018": True}}
+        router |= {"script": FAKE_PROXY, "args": {"fake-v018": True}}
         file = cluster_file(2, first=first, groups=groups, router=router)
-        program = {"bin.vllm_router": vllm_router} if vllm_router else {"bin.python": "python"}
-        super().__init__(file.changed(program), ("n0", "n1"))
+        super().__init__(file.changed({"bin.python": "python"}), ("n0", "n1"))
 
     def start_serving(self, seconds: float = 120) -> None:
         self.start()

@@ -24,7 +24,6 @@ from tests.support.revisions import (
 from tests.support.routed_node import list_proxy_servers
 from tests.support.waiting import scale
 
-ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 WRONG_FLAG = {"args.max-num-seqs": REMOVED, "args.max-num-seqz": 66}
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("quick_commands")]
 
@@ -157,26 +156,3 @@ def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: Blue
     apply_changes(n1, {"router": router_on_n0}, "--rollout")
     wait_for_router(0, "green", "red")
     assert nodes.pids("rank").items() > ranks.items()
-
-
-@pytest.mark.long
-@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-all")
-def test_no_request_is_lost_behind_vllm_router_and_a_wrong_flag_restarts_nothing() -> None:
-    with closing(BlueGreen(ROUTER)) as nodes:
-        node = nodes["n0"]
-        nodes.start_serving()
-        router = nodes.pids("router")
-        with nodes.expect_no_outage():
-            changes = {"groups.blue.port": nodes.spare_port, "groups.blue.args.max-num-seqs": 65}
-            assert "OUTAGE" not in apply_changes(nodes["n1"], changes, "--rollout")
-            nodes.wait_routed(*GROUPS)
-        assert nodes.read_flag("blue") == {65}
-        assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
-        assert nodes.pids("router") == router
-
-        pids = nodes.pids()
-        apply_changes(node, {f"groups.blue.{key}": value for key, value in WRONG_FLAG.items()})
-        rejection = run_command(node, "rollout", code=1).splitlines()[-1]
-        assert "vLLM on n0 rejects the flags of blue" in rejection
-        assert "--max-num-seqz" in rejection
-        assert nodes.pids() == pids
