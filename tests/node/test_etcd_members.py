@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import os
 import shutil
 import signal
@@ -38,24 +39,43 @@ REPLACEMENT = ["etcd-member-removed", "etcd-member-added", "etcd-member-joining"
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.usefixtures("quick_commands"),
     pytest.mark.windows({"yrnode.policy.components.etcd_member.UNREACHABLE_TIMEOUT_S": UNREACHABLE_TIMEOUT_S}),
 ]
 
 
+class SharedCluster:
+    """A failed test may leave nodes off or without data, so the next one gets a new cluster."""
+
+    def __init__(self) -> None:
+        self._cluster: RunningCluster | None = None
+        self._failed_tests = 0
+
+    def provide(self, failed_tests: int) -> RunningCluster:
+        if self._cluster is None or failed_tests > self._failed_tests:
+            self.close()
+            file = three_members().changed({"checks": {"etcd.read": {"failures": READ_FAILURES}}})
+            self._cluster, self._failed_tests = RunningCluster(file, NODES), failed_tests
+            for node in self._cluster.nodes.values():
+                run_only_etcd(node)
+            self._cluster.start()
+        return self._cluster
+
+    def close(self) -> None:
+        if self._cluster is not None:
+            self._cluster.close()
+
+
 @pytest.fixture(scope="module")
-def shared() -> Iterator[RunningCluster]:
-    with cluster(
-        three_members().changed({"checks": {"etcd.read": {"failures": READ_FAILURES}}}), 3, start=False
-    ) as found:
-        for node in found.nodes.values():
-            run_only_etcd(node)
-        found.start()
+def shared_cluster() -> Iterator[SharedCluster]:
+    with contextlib.closing(SharedCluster()) as found:
         yield found
 
 
 @pytest.fixture
-def trio(shared: RunningCluster) -> RunningCluster:
+def trio(shared_cluster: SharedCluster, request: pytest.FixtureRequest) -> RunningCluster:
     """The cluster of all tests, after three members are ready again."""
+    shared = shared_cluster.provide(request.session.testsfailed)
     shared.wait("three members", lambda: has_all_members(shared), 60)
     shared.wait("the record", lambda: all(has_saved_membership(n) for n in shared.nodes.values()), 30)
     # etcd saves a promotion only with the next write. A member that is killed before that lists a learner again.
