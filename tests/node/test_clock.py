@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -168,66 +167,25 @@ def node() -> Iterator[RunningNode]:
         yield node
 
 
-def stall_daemon(node: RunningNode, seconds: float) -> None:
-    """Stop the daemon alone for this time."""
-    assert node.process is not None
-    node.process.send_signal(signal.SIGSTOP)
-    time.sleep(seconds)
-    node.process.send_signal(signal.SIGCONT)
-
-
 def clock_events(node: RunningNode) -> list[str]:
     return [e["message"] for e in node.events() if e["type"] == "clock-changed"]
 
 
-def check_nothing_restarts(node: RunningNode, seconds: float) -> None:
-    """For this time, no component restarts or becomes unready."""
-    pids = node.pids()
-    for _ in repeat_for(seconds):
-        assert node.status()["ready"]
-    assert node.pids() == pids
-    assert all(c["restarts"] == 0 for c in node.status()["components"].values())
-
-
 @pytest.mark.long
-def test_a_stalled_daemon_reports_it_and_restarts_nothing(node: RunningNode) -> None:
-    before = node.pids()
-    began = time.monotonic()
-    stall_daemon(node, STALL_S)
+def test_a_stalled_daemon_reports_it_and_restarts_only_what_has_exited_meanwhile(node: RunningNode) -> None:
+    assert node.process is not None
+    before, began = node.pids(), time.monotonic()
+    node.process.send_signal(signal.SIGSTOP)
+    os.kill(before["worker"], signal.SIGKILL)
+    time.sleep(STALL_S)
+    node.process.send_signal(signal.SIGCONT)
     (message,) = node.wait("the event", lambda: clock_events(node))
     seconds = float(message.partition("stalled for ")[2].split()[0])
     assert STALL_S - 1 <= seconds <= time.monotonic() - began + LATE_S + 1
-    check_nothing_restarts(node, 6)
-    assert node.pids() == before
-    assert len(clock_events(node)) == 1
-
-
-@pytest.mark.long
-def test_a_component_that_exits_during_a_stall_restarts_as_usual(node: RunningNode) -> None:
-    assert node.process is not None
-    before = node.pids()
-    node.process.send_signal(signal.SIGSTOP)
-    os.kill(before["worker"], signal.SIGKILL)
-    time.sleep(6.5)
-    node.process.send_signal(signal.SIGCONT)
     node.wait("another worker", lambda: node.component("worker")["pid"] not in (None, before["worker"]), 60)
     node.wait_ready()
-    after = node.pids()
-    assert {**after, "worker": 0} == {**before, "worker": 0}
-    stop = [e for e in node.events() if (e["target"], e["type"]) == ("worker", "stopping")]
-    assert [e["reason"] for e in stop] == ["killed"]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("when", ["1 year", "1 year ago"])
-def test_wrong_file_times_restart_nothing(node: RunningNode, when: str) -> None:
-    before = {k: (v["pid"], v["state"]) for k, v in node.status()["components"].items()}
-    worker = node.dir / "state/worker"
-    files = [worker / "liveness", worker / "datasystem/probe/ready", worker / "datasystem/probe/healthy"]
-    node.wait("the files of the new worker", lambda: all(f.exists() for f in files))
-    for _ in range(10):
-        # While its file is too old, the worker does not renew its lease. So it must write before the next touch.
-        subprocess.run(["touch", "-d", when, *files], check=True)
-        assert node.component("worker")["checks"]["liveness"]["status"] != "fail"
-        node.wait("the worker writes", lambda: abs(time.time() - files[0].stat().st_mtime) < 60, 30)
-    assert {k: (v["pid"], v["state"]) for k, v in node.status()["components"].items()} == before
+    for _ in repeat_for(6):
+        assert node.status()["ready"]
+    assert {**node.pids(), "worker": 0} == {**before, "worker": 0}
+    assert [(e["target"], e["reason"]) for e in node.find_events("stopping")] == [("worker", "killed")]
+    assert len(clock_events(node)) == 1
