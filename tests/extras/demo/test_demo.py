@@ -46,10 +46,10 @@ def list_components(state_dir: str) -> list[process_table.ProcessInfo]:
     return [p for p in process_table.list_processes() if process_table.read_marks(p.pid)[1] == state_dir]
 
 
-def run_once(*args: str, seconds: float = 110) -> dict[str, Any]:
+def run_once(*args: str) -> dict[str, Any]:
     """Run `yrnode demo --once` and return its report."""
     argv = [str(BIN / "yrnode"), "demo", "--once", *args, "-o", "json"]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=seconds, check=False)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done
     found: dict[str, Any] = json.loads(done.stdout)
     return found
@@ -71,31 +71,22 @@ def test_the_healthy_demo_shows_no_problem() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.heavy
-def test_two_demos_at_the_same_time_verify_their_stacks_and_remove_them() -> None:
+def test_demos_of_one_and_two_nodes_at_the_same_time_verify_their_stacks_and_remove_them() -> None:
+    components = {
+        (): {"etcd", "worker", "rank/serve/0", "rank/serve/1"},
+        ("--nodes", "2"): {"n0 etcd", "n0 worker", "n0 rank/serve/0", "n1 worker", "n1 rank/serve/1"},
+    }
     with ThreadPoolExecutor() as pool:
-        demos = [pool.submit(run_once, seconds=200) for _ in range(2)]
-    for result in (demo.result() for demo in demos):
+        demos = {args: pool.submit(run_once, *args) for args in components}
+    for args, demo in demos.items():
+        result = demo.result()
         assert result["ready"] is True
         assert result["start_duration_s"] > 0
-        assert set(result["components"]) == {"etcd", "worker", "rank/serve/0", "rank/serve/1"}
+        assert set(result["components"]) == components[args]
         assert all(c["state"] == "ready" and c["start_duration_s"] > 0 for c in result["components"].values())
         assert result["verify"]["completion"] is True
         assert result["verify"]["external_cache_hits"] > 0
         assert result["left_over"] == []
-    assert list_demo_directories() == set()
-
-
-@pytest.mark.long
-@pytest.mark.heavy
-def test_once_with_two_nodes() -> None:
-    result = run_once("--nodes", "2", seconds=150)
-    assert result["ready"] is True
-    names = {"n0 etcd", "n0 worker", "n0 rank/serve/0", "n1 worker", "n1 rank/serve/1"}
-    assert set(result["components"]) == names
-    assert {c["state"] for c in result["components"].values()} == {"ready"}
-    assert result["verify"]["completion"] is True
-    assert result["verify"]["external_cache_hits"] > 0
-    assert result["left_over"] == []
     assert list_demo_directories() == set()
 
 
