@@ -28,11 +28,10 @@ ALL_DECODE = ("n0 rank/decode/0", "n0 rank/decode/1")
 def row(failure: str, **settings: Any) -> Callable[[Any], Any]:
     """Mark the test of a row of docs/reference/failures.md. `settings` replace those of its file.
 
-    Neighbouring tests with the same settings share a cluster. Those with three workers run alone, as another job.
+    Neighbouring tests with the same settings share a cluster.
     """
-    is_heavy = settings.get("cache") and not settings.get("one_machine")
-    marks = [pytest.mark.long, pytest.mark.heavy] if is_heavy else [pytest.mark.long]
-    with_lab = pytest.mark.parametrize("lab", [pytest.param(settings, id="short", marks=marks)], indirect=True)
+    case = pytest.param(settings, id="short", marks=pytest.mark.long)
+    with_lab = pytest.mark.parametrize("lab", [case], indirect=True)
 
     def mark(test: Any) -> Any:
         test.failure = failure

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.cluster_file import REMOVED, cluster_file
+from tests.support.cluster_file import DEFAULT_WORKER_TIMES, cluster_file
 from tests.support.netns import NetCluster, address
 from tests.support.node import manage
 from tests.support.waiting import repeat_for
 
 # By default, a worker is not restarted anyway while etcd is new.
 WINDOWS = {"yrnode.policy.components.component.ETCD_STABLE_S": 15.0}
-pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.windows(WINDOWS)]
+pytestmark = [pytest.mark.slow, pytest.mark.windows(WINDOWS)]
 
 CUT_S = 40
 """Below `network.timeout`. A worker survives more than 25 s only if its connection to etcd is reset."""
@@ -20,8 +20,7 @@ AFTERWARDS_S = 30
 
 
 def test_a_cut_that_is_shorter_than_the_timeout_restarts_nothing() -> None:
-    file = cluster_file(2, cache=True, at=address, first=21000)
-    file = file.changed({"datasystem.node_timeout": REMOVED, "datasystem.node_dead_timeout": REMOVED})
+    file = cluster_file(2, cache=True, at=address, first=21000).changed(DEFAULT_WORKER_TIMES)
     with manage(NetCluster(file, ["n0", "n1"]), ready=True) as cluster:
         pids = cluster.pids()
 
