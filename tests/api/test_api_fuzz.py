@@ -142,16 +142,24 @@ def test_thousands_of_random_requests_leak_nothing(tmp_path):
         for t in slow:
             t.start()
 
+        examples = []
+
+        def send(data, half, unix):
+            must_hold(api, ask(api.path if unix else api.port, data, seconds=0.05, half=half))
+
         @long_fuzz
         @given(st.one_of(requests(), garbage), st.booleans(), st.booleans())
         def any_bytes(data, half, unix):
-            must_hold(api, ask(api.path if unix else api.port, data, seconds=0.05, half=half))
+            examples.append((data, half, unix))
+            send(data, half, unix)
 
         try:
             any_bytes()
             fds = process.num_fds()
             objects = count_objects()
-            any_bytes()
+            # Repeating the examples saves the time to generate them again.
+            for example in examples:
+                send(*example)
         finally:
             end.set()
             for t in slow:

@@ -21,6 +21,7 @@ NOBODY = ("setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups", "
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("quick_commands")
 def test_the_daemon_starts_without_its_port_and_uses_it_when_it_is_free() -> None:
     other = NOBODY if os.geteuid() == 0 else ()
     with yrnode(node_file(ranks=1), start=False) as node:

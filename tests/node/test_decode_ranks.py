@@ -11,7 +11,7 @@ from tests.support.cluster import cluster
 from tests.support.cluster_file import ClusterFile, cluster_file, fake_group, free_everywhere
 from tests.support.rank_client import check
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 RANK = "rank/decode/0"
 
 

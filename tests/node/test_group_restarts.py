@@ -15,7 +15,7 @@ from tests.support.cluster import RunningCluster, cluster
 from tests.support.cluster_file import RARE_TESTS, cluster_file, fake_group, free_everywhere
 from tests.support.keys import stored
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 GROUPS = ("prefill", "decode", "serve")
 
 

@@ -15,7 +15,7 @@ from tests.support.keys import etcd_url, record_key, stored
 from tests.support.revisions import apply_edit, run_command
 from tests.support.waiting import scale
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 
 BY_NAME = ("start-times.json", "rank-starts.json", "good-starts.json")
 """The keys of these files are names."""

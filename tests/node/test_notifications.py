@@ -108,6 +108,7 @@ def test_each_change_is_reported_once_also_if_the_sender_dies_with_etcd(tmp_path
         assert chat.list_violations() == []
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_one_node_follows_apply_shows_failures_and_hides_secrets(tmp_path: Path) -> None:
     file = node_file(ranks=1)
     guard = tmp_path / "guard"

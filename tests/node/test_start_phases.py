@@ -34,6 +34,7 @@ def wait_for_percentage(node: RunningNode) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("quick_commands")
 def test_starts_are_shown_live_and_survive_the_daemon(tmp_path: Path) -> None:
     hold, program = tmp_path / "hold", tmp_path / "vllm"
     program.write_text(

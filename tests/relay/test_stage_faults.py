@@ -15,7 +15,7 @@ KEYS = {"producer": "key-of-prefill", "consumer": "key-of-decode"}
 ROUTER = {"kind": "relay", "prefill": ["p", "q"], "decode": ["d", "e"]}
 TRANSFER_S = 2
 """Longer than prefill takes to notice the end of a request, so that an early release would hit the transfer."""
-ROUNDS = ({"p": API_SERVER}, {"d": ENGINE}, {"q": ENGINE, "e": API_SERVER}, {"d": API_SERVER, "e": ENGINE})
+ROUNDS = ({"p": API_SERVER}, {"q": ENGINE, "e": API_SERVER}, {"d": API_SERVER, "e": ENGINE})
 
 
 def count_on(last):

@@ -24,10 +24,10 @@ from tests.support.steady_client import SteadyClient
 
 NODES = ("n0", "n1", "n2")
 ADDRESS, PORT = "10.77.0.100", 21020
-STREAM_TOKENS = 250
+STREAM_TOKENS = 100
 """A stream takes 5 s, so ten are open at any time."""
 _GROUPS = {
-    name: fake_group({node: 1}, 21010, args={"fake-token-time": 0.02})
+    name: fake_group({node: 1}, 21010, args={"fake-token-time": 0.05})
     for name, node in (("blue", "n0"), ("green", "n2"))
 }
 

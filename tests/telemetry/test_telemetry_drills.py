@@ -29,7 +29,12 @@ WINDOWS = {
     "yrnode.explain.status.cache_stats.COLD_S": 5.0,
     "yrnode.explain.status.cache_stats.DEFAULT_WINDOW_S": 10.0,
 }
-pytestmark = [pytest.mark.long, needs_prometheus, pytest.mark.windows(WINDOWS)]
+pytestmark = [
+    pytest.mark.long,
+    needs_prometheus,
+    pytest.mark.windows(WINDOWS),
+    pytest.mark.usefixtures("quick_commands"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from tests.support.changing_cluster import SEQS, ChangingCluster, changing_clust
 from tests.support.cluster_file import REMOVED, address, fake_group
 from tests.support.revisions import get_target, read_file, run_command
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 
 
 def test_nodes_are_added_and_removed() -> None:
@@ -67,7 +67,6 @@ def go_back_to_a_node_that_is_gone(c: ChangingCluster) -> None:
     assert c.pids() == pids
 
 
-@pytest.mark.usefixtures("quick_commands")
 def test_groups_and_ranks_are_added_and_removed() -> None:
     with changing_cluster(2, {"n1": 1}) as c:
         c.start()
@@ -146,7 +145,6 @@ def return_to_other_node(c: ChangingCluster) -> None:
     assert c.pids("rank/serve").keys() == {"n1 rank/serve/0"}
 
 
-@pytest.mark.usefixtures("quick_commands")
 def test_fixed_keys_change_on_stopped_nodes() -> None:
     with changing_cluster(2, {"n0": 1}) as c:
         c.write_file("n0", {"nodes.n1": REMOVED})

@@ -14,7 +14,7 @@ from tests.support.changing_cluster import SEQS, ChangingCluster, changing_clust
 from tests.support.cluster_file import address
 from tests.support.revisions import read_command_line, run_command
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.long]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 
 MORE = {
     "spares": {"nodes": ["n3"], "after": "5s", "at_most_every": "1h"},

@@ -11,7 +11,7 @@ from tests.support.changing_cluster import ChangingCluster, changing_cluster, ge
 from tests.support.cluster_file import REMOVED
 from tests.support.revisions import read_command_line, run_command
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands")]
 WEB = "service/web"
 
 
