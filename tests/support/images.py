@@ -53,7 +53,7 @@ mkdir /tmp/image /tmp/context; cd /tmp/image; mkdir -p etc usr/local/bin usr/lib
 ln -s usr/bin usr/lib usr/lib64 .
 programs="{_PYTHON} $(for name in sh bash cat env sed tail uname dirname readlink; do echo /usr/bin/$name; done)"
 libraries=$(ldd $programs {_LIBRARY}/lib-dynload/*.so | sed -n 's|.*[[:space:]]\\(/[^ ]*\\) (0x.*|\\1|p' | sort -u)
-of_wheels=$(for name in dl gcc_s pthread rt stdc++ util; do echo /lib/*-linux-gnu/lib$name.so.?; done)
+of_wheels=$(for name in dl gcc_s pthread rt stdc++ util z; do echo /lib/*-linux-gnu/lib$name.so.?; done)
 for file in $programs $libraries $of_wheels; do install -D $file .$file; done
 tar -c --exclude=site-packages --exclude=test --exclude='*.opt-?.pyc' --exclude='config-3*' {_LIBRARY} | tar -x
 packages=.{_LIBRARY}/site-packages
