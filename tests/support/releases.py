@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import pidfd_functions
 from tests.support.pages import ROOT
 
 FORMAT_1 = "1140e47"
@@ -56,7 +57,11 @@ def _install(commit, home):
     subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
     # Python reads no .pth files in a directory that is added this way, so it does not find this checkout.
     packages = Path(sysconfig.get_path("purelib"))
-    (home / packages.relative_to(sys.prefix) / "release.pth").write_text(f"{source}\n{packages}\n")
+    own_packages = home / packages.relative_to(sys.prefix)
+    (own_packages / "release.pth").write_text(f"{source}\n{packages}\n")
+    if commit in (FORMAT_1, FORMAT_2):
+        shutil.copy(pidfd_functions.__file__, own_packages)
+        (own_packages / "pidfd.pth").write_text("import pidfd_functions; pidfd_functions.install()\n")
     script = home / "bin" / "yrnode"
     script.write_text(_SCRIPT.format(python=python))
     script.chmod(0o755)
