@@ -112,7 +112,7 @@ tests:
               summary: 'No response from a: its machine or its yrnode is down'
               description: >-
                 a:8470 has not responded for a minute. Run yrnode status on another node: it shows whether the machine
-                answers, whether requests are served, and what to do.
+                responds, whether requests are served, and what to do.
               runbook: docs/runbook.md#yrnodedown
 
   - name: YrnodeNotScraped
