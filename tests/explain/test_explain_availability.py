@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.explain.test_lost_machines import SEEN, find_losses
 from tests.policy.incident_snapshots import NO_ETCD, NODES, add_router, cluster, fault, lose, stopping
 from tests.policy.replica_snapshots import add_replica
 from tests.policy.snapshots import ME, record
@@ -31,7 +32,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import KnownNames, OperatorRequest
 from yrnode.model.group import GroupState
 from yrnode.model.incident import NodeTime
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Connection, ReplicaFailure, Snapshot
 from yrnode.store import codec
 
 SERVING, UNKNOWN, REDUCED, DOWN = ServingLevel
@@ -93,6 +94,16 @@ def test_without_etcd_a_lost_router_is_an_outage_only_if_another_node_answers() 
     assert observe_serving(build_overview(s), s).level is UNKNOWN
     found = observe_serving(build_overview(s), replace(s, routers_lost_at=90.0))
     assert (found.level, found.evidence, found.began_at) == (DOWN, SUSPECTED, 90.0)
+
+
+@pytest.mark.parametrize(("lost", "began_at"), [(("n2",), None), (("n2", "g"), 88.0)])
+def test_without_etcd_an_outage_begins_with_a_loss_only_if_all_replicas_are_lost(lost, began_at) -> None:
+    s = add_replica(cluster(**NO_ETCD, synced_at=88.0), replace(record(), nodes=("g",)), routers=(ME,))
+    silent = ReplicaFailure("serve", "n2", Connection.NO_ANSWER), ReplicaFailure("green", "g", Connection.NO_ANSWER)
+    s = replace(s, replica_failures=silent, etcd_search=replace(s.etcd_search, lost_members=lost))
+    s = replace(s, lost_machines=find_losses(s, s.cluster.nodes | SEEN))
+    found = observe_serving(build_overview(s), s)
+    assert (found.level, found.began_at, found.cause.kind) == (DOWN, began_at, Reason.NODE_LOST.value)
 
 
 BLUE = IntervalCause("killed", "a kill", ("blue",), incident="blue/2")
@@ -159,6 +170,13 @@ def test_a_start_is_as_planned_as_the_stop_before_it() -> None:
     (_, outage) = keep_journal((UP, 10), (down(10), 20), (START, 30))
     assert (outage.is_planned, outage.cause) == (False, BLUE)
     assert keep_journal((UP, 10), (START, 30))[-1].is_planned
+
+
+def test_the_start_of_a_router_belongs_to_the_outage_of_its_groups() -> None:
+    router_start = replace(START, cause=IntervalCause("starting", "", ("router",)))
+    (_, outage) = keep_journal((UP, 10), (down(10), 20), (router_start, 30))
+    assert (outage.is_planned, outage.cause) == (False, BLUE)
+    assert keep_journal((UP, 10), (down(10, REDUCED), 20), (router_start, 30))[-1].is_planned
 
 
 def test_the_first_sign_of_a_fault_may_look_like_a_start() -> None:

@@ -53,10 +53,15 @@ def add_observation(journal: Timeline, observation: Observation, now: float, syn
 
 def _create_interval(observation: Observation, last: Interval | None, now: float) -> Interval:
     new = Interval(now, now, observation.level, observation.evidence, observation.is_planned, observation.cause)
-    if observation.may_follow and last is not None and _affects_same(last, new):
+    if observation.may_follow and last is not None and (_affects_same(last, new) or _prolongs_outage(last, new)):
         is_explained = last.cause is not None and last.cause.kind != Condition.STARTING
         return replace(new, is_planned=last.is_planned, cause=last.cause if is_explained else new.cause)
     return new
+
+
+def _prolongs_outage(last: Interval, new: Interval) -> bool:
+    """A router may still be starting when its groups are back, without a fault of its own."""
+    return new.is_planned and last.level is new.level is ServingLevel.NOT_SERVING
 
 
 def _affects_same(one: Interval, other: Interval) -> bool:

@@ -51,13 +51,19 @@ def observe_serving(overview: Overview, snapshot: Snapshot) -> Observation:
 
 def _name_loss(observation: Observation, snapshot: Snapshot) -> Observation:
     """What does not answer may have been on a lost machine."""
-    losses = snapshot.lost_machines.values()
-    missing = observation.cause.affected if observation.cause else ()
-    incident = next((loss.incident for loss in losses if any(role.name in missing for role in loss.affected)), None)
-    if incident is None or observation.cause is None or observation.level is ServingLevel.UNKNOWN:
+    if observation.cause is None or observation.level is ServingLevel.UNKNOWN:
         return observation
-    cause = _create_cause(incident, observation.cause.affected)
-    return replace(observation, began_at=snapshot.to_monotonic(incident.began_at), cause=cause, may_follow=False)
+    missing = observation.cause.affected
+    losses = sorted(snapshot.lost_machines.values(), key=lambda loss: snapshot.to_monotonic(loss.incident.began_at))
+    lost_roles = [(role.name, loss.incident) for loss in losses for role in loss.affected if role.name in missing]
+    if not lost_roles:
+        return observation
+    is_outage = observation.level is ServingLevel.NOT_SERVING
+    # Requests are served until the last replica or router fails.
+    _, incident = lost_roles[-1 if is_outage else 0]
+    has_failed_otherwise = is_outage and not set(missing) <= {name for name, _ in lost_roles}
+    began_at = observation.began_at if has_failed_otherwise else snapshot.to_monotonic(incident.began_at)
+    return replace(observation, began_at=began_at, cause=_create_cause(incident, missing), may_follow=False)
 
 
 def _create_cause(incident: Incident, affected: tuple[str, ...]) -> IntervalCause:
