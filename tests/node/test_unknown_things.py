@@ -10,6 +10,7 @@ from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.ports import allocate_ports
 from tests.support.rank_client import Watched, check
+from tests.support.revisions import apply_changes
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -48,6 +49,14 @@ def node():
         yield node
 
 
+@pytest.fixture
+def quiet_node(node):
+    """The prompts of such frequent checks raise the counters from which `verify` proves its hits."""
+    apply_changes(node, {"checks": {name: {"mode": "off"} for name in CHECKS}})
+    yield node
+    apply_changes(node, {"checks": CHECKS})
+
+
 def verify(node):
     done = node.cli("verify", "-o", "json", timeout=180)
     return done.returncode, json.loads(done.stdout)
@@ -67,15 +76,15 @@ def test_the_checks_find_the_length_that_has_a_hit(node):
     assert not watched.failed
 
 
-def test_verify_has_real_hits_and_names_what_it_has_not_tested(node):
-    code, report = verify(node)
+def test_verify_has_real_hits_and_names_what_it_has_not_tested(quiet_node):
+    code, report = verify(quiet_node)
     ranks = report["ranks"]
     assert (code, report["external_cache_tested"]) == (0, True)
     for name in (*PAIR, REPLICA):
         assert (ranks[name]["external_cache"], ranks[name]["external_hits"] >= BLOCK) == ("ok", True)
     assert ranks[OTHER]["external_cache"].startswith("not tested, because it needs two working ranks")
     assert [name for name, rank in ranks.items() if rank["not_tested"] == UNKNOWN] == [PREFILL, DECODE]
-    assert node.component(DECODE)["restarts"] == 0, "it dies of an ordinary prompt"
+    assert quiet_node.component(DECODE)["restarts"] == 0, "it dies of an ordinary prompt"
 
 
 def test_check_and_status_name_the_unknown_connector(node):
