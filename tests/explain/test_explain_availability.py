@@ -172,11 +172,16 @@ def test_a_start_is_as_planned_as_the_stop_before_it() -> None:
     assert keep_journal((UP, 10), (START, 30))[-1].is_planned
 
 
-def test_the_start_of_a_router_belongs_to_the_outage_of_its_groups() -> None:
+@pytest.mark.parametrize("level", [SERVING, REDUCED])
+@pytest.mark.parametrize(("gap_s", "is_planned"), [(0, False), (0.1, False), (5, True)])
+def test_the_start_of_a_router_belongs_to_the_outage_just_before_it(level, gap_s, is_planned) -> None:
+    journal = keep_journal((UP, 10), (down(10), 20))
+    if gap_s:
+        journal = add_observation(journal, Observation(level, AGREED), 20, 20)
     router_start = replace(START, cause=IntervalCause("starting", "", ("router",)))
-    (_, outage) = keep_journal((UP, 10), (down(10), 20), (router_start, 30))
-    assert (outage.is_planned, outage.cause) == (False, BLUE)
-    assert keep_journal((UP, 10), (down(10, REDUCED), 20), (router_start, 30))[-1].is_planned
+    for now in (20 + gap_s, 22 + gap_s):
+        journal = add_observation(journal, router_start, now, now)
+    assert (journal[-1].is_planned, journal[-1].cause) == (is_planned, router_start.cause if is_planned else BLUE)
 
 
 def test_the_first_sign_of_a_fault_may_look_like_a_start() -> None:

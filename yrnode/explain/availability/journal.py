@@ -34,7 +34,7 @@ class Observation:
 def add_observation(journal: Timeline, observation: Observation, now: float, synced_at: float) -> Timeline:
     """`synced_at`: when the cluster state was last known to be complete; `now` while it is."""
     last = journal[-1] if journal and now - journal[-1].until <= MAX_GAP_S else None
-    new = _create_interval(observation, last, now)
+    new = _create_interval(observation, journal if last else (), now)
     if not journal and new.level is ServingLevel.UNKNOWN:
         return journal
     if last is None:
@@ -51,17 +51,24 @@ def add_observation(journal: Timeline, observation: Observation, now: float, syn
     return journal
 
 
-def _create_interval(observation: Observation, last: Interval | None, now: float) -> Interval:
+def _create_interval(observation: Observation, earlier: Timeline, now: float) -> Interval:
     new = Interval(now, now, observation.level, observation.evidence, observation.is_planned, observation.cause)
-    if observation.may_follow and last is not None and (_affects_same(last, new) or _prolongs_outage(last, new)):
-        is_explained = last.cause is not None and last.cause.kind != Condition.STARTING
-        return replace(new, is_planned=last.is_planned, cause=last.cause if is_explained else new.cause)
+    if observation.may_follow and earlier and (origin := _find_origin(earlier, new)):
+        is_explained = origin.cause is not None and origin.cause.kind != Condition.STARTING
+        return replace(new, is_planned=origin.is_planned, cause=origin.cause if is_explained else new.cause)
     return new
 
 
-def _prolongs_outage(last: Interval, new: Interval) -> bool:
-    """A router may still be starting when its groups are back, without a fault of its own."""
-    return new.is_planned and last.level is new.level is ServingLevel.NOT_SERVING
+def _find_origin(earlier: Timeline, new: Interval) -> Interval | None:
+    """Return the interval whose stop or fault explains the new one."""
+    last = earlier[-1]
+    if _affects_same(last, new):
+        return last
+    if not new.is_planned or new.level is not ServingLevel.NOT_SERVING:
+        return None
+    # A router adds a group some seconds after its restart. Until its next report, it may seem to have it already.
+    recent = (*cut_timeline(earlier, since=new.since - RESOLUTION_S), last)
+    return next((interval for interval in reversed(recent) if interval.level is new.level), None)
 
 
 def _affects_same(one: Interval, other: Interval) -> bool:
