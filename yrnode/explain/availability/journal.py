@@ -66,7 +66,7 @@ def _find_origin(earlier: Timeline, new: Interval) -> Interval | None:
         return last
     if not new.is_planned or new.level is not ServingLevel.NOT_SERVING:
         return None
-    # A router adds a group some seconds after its restart. Until its next report, it may seem to have it already.
+    # A router needs seconds to add a restarted group, and its stale report may briefly hide that.
     recent = (*cut_timeline(earlier, since=new.since - RESOLUTION_S), last)
     return next((interval for interval in reversed(recent) if interval.level is new.level), None)
 
