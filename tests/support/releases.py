@@ -17,7 +17,14 @@ FORMAT_2 = "750b868"
 VERSION_0_2_0 = "66112e3f"
 VERSION_0_3_0 = "2ac813c2"
 VERSION_0_4_0 = "b66a8e4d"
-VERSIONS = {FORMAT_2: "0.1.0", VERSION_0_2_0: "0.2.0", VERSION_0_3_0: "0.3.0", VERSION_0_4_0: "0.4.0"}
+VERSION_0_5_0 = "75924cd1"
+VERSIONS = {
+    FORMAT_2: "0.1.0",
+    VERSION_0_2_0: "0.2.0",
+    VERSION_0_3_0: "0.3.0",
+    VERSION_0_4_0: "0.4.0",
+    VERSION_0_5_0: "0.5.0",
+}
 """Of the releases whose daemon can be replaced while its components run."""
 LAST_RELEASE = list(VERSIONS)[-1]
 _PROGRAMS = ("etcd", "etcdctl", "dscli")

@@ -196,6 +196,15 @@ ENTRY_CHOICES = {
 }
 FOURTH_LAYOUTS = ((STORE, FOURTH_CHOICES), ({**REPLICAS, **STORE, "router.kind": "relay"}, ENTRY_CHOICES))
 """The same for 0.4.0."""
+FIFTH_CHOICES = {
+    "datasystem.breaker": ("{enabled: false}", "{lookup_timeout: 2s, copy_timeout: 10s, batch_size: 32MB}"),
+    "deploy": ("{programs: {dscli: ./dscli}}",),
+    "warn_only": ("[handoff, connections]",),
+}
+RELAYED_STAGES = {**PAIR, "router.node": "a", "router.kind": "relay", "router.prefill": "p", "router.decode": "d"}
+HANDOFF_CHOICES = {"checks": ("{rank.handoff: {mode: observe}, rank.release: {mode: observe}}",)}
+FIFTH_LAYOUTS = ((STORE, FIFTH_CHOICES), (RELAYED_STAGES, HANDOFF_CHOICES))
+"""The same for 0.5.0."""
 
 
 def format_file(settings):

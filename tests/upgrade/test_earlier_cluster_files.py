@@ -18,12 +18,14 @@ from tests.support.releases import (
     VERSION_0_2_0,
     VERSION_0_3_0,
     VERSION_0_4_0,
+    VERSION_0_5_0,
     VERSIONS,
     build_release,
 )
 from tests.support.waiting import scale
 from tests.upgrade.file_variants import (
     BASE,
+    FIFTH_LAYOUTS,
     FOURTH_LAYOUTS,
     LAYOUTS,
     PAIR,
@@ -46,6 +48,7 @@ VARIANTS = {
     VERSION_0_2_0: list_variants(SECOND_LAYOUTS) + list_combinations(40),
     VERSION_0_3_0: list_variants(THIRD_LAYOUTS),
     VERSION_0_4_0: list_variants(FOURTH_LAYOUTS),
+    VERSION_0_5_0: list_variants(FIFTH_LAYOUTS),
 }
 each_release = pytest.mark.parametrize("release", VERSIONS)
 

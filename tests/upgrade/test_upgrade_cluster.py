@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster_file import cluster_file
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
-from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSION_0_4_0, VERSIONS
+from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSION_0_3_0, VERSION_0_4_0, VERSION_0_5_0, VERSIONS
 from tests.support.revisions import apply_changes, run_command
 from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
 from yrnode import __version__
@@ -27,8 +27,9 @@ NEW_SETTINGS = {
     VERSION_0_2_0: ("0.3.0", {"nodes.n0.ssh": "npu1"}),
     VERSION_0_3_0: ("0.4.0", {"deploy.python": "python3"}),
     VERSION_0_4_0: ("0.5.0", {"warn_only": ["connections"]}),
+    VERSION_0_5_0: (None, {"groups.serve.args.seed": 1}),
 }
-"""By a release: the version that accepts it first, and an edit that the release rejects."""
+"""By a release: the version that accepts it first, and an edit that the release rejects. 0.5.0 has all settings."""
 ADDED = {release: set() for release in VERSIONS} | {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}}
 """What ranks get since each release."""
 
@@ -116,10 +117,11 @@ def test_an_upgrade_with_a_way_back(release):
         assert kill_rank(cluster, "n0") == old_command
         assert read_versions(cluster) == list_stored_versions(release)
         needed, changes = NEW_SETTINGS[release]
-        text = second.config.read_text()
-        rejection = apply_changes(second, changes, code=2)
-        assert f"needs yrnode {needed} on all nodes; it does not run on node n0" in rejection
-        second.config.write_text(text)
+        if needed:
+            text = second.config.read_text()
+            rejection = apply_changes(second, changes, code=2)
+            assert f"needs yrnode {needed} on all nodes; it does not run on node n0" in rejection
+            second.config.write_text(text)
 
         events = first.events()
         first.upgrade()

@@ -16,7 +16,15 @@ from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
 from tests.support.node import BIN
 from tests.support.rank_client import ask, url
-from tests.support.releases import FORMAT_2, LAST_RELEASE, VERSION_0_2_0, VERSION_0_3_0, VERSION_0_4_0, VERSIONS
+from tests.support.releases import (
+    FORMAT_2,
+    LAST_RELEASE,
+    VERSION_0_2_0,
+    VERSION_0_3_0,
+    VERSION_0_4_0,
+    VERSION_0_5_0,
+    VERSIONS,
+)
 from tests.support.revisions import apply_changes, apply_edit, get_target, read_command_line, run_command
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.steady_client import SteadyClient
@@ -45,6 +53,7 @@ EDITS = {
     VERSION_0_2_0: ({"groups.p.args.enable-chunked-prefill": "no"},),
     VERSION_0_3_0: ({"groups.p.args.max-num-seqs": 16},),
     VERSION_0_4_0: ({"groups.p.args.max-num-seqs": 16},),
+    VERSION_0_5_0: ({"groups.p.args.max-num-seqs": 16},),
 }
 """They restart only `p`."""
 PROMPT_WORDS = 2000

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from tests.support.relay import open_client, read_stream
-from tests.support.releases import VERSION_0_3_0, VERSION_0_4_0
+from tests.support.releases import VERSION_0_3_0, VERSION_0_4_0, VERSION_0_5_0
 from tests.support.revisions import run_command
 from tests.support.routed_node import VLLM_ROUTER, two_replicas
 from tests.support.steady_client import SteadyClient
@@ -36,7 +36,7 @@ def node(request):
         yield found
 
 
-@pytest.mark.parametrize("node", [VERSION_0_3_0, VERSION_0_4_0], indirect=True)
+@pytest.mark.parametrize("node", [VERSION_0_3_0, VERSION_0_4_0, VERSION_0_5_0], indirect=True)
 async def test_streams_continue_and_a_deadly_request_is_refused(node):
     pids = node.pids()
 

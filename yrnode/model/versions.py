@@ -15,6 +15,7 @@ SECOND_VERSION = "0.2.0"
 THIRD_VERSION = "0.3.0"
 FOURTH_VERSION = "0.4.0"
 FIFTH_VERSION = "0.5.0"
+SIXTH_VERSION = "0.6.0"
 COMMAND_CHANGES = (SECOND_VERSION,)
 """The versions that changed the command line or environment of a rank for the same cluster file, oldest first."""
 READINGS = (FIRST_VERSION, SECOND_VERSION, THIRD_VERSION)
