@@ -22,7 +22,7 @@ from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutRequest
 from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_version
-from yrnode.node.operator.apply import reject_fixed_changes
+from yrnode.node.operator.apply import reject_fixed_changes, reject_redacted_secrets
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
@@ -57,6 +57,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     )
     known = [current.id, *RevisionFiles(renderer.state_dir).list_ids()]
     revision = renderer.mark_reading(revision, known, file, _choose_latest_reading(local))
+    reject_redacted_secrets(renderer, current, revision, file)
     print_warnings(renderer.parse_file(revision, file).warnings)
     old = renderer.parse_placed(current, file)
     revision = renderer.mark_replacements(revision, old, file)

@@ -25,11 +25,12 @@ from yrnode.config.limit_problems import find_exceeded_limit
 from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS, AboveLimit
 from yrnode.config.paths import find_file
 from yrnode.config.readings import Reading, list_readings
+from yrnode.config.redacted_values import find_redacted_values, reject_redacted_values
 from yrnode.config.served_models import find_name_differences, find_slash_differences
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.unquotable_names import find_unquotable_names
 from yrnode.config.validation import find_problems
-from yrnode.config.yaml import Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
+from yrnode.config.yaml import Document, KeyProblem, list_texts, parse_yaml, reject_large_file
 from yrnode.model.errors import UsageError
 from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
 
@@ -78,7 +79,7 @@ def parse_cluster_file(
 ) -> ClusterFile:
     """`file`: its name in messages. Relative paths begin at `base`. Raises UsageError.
 
-    `reading`: the latest one to use. `is_stored`: it is a revision, which no limit may reject that was added later.
+    `reading`: the latest one to use. `is_stored`: it is a revision, which no rule may reject that was added later.
     """
     reject_large_file(content, file)
     text = decode_text(content, file)
@@ -86,12 +87,16 @@ def parse_cluster_file(
     reject_large_file(text.encode(), file)
     # Before the parser, which would report a later line.
     characters.reject_misleading_characters(clean_text(text), file)
-    written = normalize_spellings(translate_file_keys(parse_yaml(content, file, is_stored=is_stored)))
+    parsed = parse_yaml(content, file, is_stored=is_stored)
+    if not is_stored:
+        reject_redacted_values(parsed)
+    written = normalize_spellings(translate_file_keys(parsed))
     readings = list_readings(written)
     documents = {FIRST_VERSION: written} | {v: step.document for v, step in readings.items() if step.differences}
     candidates = {version: document for version, document in documents.items() if not is_before(reading, version)}
     used, cluster = _validate_latest(candidates, base, is_stored)
     problems = [
+        *find_redacted_values(written),
         *_describe_readings(readings, used),
         *find_doubtful_values(readings[READINGS[-1]].document),
         *find_slash_differences(cluster),
@@ -167,7 +172,7 @@ def _validate_values(document: Document, base: Path, reading: str, is_stored: bo
 
 
 def _build_cluster(document: Document, base: Path, reading: str, is_stored: bool) -> Cluster:
-    controls = islice(_find_control_characters(document.data, ()), MAX_PROBLEMS)
+    controls = islice(_find_control_characters(document), MAX_PROBLEMS)
     if lines := [document.format_problem(*problem) for problem in controls]:
         raise UsageError(*lines)
     try:
@@ -184,11 +189,8 @@ def _build_cluster(document: Document, base: Path, reading: str, is_stored: bool
     return cluster
 
 
-def _find_control_characters(value: object, path: KeyPath) -> Iterator[KeyProblem]:
+def _find_control_characters(document: Document) -> Iterator[KeyProblem]:
     """Find those that are written as escape sequences, as programs do that generate the file."""
-    if isinstance(value, str) and (found := characters.CONTROL.search(value)):
-        yield path, f"it contains {characters.describe_character(found[0])}"
-    elif isinstance(value, dict | list):
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _find_control_characters(key, path)
-            yield from _find_control_characters(item, (*path, key))
+    for path, text in list_texts(document.data):
+        if found := characters.CONTROL.search(text):
+            yield path, f"it contains {characters.describe_character(found[0])}"

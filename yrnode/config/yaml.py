@@ -96,6 +96,16 @@ def format_key_path(path: KeyPath) -> str:
     return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path).lstrip(".")
 
 
+def list_texts(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
+    """Yield all texts with their keys. The names in a mapping count as texts of that mapping."""
+    if isinstance(value, str):
+        yield path, value
+    elif isinstance(value, dict | list):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from list_texts(key, path)
+            yield from list_texts(item, (*path, key))
+
+
 def is_plain_text(text: str) -> bool:
     """Return whether this text needs no quotes in YAML."""
     return text not in _WORDS and not _INT.fullmatch(text) and not _FLOAT.fullmatch(text)

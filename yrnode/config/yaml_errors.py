@@ -9,6 +9,8 @@ from yrnode.config.limits import MAX_DEPTH, MAX_VALUES
 GLUED_KEY = re.compile(r"[A-Za-z_-][\w.-]*(?::(?!//)\S|=)")
 """The beginning of `port:8000` or `PORT=8000`, which YAML reads as one word."""
 _GLUED_KEY_IN_LINE = re.compile(rf"(?:^ *(?:- +|export +)?|[{{,] *){GLUED_KEY.pattern}")
+_REDACTED_WITHOUT_QUOTES = re.compile(r"(?:([\w.-]+: ) *)?\*{3}(?![\w*])")
+RESTORE_ADVICE = "it has *** in place of a redacted secret; write the real secret there"
 TOO_DEEP = f"the values are nested in more than {MAX_DEPTH} levels; reduce the nesting"
 TOO_MANY_VALUES = f"the file has more than {MAX_VALUES:,} values, counting each use of an alias; use fewer"
 
@@ -41,6 +43,8 @@ def explain_yaml_error(error: Any, text: str) -> tuple[int, str]:
         return line, "this line is the fence of a code block in Markdown; remove it"
     if "single document" in context:
         return line, "a second document begins here; keep one document in the file"
+    if "undefined alias '**'" in problem and (found := _REDACTED_WITHOUT_QUOTES.search(rows[line - 1])):
+        return line, f"{found[1] or ''}{RESTORE_ADVICE}"
     if "undefined alias" in problem:
         # The name is left out, because it may be a secret without quotes.
         return line, "an alias is not defined; define it with & above this line, or quote a text that begins with *"

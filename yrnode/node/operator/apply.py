@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -17,6 +16,8 @@ from yrnode.config.entry_access import inherit_guard
 from yrnode.config.etcd_access import describe_opening
 from yrnode.config.fixed_keys import list_changed_keys, list_fixed_changes
 from yrnode.config.newer_settings import find_newer_settings
+from yrnode.config.redacted_values import reject_lost_secrets, reject_redacted_values
+from yrnode.config.yaml import parse_yaml
 from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
@@ -27,7 +28,6 @@ from yrnode.model.limits import Count, Name, Text
 from yrnode.model.redaction import find_secret_values
 from yrnode.model.replacement import find_successors
 from yrnode.model.revision import CurrentRevision, Effect, Revision, get_number, name_revision
-from yrnode.model.secrets import REDACTED
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import WARNING_MARK
 from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
@@ -35,7 +35,7 @@ from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe
 from yrnode.node.operator.hash_seeds import add_hash_seeds
 from yrnode.node.revisions.history import find_revision, list_revisions
 from yrnode.node.revisions.library import RevisionLibrary
-from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
+from yrnode.node.revisions.rendering import LoadedRevision, Renderer, render_layouts
 from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem
 from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.components.etcd_nodes import STOP_ADVICE
@@ -44,7 +44,7 @@ from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import list_mount_warnings
 from yrnode.policy.revisions.warnings import list_all_weights_warnings, list_pending_warnings
 from yrnode.programs.health_checks import list_check_versions
-from yrnode.programs.known_secrets import find_secret_comment, omit_file_names
+from yrnode.programs.known_secrets import create_redactor, find_secret_comment, omit_file_names
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 
@@ -61,8 +61,6 @@ ANSWER_TIMEOUT_S = 30.0
 ANSWER_POLL_S = 0.1
 CONFIRM_ATTEMPTS = 3
 CONFIRM_DELAY_S = 1.0
-_REDACTED_VALUE = re.compile(r"(?<![\w*])\*{3}(?![\w*])")
-"""As `yrnode config show` prints it."""
 
 
 @dataclass(frozen=True)
@@ -220,8 +218,7 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     current = library.current
     revision = renderer.mark_replacements(revision, current.cluster, file)
     cluster = renderer.parse_placed(revision, file)
-    if _REDACTED_VALUE.search(cluster.model_dump_json()) and REDACTED not in current.revision.text:
-        raise UsageError(f"{file}: it has {REDACTED} in place of a secret; write the secret there")
+    reject_redacted_secrets(renderer, current.revision, revision, file)
     reject_fixed_changes(renderer.parse_placed(current.revision, file), cluster, file)
     edited_in = revision.number if library.has_edited_scripts(cluster) else current.revision.scripts_changed_in
     in_use = (loaded.cluster for loaded in library.loaded.values())
@@ -243,6 +240,13 @@ def _reject_newer_settings(new: LoadedRevision, current: LoadedRevision, file: s
         if setting not in applied and (nodes := list_awaited_nodes(version, snapshot)):
             advice = f"it does not run on node {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
             raise UsageError(f"{file}: {setting} needs yrnode {version} on all nodes; {advice}")
+
+
+def reject_redacted_secrets(renderer: Renderer, current: Revision, new: Revision, file: str) -> None:
+    """Reject a text with `***` for a secret, also that of a stored revision, which the parser accepts. Blocks."""
+    before, after = (parse_yaml(each.text.encode(), file, is_stored=True) for each in (current, new))
+    reject_redacted_values(after)
+    reject_lost_secrets(before, after, create_redactor(renderer.parse_revision(current), renderer.file, ()))
 
 
 def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False) -> None:
