@@ -40,10 +40,13 @@ def in_both(edits: Edits) -> Edits:
 
 
 class History(TwoRevisions):
-    """Any number of revisions. Both groups begin with the model A, and `always` are keys of both."""
+    """Any number of revisions. Both groups begin with the model A, and `always` are keys of both.
 
-    def __init__(self, always: Edits | None = None, version: str = SECOND_VERSION) -> None:
-        self._always = in_both({"model": A, **(always or {})}) | ON_THIS_NODE
+    `keys`: further edits of all revisions.
+    """
+
+    def __init__(self, always: Edits | None = None, version: str = SECOND_VERSION, keys: Edits | None = None) -> None:
+        self._always = in_both({"model": A, **(always or {})}) | ON_THIS_NODE | (keys or {})
         super().__init__({}, self._always)
         self._revisions = list(self.loaded)
         self.state.cluster_version = ClusterVersion(version)

@@ -224,10 +224,12 @@ def _record_stability(group: GroupView, snapshot: Snapshot) -> WriteRecords | No
         # With a fenced node or a stopped worker, the cache is never ready on all nodes.
         ready_since = group.record_read_at
     proven = trial.record_success(state, ready_since, snapshot.now) if _is_writer(group, snapshot) else None
-    if proven and not (proven.has_served and any(report.awaits_probes for report in reports)):
-        record = replace(group.record, rollout=proven)
-        return write_records(GroupOperation.MARK_GOOD, group, Cause(Reason.READY, ""), record, snapshot)
-    return None
+    if proven is None or (proven.has_served and any(report.awaits_probes for report in reports)):
+        return None
+    if not proven.may_return and trial.awaits_joined_groups(group, snapshot):
+        return None
+    record = replace(group.record, rollout=proven)
+    return write_records(GroupOperation.MARK_GOOD, group, Cause(Reason.READY, ""), record, snapshot)
 
 
 def _restart_or_fail_group(group: GroupView, cause: Cause, snapshot: Snapshot) -> WriteRecords:

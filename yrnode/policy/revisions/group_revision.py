@@ -104,15 +104,35 @@ def _return_to_good(group: GroupView, restart: WriteRecords | None, snapshot: Sn
     if cause is None:
         return None
     cause = replace(cause, node=cause.node or snapshot.node_name)
+    failed = group.record.rollout
 
     def get_next(name: str) -> RolloutState:
-        return get_group_rollout(name, snapshot).return_to_good(str(cause))
+        # A group that another rollout has changed keeps its revision, even during its own trial.
+        state = get_group_rollout(name, snapshot)
+        is_undone = state.revision == failed.revision or _needs_undone_transfer(group, name, state.revision, snapshot)
+        return state.return_to_good(str(cause)) if is_undone else state
 
     joined = find_joined_groups(group.name, lambda name: get_next(name).revision, snapshot)
     states = {name: get_next(name) for name in (group.name, *joined)}
     if any(_loses_needed_handoff(name, state.revision, snapshot) for name, state in states.items()):
         return None
+    active = list_active_groups(snapshot)
+    if any(_needs_undone_transfer(group, name, get_next(name).revision, snapshot) for name in active):
+        return None
     return RevisionChange(cause, states) if _can_run(states, snapshot) else None
+
+
+def _needs_undone_transfer(group: GroupView, peer: str, revision: str, snapshot: Snapshot) -> bool:
+    """Whether a peer with this revision could not exchange blocks with the group after the group's rollback.
+
+    That is so if the revision is later than the group's good one, and both have other blocks there.
+    """
+    back = group.record.rollout.good
+    if peer not in snapshot.group_layouts[group.name].peer_set or get_number(revision) <= get_number(back):
+        return False
+    get_layout = snapshot.revisions.get_layout
+    pairs = ((get_layout(back, name), get_layout(revision, name)) for name in (group.name, peer))
+    return all(old and new and old.transfer_format != new.transfer_format for old, new in pairs)
 
 
 def _loses_needed_handoff(name: str, revision: str, snapshot: Snapshot) -> bool:

@@ -3,7 +3,8 @@
 It has failed with wrong answers, a stuck start, the first failure before it is ready, or the third one.
 Only failures that count against the restart limit matter, and a problem of the host that prevents its first two
 starts. It is good after 10 minutes ready, or at once if none is good yet. One that has been ready also becomes good
-with the next rollout, which therefore returns to what served just before it.
+with the next rollout, which therefore returns to what served just before it. A trial lasts at least until the other
+groups of its rollout have started.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components.component import find_exemption, find_withheld_failure
 from yrnode.policy.ranks import wrong_answers
 from yrnode.policy.ranks.stuck_starts import find_stuck_trial
+from yrnode.policy.revisions.withdrawal import is_serving
 
 MAX_FAILURES = 3
 _START_FAILURES = (Reason.CONFIGURATION, Reason.START_FAILED, Reason.START_TIMEOUT)
@@ -32,6 +34,17 @@ def record_success(state: RolloutState, ready_since: float | None, now: float) -
     if not state.good or now - ready_since >= FAILURE_RESET_S:
         return replace(state, good=state.revision, has_served=False)
     return None if state.has_served else replace(state, has_served=True)
+
+
+def awaits_joined_groups(group: GroupView, snapshot: Snapshot) -> bool:
+    """Whether a group of the same rollout still starts. If that fails, this group has to roll back with it."""
+    record = group.record
+    if not record.rollout.may_return or record.began_at is None:
+        return False
+    others = {name: stored.record for name, stored in snapshot.cluster.records.items() if name != group.name}
+    joined = {name: other.rollout for name, other in others.items() if other.began_at == record.began_at}
+    untried = (name for name, state in joined.items() if state.may_return and not state.has_served)
+    return any(not is_serving(name, snapshot) for name in untried)
 
 
 def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: Snapshot) -> Cause | None:
