@@ -28,7 +28,7 @@ LEVELS = (
     {"programs.base.preflight"},
     {"programs.base.spec", "programs.base.checks", "process.cleanup", "saved_file"},
     {"process", "runbook", "telemetry", "store"},
-    {"config", "scheduling", "setbacks", "shipped", "threads", "timing"},
+    {"config", "scheduling", "setbacks", "shipped", "threads", "timing", "validity"},
     {"interface", "synced_files"},
     {"explain"},
     {"policy"},

@@ -40,7 +40,7 @@ class SavedFile(Generic[T]):
 
     def save(self, value: T) -> Future[None]:
         """Write in the background, unless the latest write is of the same value and has not failed."""
-        data = codec.dump_record(value)
+        data = codec.dump_record(value, self._kind)
         latest, write = self._latest or (None, None)
         if write is None or latest != data or (write.done() and write.exception()):
             write = self._lane.submit(self._write_data, data)
@@ -49,7 +49,7 @@ class SavedFile(Generic[T]):
 
     def write(self, value: T) -> None:
         """Instead of `save`, for a caller in a thread. Raises OSError."""
-        self._write_data(codec.dump_record(value))
+        self._write_data(codec.dump_record(value, self._kind))
 
     def _write_data(self, data: object) -> None:
         try:

@@ -201,7 +201,8 @@ class Event(Extensible):
     def to_dict(self, substitutes: Mapping[Enum, Enum] | None = None) -> dict[str, Any]:
         """The JSON of the events file and of `GET /events`, without empty optional fields."""
         values = to_json_data(self, substitutes)
-        return {name: value for name, value in values.items() if value not in ("", None) or name == "message"}
+        required = ("target", "reason", "message")
+        return {name: value for name, value in values.items() if value not in ("", None) or name in required}
 
     def format_line(self) -> str:
         """Example: `rank/serve/1 stopping (generation 2): killed by SIGKILL`."""

@@ -1,6 +1,6 @@
 """Types for values that yrnode saves to disk and to etcd: texts of limited length and numbers of a limited range.
 
-The fields of a record have these types. `store.codec` rejects all other values, and yrnode writes no others.
+The fields of a record have these types. `store.codec` rejects all other values, and `validity.py` writes no others.
 """
 
 from __future__ import annotations

@@ -7,18 +7,18 @@ the record. Times are relative to the boot, so they are valid for all daemons un
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import cache
 from pathlib import Path
 from typing import Annotated
 
 from annotated_types import Ge, Lt
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from yrnode.model.formats import Extensible, restore_additions, to_json_data
 from yrnode.model.limits import END
 from yrnode.process import json_file, process_table
 from yrnode.process.process_table import InstanceMarks, ProcessInfo
 from yrnode.process.shared_memory import SharedMemorySegment
+from yrnode.validity import get_adapter, make_valid
 
 
 @dataclass(frozen=True)
@@ -80,10 +80,7 @@ class InstanceRecord(Extensible):
 
     def save(self, path: Path) -> None:
         """OSError if it cannot be written."""
-        json_file.write_json(path, to_json_data(self))
-
-
-_get_adapter = cache(TypeAdapter)
+        json_file.write_json(path, make_valid(InstanceRecord, to_json_data(self)))
 
 
 def get_record_path(run_dir: Path, component: str) -> Path:
@@ -96,7 +93,7 @@ def load_record(path: Path) -> InstanceRecord | None:
     if data is None:
         return None
     try:
-        record: InstanceRecord = _get_adapter(InstanceRecord).validate_python(data)
+        record = get_adapter(InstanceRecord).validate_python(data)
     except ValidationError as e:
         error = e.errors(include_url=False, include_context=False, include_input=False)[0]
         key = ".".join(map(str, error["loc"]))

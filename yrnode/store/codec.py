@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from typing import Any, TypeVar
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from yrnode.model.cluster import PROTOCOL_VERSION
 from yrnode.model.formats import FORMAT, FORMAT_KEY, is_member_name, restore_additions, to_json_data
@@ -15,6 +14,8 @@ from yrnode.model.limits import END
 from yrnode.model.revision import Revision
 from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.store.operations import KeyValue
+from yrnode.validity import InvalidValueError as InvalidValueError  # noqa: PLC0414  the readers raise it too
+from yrnode.validity import encode_valid, get_adapter, make_valid
 
 T = TypeVar("T")
 
@@ -27,37 +28,25 @@ MAX_UNKNOWN_BYTES = MAX_VALUE_BYTES // 8
 _MARK = f'{{"{FORMAT_KEY}":{FORMAT},'.encode()
 _MAX_ID_LENGTH = 64
 _NOT_STORED = "mod_revision"
-_ADAPTERS: dict[type, TypeAdapter[Any]] = {}
-
-
-class InvalidValueError(ValueError):
-    """A value that yrnode cannot have written. The message is one line that says what is wrong."""
 
 
 class NewerValueError(InvalidValueError):
     """A value that only a later version of yrnode can read. It must be left unchanged."""
 
 
-def _get_adapter(kind: type[T]) -> TypeAdapter[T]:
-    # Created on first use: each one needs memory.
-    if kind not in _ADAPTERS:
-        _ADAPTERS[kind] = TypeAdapter(kind)
-    return _ADAPTERS[kind]
-
-
 def encode(record: object) -> bytes:
-    """Convert a record to a value for etcd."""
-    data = {FORMAT_KEY: FORMAT, **dump_record(record)}
-    return json.dumps(data, ensure_ascii=False, separators=(",", ":")).encode()
+    """Convert a record to a value for etcd, without any part that `decode_as` would reject."""
+    kind = type(record)
+    return encode_valid(kind, {FORMAT_KEY: FORMAT, **_convert_record(record)}, _get_size_limit(kind))
 
 
 def decode_as(kind: type[T], value: bytes) -> T:
     """Convert a value of etcd to a record. Raises InvalidValueError."""
-    limit = MAX_REVISION_BYTES if kind is Revision else MAX_VALUE_BYTES
+    limit = _get_size_limit(kind)
     if value.startswith(_MARK) and len(value) <= limit:
         # Nearly every value has only known fields, and is read six times faster like this.
         with contextlib.suppress(ValidationError):
-            return _get_adapter(kind).validate_json(b"{" + value.removeprefix(_MARK), strict=True, extra="forbid")
+            return get_adapter(kind).validate_json(b"{" + value.removeprefix(_MARK), strict=True, extra="forbid")
     # The validation has a message for invalid JSON.
     data = parse_json_or(value, None)
     if isinstance(data, dict):
@@ -65,7 +54,7 @@ def decode_as(kind: type[T], value: bytes) -> T:
     if len(value) > limit:
         raise InvalidValueError(f"{len(value)} bytes, at most {limit} are valid")
     try:
-        record = _get_adapter(kind).validate_json(value, strict=True)
+        record = get_adapter(kind).validate_json(value, strict=True)
     except ValidationError as e:
         raise _convert_error(e, data) from None
     if restore_additions(record, data) > MAX_UNKNOWN_BYTES:
@@ -90,17 +79,18 @@ def is_newer(kind: type, value: bytes) -> bool:
     return False
 
 
-def dump_record(record: object) -> Any:
-    """Convert a record to a part of a JSON file."""
-    data = to_json_data(record, SUBSTITUTES)
-    data.pop(_NOT_STORED, None)
-    return data
+def dump_record(record: object, kind: type | None = None) -> Any:
+    """Convert a record to a part of a JSON file, without any part that `load_record` would reject.
+
+    `kind`: needed for a mapping of records.
+    """
+    return make_valid(kind or type(record), _convert_record(record))
 
 
 def load_record(kind: type[T], data: object) -> T:
     """Convert a part of a JSON file to a record. Raises InvalidValueError."""
     try:
-        record = _get_adapter(kind).validate_python(data)
+        record = get_adapter(kind).validate_python(data)
     except ValidationError as e:
         raise _convert_error(e, data) from None
     restore_additions(record, data)
@@ -112,6 +102,16 @@ def decode_data_id(value: bytes) -> str:
     if not (0 < len(value) <= _MAX_ID_LENGTH and value.isalnum()):
         raise InvalidValueError(f"an ID has at most {_MAX_ID_LENGTH} letters and digits")
     return value.decode("ascii")
+
+
+def _convert_record(record: object) -> Any:
+    data = to_json_data(record, SUBSTITUTES)
+    data.pop(_NOT_STORED, None)
+    return data
+
+
+def _get_size_limit(kind: type) -> int:
+    return MAX_REVISION_BYTES if kind is Revision else MAX_VALUE_BYTES
 
 
 def _reject_newer_format(number: object) -> None:

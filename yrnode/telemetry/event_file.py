@@ -14,8 +14,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from pydantic import TypeAdapter
-
 from yrnode.model.cause import Reason
 from yrnode.model.event import Event
 from yrnode.model.formats import FORMAT, FORMAT_KEY, restore_additions
@@ -24,12 +22,13 @@ from yrnode.setbacks import DROPS, FAILURES
 from yrnode.synced_files import replace_file, sync_directory
 from yrnode.telemetry.event_numbers import compute_reservation, read_reservation, save_reservation
 from yrnode.threads import Lane
+from yrnode.validity import encode_valid, get_adapter
 
 log = logging.getLogger("yrnode.events")
 
 EVENTS_FILE = "events.jsonl"
 """The file's name in state_dir."""
-_EVENT = TypeAdapter(Event)
+_EVENT = get_adapter(Event)
 _TARGET_AND_TYPE = re.compile(rb'"target": "([^"]*)", "type": "([^"]*)"')
 
 EventFilter = Callable[[str, str], bool]
@@ -47,7 +46,9 @@ def format_event_line(event: Event, *, for_first_version: bool) -> bytes:
     """`for_first_version`: yrnode 0.1.0 may have to read it."""
     reason = next((reason for reason in Reason if reason == event.reason), event.reason)
     data = replace(event, reason=reason).to_dict(SUBSTITUTES if for_first_version else None)
-    return json.dumps({**data, FORMAT_KEY: FORMAT}).encode() + b"\n"
+    valid = json.loads(encode_valid(Event, {**data, FORMAT_KEY: FORMAT}))
+    # The readers of all releases search a line in this layout.
+    return json.dumps(valid).encode() + b"\n"
 
 
 def _find_event(line: bytes) -> Event | None:

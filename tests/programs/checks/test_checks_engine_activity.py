@@ -6,7 +6,8 @@ import itertools
 from dataclasses import replace
 
 import pytest
-from aiohttp import web
+from aiohttp import ClientSession, web
+from aiohttp.test_utils import TestServer
 
 from tests.programs.checks.conftest import create_context
 from yrnode.programs.vllm.checks.engine_activity import BACKLOG_REQUESTS, EngineActivity
@@ -17,6 +18,7 @@ from yrnode.programs.vllm.client.engine_metrics import (
     distribute_load,
     parse_engine_metrics,
     parse_metrics_by_engine,
+    read_load,
 )
 
 PAGE = b"""# TYPE vllm:num_requests_running gauge
@@ -49,6 +51,32 @@ def test_the_metrics_of_a_page() -> None:
     own, other = parse_metrics_by_engine(PAGE, (0, 1))
     assert (own.errors, own.answers) == (1, 11), "the API server's errors belong to no engine"
     assert not other.has_metrics
+
+
+def test_a_negative_gauge_counts_as_no_request() -> None:
+    reading = parse_engine_metrics(PAGE.replace(b"} ", b"} -"))
+    assert (reading.running, reading.waiting, reading.deferred) == (0, 0, 0)
+
+
+@pytest.mark.parametrize(("reported", "load"), [(2, 2), (-3, 0)])
+async def test_the_load_is_never_negative(reported: int, load: int) -> None:
+    async def report_load(_request: web.Request) -> web.Response:
+        return web.json_response({"server_load": reported})
+
+    app = web.Application()
+    app.router.add_get("/load", report_load)
+    async with TestServer(app) as server, ClientSession() as http:
+        assert await read_load(http, str(server.make_url(""))) == load
+
+
+def test_a_server_that_does_not_count_a_test_has_no_negative_clients() -> None:
+    activity = EngineActivity()
+    with activity.tests.ledger.count():
+        for now in range(3):
+            activity.tests.ledger.begin_reading()
+            activity.record_demand(0, 0, now)
+        assert activity.tests.ledger.least_at_server == 1
+    assert activity.client_requests == 0
 
 
 @pytest.mark.parametrize(

@@ -244,7 +244,9 @@ class RevisionSync:
 
 def find_storage_problem(revision: Revision, cluster: Cluster, current: Cluster) -> str:
     """Return why the text must not be written to etcd. The nodes can still start with it as their first file."""
-    if len(codec.encode(revision)) > codec.MAX_REVISION_BYTES:
+    try:
+        codec.encode(revision)
+    except codec.InvalidValueError:
         return f"it needs more than {codec.MAX_REVISION_BYTES // 1024} KB in etcd; shorten it"
     if current.etcd.is_protected:
         return ""

@@ -161,7 +161,7 @@ class EngineActivity:
         self._clients_since = self._update_period(self._clients_since, least > 0, most > 0, now)
         self._backlog_since = self._update_period(self._backlog_since, has_backlog, may_have_backlog, now)
         still_waiting = min(self.client_requests, most)
-        self.client_requests = max(still_waiting, in_flight - tests)
+        self.client_requests = max(0, still_waiting, in_flight - tests)
         if self.missed_canaries and is_known and most <= 0:
             self._has_missed_alone = True
         ledger.mark_arrived()

@@ -129,14 +129,19 @@ def _parse_engine(lines: list[bytes]) -> EngineReading:
         engine_errors=engine_errors,
         answers=sum_values(posts, _HTTP, b'status="2') if posts else None,
         answered_wait_s=add(b"vllm:time_to_first_token_seconds_sum{"),
-        running=int(add(_RUNNING)),
-        waiting=int(add(b"vllm:num_requests_waiting{")),
-        deferred=int(add(_WAITING_REASONS, b'"deferred"')),
+        running=_to_count(add(_RUNNING)),
+        waiting=_to_count(add(b"vllm:num_requests_waiting{")),
+        deferred=_to_count(add(_WAITING_REASONS, b'"deferred"')),
         cache_usage=add(b"vllm:kv_cache_usage_perc{"),
         has_waiting_reasons=any(line.startswith(_WAITING_REASONS) for line in lines),
         short_requests=add(_MAX_TOKENS, b'le="1.0"'),
         cache_tokens=_parse_cache_tokens(lines),
     )
+
+
+def _to_count(gauge: float) -> int:
+    """Convert a gauge of requests. vLLM may count a request down twice, so the gauge can be negative."""
+    return max(0, int(gauge))
 
 
 def _parse_cache_tokens(lines: list[bytes]) -> float:
@@ -168,7 +173,7 @@ async def read_metrics(http: aiohttp.ClientSession, url: str) -> bytes:
 async def read_load(http: aiohttp.ClientSession, url: str) -> int | None:
     """The server's requests in flight, None if it does not count them."""
     page = await read_page(http, f"{url}/load")
-    return None if page is None else int(parse_json(page)["server_load"])
+    return None if page is None else _to_count(parse_json(page)["server_load"])
 
 
 async def may_be_before(http: aiohttp.ClientSession, url: str, release: str) -> bool:
