@@ -196,8 +196,7 @@ class RelayAttempt:
         return bytes(body)
 
     def _record_progress(self) -> None:
-        # The API server counts tokens without the engine.
-        if not self._client.request.path.endswith("/count_tokens"):
+        if self._client.demand.may_reach_engine:
             self._context.answers.record_answer(self.possible_ranks, self.began_at)
         if self._upstream:
             self._context.balancer.record_prompt(self._client.demand, self._upstream.chosen)

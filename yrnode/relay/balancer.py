@@ -31,7 +31,7 @@ from yrnode.relay.routes import (
     select_groups,
 )
 from yrnode.relay.shared_loads import SharedLoads
-from yrnode.relay.stages import may_reach_engine, require_both_stages
+from yrnode.relay.stages import require_both_stages
 
 MAX_NAME_LENGTH = 200
 MAX_CHOICES = 3
@@ -72,7 +72,7 @@ class Balancer:
         """Yield the result of `choose`, and count the request there meanwhile."""
         for choices_left in reversed(range(MAX_CHOICES)):
             target = self.choose(demand, access, failed, kept)
-            if target is None or target is self.router or not may_reach_engine(demand):
+            if target is None or target is self.router or not demand.may_reach_engine:
                 yield target
                 return
             with self.count_load(target):
@@ -84,7 +84,7 @@ class Balancer:
 
     def record_prompt(self, demand: Demand, target: Target) -> None:
         """Record that the target has computed the request's prompt, so that the next turn prefers it."""
-        if demand.conversation and target is not self.router and may_reach_engine(demand):
+        if demand.conversation and target is not self.router and demand.may_reach_engine:
             self._last_ranks.record(_build_key(demand), target.prefill or target)
 
     def choose(
@@ -114,7 +114,7 @@ class Balancer:
         if not self.table.prefill_ranks:
             return self._choose_for_prompt(demand, ranks, failed, estimate_replica_waits)
         rank = choose_least_loaded(demand.conversation or os.urandom(8), ranks, self.loads.read(ranks), failed)
-        if rank.group not in self.table.prefill_ranks or not may_reach_engine(demand):
+        if rank.group not in self.table.prefill_ranks or not demand.may_reach_engine:
             return rank
         candidates = _prefer(kept, self.table.prefill_ranks[rank.group])
         return replace(rank, prefill=self._choose_for_prompt(demand, candidates, failed, estimate_prefill_waits))

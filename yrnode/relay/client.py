@@ -15,14 +15,11 @@ from yrnode.relay.demand import read_demand
 from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.json_body import encode_body, parse_body
+from yrnode.relay.paths import is_inference
 from yrnode.relay.rank import marks
 from yrnode.relay.request_log import is_test_request
 
 EVENT_STREAM = "text/event-stream"
-_INFERENCE = (
-    *(*marks.APIS, "/count_tokens", "/generate", "/invocations", "/transcriptions", "/translations"),
-    *("/embeddings", "/embed", "/pooling", "/classify", "/score", "/rerank"),
-)
 
 
 class RelayClient:
@@ -35,7 +32,7 @@ class RelayClient:
         self.request = request
         self.access = access
         self.demand = read_demand(request.method, request.rel_url.raw_path, fields, body)
-        self.is_inference = request.method == "POST" and request.path.endswith(_INFERENCE)
+        self.is_inference = is_inference(request.method, request.path)
         self.may_repeat = self.is_inference and not (is_background or is_test_request(request))
         self.is_stream = fields.get("stream") is True
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
@@ -155,7 +152,6 @@ def _parse_fields(request: web.Request, body: bytes) -> dict[str, Any]:
 
 
 def _needs_json(request: web.Request) -> bool:
-    if request.method != "POST" or "Content-Encoding" in request.headers:
+    if not is_inference(request.method, request.path) or "Content-Encoding" in request.headers:
         return False
-    is_declared = request.content_type == "application/json"
-    return request.path.endswith(_INFERENCE if is_declared else marks.APIS)
+    return request.content_type == "application/json" or request.path.endswith(marks.APIS)

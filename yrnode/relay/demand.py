@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from yrnode.relay.conversation import hash_conversation, is_later_turn
+from yrnode.relay.paths import may_reach_engine
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
 """Audio is uploaded as a multipart form."""
@@ -30,6 +31,11 @@ class Demand:
     size: int = 0
     """The bytes of the body, which stand for the length of the prompt."""
     is_later_turn: bool = False
+
+    @property
+    def may_reach_engine(self) -> bool:
+        """With `kind: relay`, an unknown path passes prefill too, so decode never gets an ordinary prompt."""
+        return may_reach_engine(self.method, self.path)
 
 
 def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) -> Demand:

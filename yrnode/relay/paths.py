@@ -1,4 +1,4 @@
-"""Which paths of a router or a rank are meant for clients. In the patterns, `*` stands for any text."""
+"""Which paths of a router or a rank are inference, and which are open. In the patterns, `*` stands for any text."""
 
 from __future__ import annotations
 
@@ -8,12 +8,35 @@ from enum import Enum, auto
 from fnmatch import fnmatchcase
 from urllib.parse import unquote
 
+_INFERENCE = {
+    "/completions": ("/v1", "/v1/chat"),
+    "/completions/batch": ("/v1/chat",),
+    "/messages": ("/v1",),
+    "/count_tokens": ("/v1/messages",),
+    "/responses": ("/v1",),
+    "/v2/chat": ("/cohere",),
+    "/generate": ("", "/inference/v1"),
+    "/invocations": ("",),
+    "/transcriptions": ("/v1/audio",),
+    "/translations": ("/v1/audio",),
+    "/embeddings": ("/v1",),
+    "/embed": ("/v2",),
+    "/pooling": ("",),
+    "/classify": ("",),
+    "/score": ("", "/v1"),
+    "/rerank": ("", "/v1", "/v2"),
+    "/generative_scoring": ("",),
+    "/v1/decisions": ("",),
+    "/v1/systemone": ("",),
+}
+"""The ends of the paths of inference, and the beginnings with which vLLM serves them. A router may have others."""
+_INFERENCE_ENDS = tuple(_INFERENCE)
+INFERENCE_PATHS = tuple(beginning + end for end, beginnings in _INFERENCE.items() for beginning in beginnings)
+_WITHOUT_PROMPT = ("/count_tokens", "/tokenize", "/detokenize", "/render", "/derender", "/cancel")
 _CLIENT_PATHS = (
-    *("/v1/chat/completions", "/v1/messages", "/v1/responses", "/v1/completions", "/v1/models"),
-    *("/v1/chat/completions/*", "/v1/messages/*", "/v1/responses/*", "/v1/completions/*", "/v1/models/*"),
-    *("/v1/embeddings", "/v1/score", "/v1/rerank", "/v1/audio/*", "/v1/decisions", "/v1/systemone"),
-    *("/v2/embed", "/v2/rerank", "/cohere/v2/chat", "/inference/v1/generate", "/generate", "/invocations"),
-    *("/pooling", "/classify", "/score", "/rerank", "/generative_scoring", "/tokenize", "/detokenize", "/version"),
+    *INFERENCE_PATHS,
+    *("/v1/chat/completions/*", "/v1/messages/*", "/v1/responses/*", "/v1/completions/*", "/v1/audio/*"),
+    *("/cohere/v2/chat/*", "/v1/models", "/v1/models/*", "/tokenize", "/detokenize", "/version"),
 )
 """Not all of `/v1/`: vLLM also loads adapters and instructs its engines there."""
 _HEALTH_PATHS = ("/health", "/healthcheck", "/liveness", "/readiness", "/ping")
@@ -45,6 +68,16 @@ def classify_path(raw_path: str, health_path: str = "", further_paths: Iterable[
     if raw_path in (*_HEALTH_PATHS, health_path):
         return PathKind.HEALTH
     return PathKind.CLIENT if _matches(raw_path, further_paths) else PathKind.CLOSED
+
+
+def is_inference(method: str, path: str) -> bool:
+    """Whether the request is one that the relay holds and retries."""
+    return method == "POST" and path.endswith(_INFERENCE_ENDS)
+
+
+def may_reach_engine(method: str, path: str) -> bool:
+    """Whether an engine may compute a prompt for the request. That is assumed for an unknown path."""
+    return method == "POST" and not path.endswith(_WITHOUT_PROMPT)
 
 
 def _matches(path: str, patterns: Iterable[str]) -> bool:

@@ -12,12 +12,11 @@ from urllib.parse import unquote
 
 from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError
-from yrnode.relay.paths import PathKind, classify_path
+from yrnode.relay.paths import PathKind, classify_path, may_reach_engine
 from yrnode.relay.routes import RouteTable
 
 _CODE = "needs_both_stages"
 _CARRIED_PATHS = ("/v1/chat/completions", "/v1/completions")
-_WITHOUT_ENGINE = ("/count_tokens", "/tokenize", "/detokenize", "/render")
 
 
 def require_both_stages(table: RouteTable, demand: Demand, groups: Sequence[str]) -> None:
@@ -47,13 +46,8 @@ def require_carried_path(table: RouteTable, demand: Demand) -> None:
         raise RelayError(400, _CODE, f"{reason}; use {' or '.join(_CARRIED_PATHS)}, or serve the model with replicas")
 
 
-def may_reach_engine(demand: Demand) -> bool:
-    """With `kind: relay`, an unknown path passes prefill too, so decode never gets an ordinary prompt."""
-    return demand.method == "POST" and not demand.path.endswith(_WITHOUT_ENGINE)
-
-
 def _needs_both_stages(table: RouteTable, demand: Demand) -> bool:
-    if not table.has_stages or demand.method != "POST":
+    if not table.has_stages:
         return False
     path = posixpath.normpath(unquote(demand.path))
-    return classify_path(path) is PathKind.CLIENT and not path.endswith(_WITHOUT_ENGINE)
+    return classify_path(path) is PathKind.CLIENT and may_reach_engine(demand.method, path)
