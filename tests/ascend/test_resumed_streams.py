@@ -3,7 +3,7 @@
 import pytest
 
 from tests.ascend.reciting import CASES, PROVEN, RECITING_ENV
-from tests.support import recited
+from tests.support import recited, vllm_interface
 from tests.support.ascend import RANK_ENV
 from tests.support.ascend_cluster import build_group
 from tests.support.ascend_releases import NEWEST
@@ -32,6 +32,10 @@ async def test_a_cut_after_any_event_changes_nothing(lab):
             assert node.get_proof("serve") == PROVEN
             assert await recited.list_unequal_answers(url, recited.AGENT_CASES, 12) == []
             await assert_other_weights_are_refused(url)
+
+
+def test_the_relay_knows_every_route_and_sampling_parameter(lab):
+    vllm_interface.assert_is_known(lab.python)
 
 
 async def assert_other_weights_are_refused(url):

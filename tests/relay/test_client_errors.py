@@ -35,9 +35,9 @@ class RaisingRank(Rank):
         self._error = error
         self._reaches_engine = reaches_engine
 
-    async def generate(self, params):
+    async def generate(self, prompt, params):
         if self._reaches_engine:
-            yield await anext(super().generate(params))
+            yield await anext(super().generate(prompt, params))
         raise self._error
 
 

@@ -10,8 +10,11 @@ import pytest
 
 from tests.support.relay import RunningRelay, relay_before
 from tests.support.stage_ranks import CACHED_TOKENS, StageRank, running_ranks
+from tests.support.streams import CHAT
 from tests.support.waiting import until
 from yrnode.relay.rank import switch
+
+ECHO = {"messages": [{"role": "user", "content": "text"}], "echo": True}
 
 
 @dataclass
@@ -85,6 +88,9 @@ async def test_a_mistake_of_the_client_gets_400_without_reaching_decode(stages):
         ({"stream": True}, "the rank's own text"),
         ({"prompt": "a", "use_beam_search": True}, "use_beam_search does not work"),
         ({"prompt": "a", "prompt_logprobs": 0}, "has no logprobs"),
+        ({"prompt": "a", "echo": True, "logprobs": 0}, "has no logprobs"),
+        ({"path": CHAT, **ECHO, "prompt_logprobs": 0}, "has no logprobs"),
+        ({"path": CHAT, **ECHO, "logprobs": True}, "has no logprobs"),
         ({"prompt": ["a" * 600, "b" * 600]}, "send them separately"),
     ]:
         status, answer = await stages.post(**body)
@@ -92,6 +98,23 @@ async def test_a_mistake_of_the_client_gets_400_without_reaching_decode(stages):
         assert message in answer["error"]["message"]
     assert not stages.decode.submitted
     await stages.assert_released_once()
+
+
+async def test_a_chat_with_echo_passes_both_stages_without_logprobs_of_its_prompt(stages):
+    for path in (CHAT, f"{CHAT}/batch"):
+        assert await stages.post(path, **ECHO) == (200, {"choices": [{"text": "text", "cached": CACHED_TOKENS}]})
+    assert (await stages.relay.stream(**ECHO, logprobs=True)).status == 200
+    sequences = stages.prefill.submitted + stages.decode.submitted
+    assert [each.sampling_params.prompt_logprobs for each in sequences] == [None] * 6
+
+
+async def test_a_decode_rank_that_would_keep_those_logprobs_finds_no_handoff(stages):
+    # As in 0.5.0.
+    stages.decode.package.decode.DecodeExchange.check_prompt_scores = lambda _: None
+    reply = asyncio.create_task(stages.post(CHAT, **ECHO))
+    await until(lambda: len(stages.prefill.submitted) > 1)
+    reply.cancel()
+    assert not stages.decode.submitted
 
 
 async def test_the_choices_of_one_prompt_share_its_room(stages):

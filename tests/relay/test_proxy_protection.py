@@ -8,6 +8,7 @@ import pytest
 from aiohttp import web
 
 from tests.node.revisions.two_revisions import TwoRevisions, load
+from tests.relay.test_resumable_params import SamplingParams
 from tests.relay.test_routes import ONE, create_balancer, describe_targets
 from tests.support.relay import relay_before
 from tests.support.streams import CHAT, TEXT
@@ -35,15 +36,16 @@ class Rank:
     async def add_request_async(self, request):
         pass
 
-    async def generate(self, params):
-        await self.add_request_async(SimpleNamespace(prompt_token_ids=[1], sampling_params=params))
+    async def generate(self, prompt, params):
+        await self.add_request_async(SimpleNamespace(prompt_token_ids=prompt, sampling_params=params))
         for text, finish, reason in self._steps:
             step = SimpleNamespace(text=text, token_ids=[2], finish_reason=finish, stop_reason=reason)
             yield SimpleNamespace(outputs=[step])
 
     async def serve(self, scope, receive, send):
         fields = json.loads((await receive())["body"])
-        steps = (vars(output.outputs[0]) async for output in self.generate(SimpleNamespace(stop=fields.get("stop"))))
+        outputs = self.generate([1], SamplingParams(stop=fields.get("stop")))
+        steps = (vars(output.outputs[0]) async for output in outputs)
         start, body = {"type": "http.response.start", "status": 200}, {"type": "http.response.body"}
         if fields.get("stream"):
             await send({**start, "headers": [(b"content-type", b"text/event-stream")]})

@@ -47,6 +47,8 @@ def build_stage(env, model, role, blocks):
     }
     # Without a worker process, a rank starts sooner.
     env = vllm.select_rank_env(env) | loopback | {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}
+    # Otherwise the first request for logprobs compiles a kernel for 20 s.
+    env["TORCHDYNAMO_DISABLE"] = "1"
     return {"role": role, "model": model, "args": args, "env": env}
 
 
@@ -150,6 +152,24 @@ async def test_two_prompts(stages, stream):
     assert len(set(texts.values())) == 2
     # Wrong blocks would stay in decode's prefix cache.
     await stages.compare(TEXT, build_body(TEXT, prompts[1], 24, stream=stream))
+
+
+@with_and_without_stream
+@pytest.mark.parametrize("stages", ["alone"], indirect=True)
+async def test_echo(stages, stream):
+    for path, fields in [(CHAT, {}), (CHAT, {"n": 2, "temperature": 0.03, "seed": 1}), (TEXT, {})]:
+        await stages.compare(path, build_body(path, stages.create_prompt(), 8, stream=stream, echo=True, **fields))
+    await stages.compare(TEXT, build_body(TEXT, stages.create_prompt(), 0, stream=stream, echo=True))
+
+
+@pytest.mark.parametrize("stages", ["alone"], indirect=True)
+async def test_a_response_has_no_logprobs_of_a_prompt_that_decode_has_not_computed(stages):
+    body = build_body(CHAT, stages.create_prompt(), 8, echo=True)
+    async with stages.relay.post(CHAT, body) as response:
+        assert (await response.json())["prompt_logprobs"] is None
+    assert (await stages.relay.send(CHAT, {**body, "logprobs": True})).error.startswith("400")
+    await stages.compare(CHAT, {**body, "logprobs": True, "stream": True})
+    await stages.compare(f"{CHAT}/batch", {**body, "messages": [body["messages"]] * 2})
 
 
 @with_and_without_stream

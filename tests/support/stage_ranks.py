@@ -30,6 +30,7 @@ class RequestState:
     def __init__(self):
         self.num_cached_tokens = 0
         self.parent_req = None
+        self.logprobs_processor = SimpleNamespace()
         self.result = asyncio.get_running_loop().create_future()
 
     def make_request_output(self, text):
@@ -151,6 +152,10 @@ class StageRank:
         body = json.loads((await asgi.read_body(receive))["body"])
         if self.key and asgi.read_header(scope, "authorization") != f"Bearer {self.key}":
             return await asgi.send_error(send, 401, "wrong key")
+        if "messages" in body:
+            body["prompt"] = body["messages"][0]["content"]
+        if body.get("echo") and body.get("prompt_logprobs") is None:
+            body["prompt_logprobs"] = 0 if "messages" in body else body.get("logprobs")
         if "prompt" not in body:
             return await asgi.send_error(send, 400, "the rank's own text")
         if not body.get("stream"):

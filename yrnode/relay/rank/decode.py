@@ -12,7 +12,7 @@ from yrnode.relay.rank import claims
 from yrnode.relay.rank.claims import ClaimState
 from yrnode.relay.rank.engine import RankEngine, SequencePhase, SequenceState
 from yrnode.relay.rank.exchange import Exchange, SequenceChanges, pause_since
-from yrnode.relay.rank.handoffs import Handoff, Interruption, hash_prompt
+from yrnode.relay.rank.handoffs import Handoff, Interruption
 from yrnode.relay.rank.stalls import Obstacle
 
 _NOT_BEGUN = SequenceState(SequencePhase.QUEUED, computed_tokens=0)
@@ -48,7 +48,7 @@ class DecodeExchange(Exchange):
         return body
 
     def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
-        prompt = hash_prompt(tokens)
+        prompt = self._identify_prompt(tokens)
         handoff = next((handoff for handoff in self._unused if handoff["prompt"] == prompt), None)
         if handoff is None or self.age_s >= handoff["valid_s"]:
             self.interrupt(Interruption.EXPIRED if handoff else Interruption.NO_HANDOFF)

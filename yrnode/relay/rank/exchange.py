@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from yrnode.relay.rank.engine import RankEngine
-from yrnode.relay.rank.handoffs import Interruption
+from yrnode.relay.rank.handoffs import Interruption, hash_prompt
 from yrnode.relay.rank.stalls import Obstacle
 
 MIN_POLL_PERIOD_S = 0.5
@@ -51,6 +51,7 @@ class Exchange:
         self._engine = engine
         self._began_at = time.monotonic()
         self._is_closed = False
+        self._drops_prompt_scores = False
 
     def __enter__(self) -> None:
         self._watcher = _start_task(self.watch())
@@ -80,7 +81,15 @@ class Exchange:
         return SequenceChanges()
 
     def check_prompt_scores(self) -> None:
-        """Call this first for a sequence that asks for the logprobs of its prompt. It may raise an exception."""
+        """Call this first for a sequence that has logprobs of its prompt, which a handoff drops. It may raise."""
+        self._drops_prompt_scores = True
+
+    def _identify_prompt(self, tokens: Sequence[int]) -> str:
+        """Return `prompt` of the sequence's handoff.
+
+        A decode rank of 0.5.0 would return uninitialized memory as the logprobs, so it must not find such a handoff.
+        """
+        return hash_prompt(tokens) + (" unscored" if self._drops_prompt_scores else "")
 
     def record_output(self, request_id: str, output: SequenceOutput) -> None:
         """Call this for the first tokens of a sequence and for its end, before the server sees them."""

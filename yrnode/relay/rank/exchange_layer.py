@@ -20,6 +20,7 @@ from yrnode.relay.rank.vllm_engine import CURRENT_EXCHANGE, HookedEngine
 
 _UNSUPPORTED_FIELDS = ("use_beam_search", "background", "previous_response_id")
 """With these, decode would make sequences that prefill cannot know, or after the request's end."""
+_CHAT_PATHS = ("/chat/completions", "/chat/completions/batch", "/invocations")
 
 
 class ExchangeLayer:
@@ -87,6 +88,7 @@ class ExchangeLayer:
             elif refusal := _find_refusal(request["body"]):
                 await asgi.send_error(send, 400, refusal)
             else:
+                exchange.may_drop_prompt_scores = _is_plain_echo(scope["path"], request["body"])
                 request["body"] = _turn_off_stream_and_store(scope["path"], request["body"])
                 await self._run_prefill(exchange, scope, receive, send)
 
@@ -146,6 +148,16 @@ def _find_refusal(body: bytes) -> str:
             if f'"{name}"'.encode() in body and json.loads(body).get(name):
                 return f"{name} does not work with separate prefill and decode; remove it"
     return ""
+
+
+def _is_plain_echo(path: str, body: bytes) -> bool:
+    """Whether this is a chat with `echo` that needs no logprobs of its prompt, which vLLM computes anyway."""
+    with contextlib.suppress(ValueError, RecursionError, AttributeError):
+        if path.endswith(_CHAT_PATHS) and b'"echo"' in body and (fields := json.loads(body)).get("messages"):
+            # The stream of a chat has only the logprobs of its output.
+            shows_scores = fields.get("logprobs") and fields.get("stream") is not True
+            return not shows_scores and fields.get("prompt_logprobs") is None
+    return False
 
 
 def _turn_off_stream_and_store(path: str, body: bytes) -> bytes:

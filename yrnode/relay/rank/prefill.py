@@ -10,7 +10,7 @@ from yrnode.relay.rank import claims
 from yrnode.relay.rank.claims import ClaimState
 from yrnode.relay.rank.engine import RankEngine
 from yrnode.relay.rank.exchange import Exchange, SequenceChanges, SequenceOutput, pause_since
-from yrnode.relay.rank.handoffs import Handoff, hash_prompt
+from yrnode.relay.rank.handoffs import Handoff
 
 USABLE_LEASE = 0.9
 """The rest of the connector's timeout is left for an abort to reach decode's scheduler."""
@@ -27,6 +27,8 @@ class PrefillExchange(Exchange):
         super().__init__(engine)
         self.refusal = ""
         """Why no prefill rank can take the request."""
+        self.may_drop_prompt_scores = False
+        """The client has not asked for the logprobs of its prompt, although vLLM may compute them."""
         self._handoff_id = handoff_id
         self._decode_url = decode_url
         self._prompts: dict[str, tuple[str, int]] = {}
@@ -36,7 +38,7 @@ class PrefillExchange(Exchange):
         claims.add_claim(handoff_id)
 
     def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
-        self._prompts[request_id] = hash_prompt(tokens), len(tokens)
+        self._prompts[request_id] = self._identify_prompt(tokens), len(tokens)
         if self.refusal or (len(self._prompts) > 1 and not self._engine.can_hold(list(self._prompts.values()))):
             # The last prompts would wait for the blocks of the first ones, and block the queue.
             self.refusal = _TOO_LARGE
@@ -44,9 +46,11 @@ class PrefillExchange(Exchange):
         return SequenceChanges({"do_remote_decode": True, "do_remote_prefill": False}, is_prompt_only=True)
 
     def check_prompt_scores(self) -> None:
-        """Decode would return uninitialized memory for them."""
-        self.refusal = _NO_SCORES
-        raise ValueError(self.refusal)
+        """Refuse a request whose client needs them."""
+        if not self.may_drop_prompt_scores:
+            self.refusal = _NO_SCORES
+            raise ValueError(self.refusal)
+        super().check_prompt_scores()
 
     def record_output(self, request_id: str, output: SequenceOutput) -> None:
         """It also comes after the end of the request, if the engine has finished just before the abort."""

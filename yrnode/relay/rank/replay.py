@@ -12,11 +12,12 @@ from contextlib import aclosing
 from contextvars import ContextVar
 from typing import Any
 
-from yrnode.relay.rank import grammar, preemption, switch
+from yrnode.relay.rank import grammar, preemption, sampling, switch
 from yrnode.relay.rank.journal import StreamJournal
 from yrnode.relay.rank.vllm_engine import CACHE_COUNTS, remove_stop_conditions
 
 _TURNED_OFF = "resumption has failed on this rank"
+_NOT_RESUMABLE = "the rank cannot resume a request with these parameters"
 
 
 class Replay:
@@ -32,6 +33,16 @@ class Replay:
         self._outputs: list[Any] = []
         self._stop_strings: list[str] = []
 
+    def check_params(self, params: Any, *, moves_grammar: bool) -> None:
+        """End the marks of a stream that cannot continue with these sampling parameters."""
+        journal = self.journal
+        if not journal.is_marked:
+            return
+        journal.is_marked = sampling.can_resume(params) and (moves_grammar or not params.structured_outputs)
+        if journal.earlier_tokens and not journal.is_marked:
+            # A rank with another release or other settings has begun the stream.
+            journal.refusal = _NOT_RESUMABLE
+
     def extend_request(self, request: Any) -> Any:
         """Return the request for the engine, or set the journal's refusal."""
         journal = self.journal
@@ -44,7 +55,7 @@ class Replay:
         if journal.refusal or not tokens:
             return request
         request = copy.copy(request)
-        request.prompt_token_ids = request.prompt_token_ids + tokens
+        _extend_prompt(request, tokens)
         request.sampling_params = params = copy.copy(request.sampling_params)
         params.extra_args = {**(params.extra_args or {}), grammar.EARLIER_COUNT: {"count": len(tokens)}}
         state = self._engine.output_processor.request_states[request.request_id]
@@ -115,6 +126,15 @@ class Replay:
             journal.add_step(step.token_ids, "abort" if is_preempted else step.finish_reason)
 
 
+def _extend_prompt(request: Any, tokens: list[int]) -> None:
+    """A chat with embeddings has a row for each position, and a mask of the positions whose tokens count instead."""
+    request.prompt_token_ids = request.prompt_token_ids + tokens
+    if (embeddings := request.prompt_embeds) is not None:
+        request.prompt_embeds = embeddings.new_zeros((len(request.prompt_token_ids), embeddings.shape[1]))
+        request.prompt_embeds[: len(embeddings)] = embeddings
+        request.prompt_is_token_ids = request.prompt_is_token_ids + [True] * len(tokens)
+
+
 def _limit_cache_counts(output: Any) -> None:
     """The engine counts the earlier tokens as a part of the prompt, but the client does not."""
     left = len(output.prompt_token_ids)
@@ -137,8 +157,8 @@ def hook_engine(engine: Any) -> None:
         outputs = generate(*args, **kwargs)
         if (replay := CURRENT.get()) is None:
             return outputs
-        if not moves_grammar and any(getattr(arg, "structured_outputs", None) for arg in (*args, *kwargs.values())):
-            replay.journal.is_marked = False
+        with switch.turning_off_at_errors():
+            replay.check_params(kwargs.get("sampling_params") or args[1], moves_grammar=moves_grammar)
         return replay.follow(outputs)
 
     async def submit_with_replay(request: Any, *args: Any, **kwargs: Any) -> Any:

@@ -85,13 +85,16 @@ class HookedEngine:
         exchange = CURRENT_EXCHANGE.get()
         if exchange and request.sampling_params and not getattr(request, "abort_immediately", False):
             try:
-                if any(getattr(request.sampling_params, name, None) is not None for name in _PROMPT_SCORES):
+                has_scores = any(getattr(request.sampling_params, name, None) is not None for name in _PROMPT_SCORES)
+                if has_scores:
                     exchange.check_prompt_scores()
                 changes = exchange.add_sequence(request.request_id, request.prompt_token_ids or ())
                 request = _change_request(request, changes)
+                states = self._client.output_processor.request_states
                 if changes.cache_counts:
-                    state = self._client.output_processor.request_states[request.request_id]
-                    _replace_cache_counts(state, changes.cache_counts)
+                    _replace_cache_counts(states[request.request_id], changes.cache_counts)
+                if has_scores and changes.params is not None:
+                    _drop_prompt_scores(request.sampling_params, states[request.request_id])
             except Exception:
                 await self._discard(request)
                 raise
@@ -136,6 +139,14 @@ def remove_stop_conditions(sampling: Any) -> None:
     sampling._eos_token_id = None
     sampling.stop_token_ids = []
     sampling.structured_outputs = None
+
+
+def _drop_prompt_scores(sampling: Any, state: Any) -> None:
+    """Decode does not compute the prompt, and would return uninitialized memory as its logprobs."""
+    sampling.prompt_logprobs = None
+    # vLLM bypasses its caches to compute them.
+    sampling.skip_reading_prefix_cache = False
+    state.logprobs_processor.prompt_logprobs = None
 
 
 def _replace_cache_counts(state: Any, counts: Mapping[str, int]) -> None:
