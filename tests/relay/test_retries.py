@@ -40,7 +40,7 @@ async def relay_before_ranks(handler, groups=("blue", "green"), **settings):
             await asyncio.sleep(0.5)
             await relay.publish()
 
-    async with relay_before(handler, router_url="", hold_headers=60, **settings) as relay:
+    async with relay_before(handler, **{"router_url": "", "hold_headers": 60, **settings}) as relay:
         backends = [{"url": f"{relay.upstream_url}/{group}", "group": group} for group in groups]
         models = {group: ["tiny"] for group in groups}
         await relay.publish(groups=groups, is_complete=True, backends=backends, models=models, router_kind="relay")

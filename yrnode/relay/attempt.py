@@ -168,6 +168,8 @@ class RelayAttempt:
             return AttemptOutcome.UNAVAILABLE
         if self._is_replay and not is_retriable(status):
             return AttemptOutcome.REPLAY_REJECTED
+        if self._upstream and self._context.continue_search(client, self._upstream.chosen, status):
+            return AttemptOutcome.NOT_STORED
         if status == HTTPStatus.NOT_FOUND and not (self.is_direct or self._context.balancer.table.has_custom_router):
             require_carried_path(self._context.balancer.table, client.demand)
         body = await self._hold_body(upstream)

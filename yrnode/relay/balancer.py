@@ -63,6 +63,7 @@ class Balancer:
             has_stages=state.get("has_stages", self.table.has_stages),
             has_prefill=state.get("has_prefill", self.table.has_prefill),
             has_custom_router=state.get("has_custom_router", self.table.has_custom_router),
+            cors_rules=state.get("cors_rules", ()),
         )
 
     @contextmanager
@@ -105,6 +106,7 @@ class Balancer:
         if self.router and can_router_deliver(table, demand, groups) and access.suits_router(demand.model):
             return self.router
         ranks = [rank for rank in table.ranks if rank.group in groups]
+        ranks = [rank for rank in ranks if rank not in demand.searched_ranks] or ranks
         return self._choose_ranks(demand, ranks, failed, kept) if ranks else None
 
     def _choose_ranks(

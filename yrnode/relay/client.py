@@ -5,19 +5,21 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from aiohttp import web
 
 from yrnode.relay.access import Access
+from yrnode.relay.cors import build_cors_headers
 from yrnode.relay.demand import read_demand
 from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.json_body import encode_body, parse_body
+from yrnode.relay.messages import CorsRules
 from yrnode.relay.paths import is_inference
 from yrnode.relay.rank import marks
-from yrnode.relay.request_log import is_test_request
+from yrnode.relay.request_log import assign_request_id, is_test_request
 
 EVENT_STREAM = "text/event-stream"
 
@@ -37,10 +39,12 @@ class RelayClient:
         self.is_stream = fields.get("stream") is True
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
         self.response = _create_response(200, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache"})
+        self._has_upstream_headers = False
         self.steps = bytearray()
         """The step marks of all that it has received."""
         self.writes = 0
         self.events = 0
+        self._has_bad_words = bool(fields.get("bad_words"))
         self._body = body
         self._open_arguments = b""
         """The member `vllm_xargs` up to the place of the ticket. It is empty if the body gets no ticket."""
@@ -66,7 +70,8 @@ class RelayClient:
 
     @property
     def can_continue(self) -> bool:
-        return bool(self.steps) or not self.writes
+        # A rank of 0.5.0 marks a stream with `bad_words`, but would complete a banned sequence after a cut.
+        return (bool(self.steps) and not self._has_bad_words) or not self.writes
 
     def build_body(self) -> bytes:
         """Return the body with the present ticket. It replaces the previous one, so that a prompt is held once."""
@@ -79,6 +84,7 @@ class RelayClient:
     def take_headers(self, status: int, headers: Mapping[str, str]) -> None:
         if not self.response.prepared:
             self.response = _create_response(status, headers)
+            self._has_upstream_headers = True
 
     async def write(self, data: bytes) -> None:
         """Waits while the client does not read, so that the rank's connection is not read either."""
@@ -98,8 +104,15 @@ class RelayClient:
         transport.write(b"%x\r\n%s\r\n" % (len(event), event))
         return True
 
-    async def write_comment(self) -> None:
+    async def write_comment(self, cors_rules: Sequence[CorsRules]) -> None:
         """Show the client of an event stream that its connection is alive."""
+        if not (self._has_upstream_headers or self.response.prepared):
+            cors_headers = build_cors_headers(self.request, cors_rules)
+            if cors_headers is None:
+                # A browser would discard the stream, so it waits for the headers of a rank.
+                return
+            self.response.headers.update(cors_headers)
+            assign_request_id(self.request)
         if self.response.content_type == EVENT_STREAM:
             with contextlib.suppress(ConnectionError):
                 await self.response.prepare(self.request)

@@ -7,7 +7,8 @@ import ssl
 import time
 from collections import Counter, deque
 from collections.abc import Coroutine
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from http import HTTPStatus
 
 import aiohttp
 from aiohttp import web
@@ -21,6 +22,7 @@ from yrnode.relay.outcome import is_retriable
 from yrnode.relay.permits import Permits
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
+from yrnode.relay.rank_choice import Target
 from yrnode.relay.request_log import RequestLog, get_request_id, is_test_request
 from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.saturation import LIMITS_BY_CODE, RelaySaturation
@@ -50,14 +52,15 @@ class RelayContext:
     """By error code. Prometheus would miss the first increase of a counter that does not begin at 0."""
     saturation: RelaySaturation = field(default_factory=RelaySaturation)
     answers: RankAnswers = field(default_factory=RankAnswers)
-    keep_alive: KeepAlive = field(default_factory=KeepAlive)
     log: RequestLog = field(default_factory=RequestLog)
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
+    keep_alive: KeepAlive = field(init=False)
     budget: RetryBudget = field(init=False)
     permits: Permits = field(init=False)
     _background: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
+        self.keep_alive = KeepAlive(lambda: self.balancer.table.cors_rules)
         self.budget = RetryBudget(self.settings.processes, time.monotonic())
         self.permits = Permits(self.settings, self.quarantine)
 
@@ -76,6 +79,15 @@ class RelayContext:
             name = get_request_id(client.request, client.fingerprint)
             message = f"request {name} is refused: it has crashed the engine repeatedly"
             raise RelayError(422, "deadly_request", message)
+
+    def continue_search(self, client: RelayClient, target: Target, status: int) -> bool:
+        """Record whether the rank lacks the request's stored response. Return True if another rank may have it."""
+        demand = client.demand
+        if status != HTTPStatus.NOT_FOUND or not demand.needs_stored_response:
+            return False
+        client.demand = replace(demand, searched_ranks=demand.searched_ranks | {target})
+        next_target = self.balancer.choose(client.demand, client.access)
+        return next_target is not None and next_target not in client.demand.searched_ranks
 
     def record_refusal(self, request: web.Request, error: RelayError) -> None:
         """Count and log a request that is refused on arrival."""

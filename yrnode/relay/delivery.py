@@ -87,6 +87,8 @@ class RelayDelivery:
             transport = self._client.request.transport
             if transport is None or transport.is_closing():
                 return self._client.response
+            if result is AttemptOutcome.NOT_STORED:
+                continue
             if (error := await self._handle_failure(attempt, result)) is not None:
                 self._record_end(error.status, "upstream_error", is_lost=True)
                 return await self._client.end_with(error)

@@ -9,9 +9,12 @@ from typing import Any
 
 from yrnode.relay.conversation import hash_conversation, is_later_turn
 from yrnode.relay.paths import may_reach_engine
+from yrnode.relay.rank import marks
+from yrnode.relay.rank_choice import Target
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
 """Audio is uploaded as a multipart form."""
+_BY_RESPONSE_ID = re.compile("GET .*/responses/[^/]+|POST .*/responses/[^/]+/cancel")
 
 
 @dataclass(frozen=True)
@@ -31,6 +34,19 @@ class Demand:
     size: int = 0
     """The bytes of the body, which stand for the length of the prompt."""
     is_later_turn: bool = False
+    has_previous_response: bool = False
+    searched_ranks: frozenset[Target] = frozenset()
+    """The ranks that do not have the stored response which it needs."""
+
+    @property
+    def has_response_id_in_path(self) -> bool:
+        """Such a request has no body, so the response may be of any model."""
+        return _BY_RESPONSE_ID.fullmatch(f"{self.method} {self.path}") is not None
+
+    @property
+    def needs_stored_response(self) -> bool:
+        """Whether only the rank that has stored a certain response can answer."""
+        return self.has_previous_response or self.has_response_id_in_path
 
     @property
     def may_reach_engine(self) -> bool:
@@ -49,6 +65,7 @@ def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) 
         _count_prompts(fields),
         len(body),
         is_later_turn(fields),
+        path.endswith(marks.RESPONSES) and bool(fields.get("previous_response_id")),
     )
 
 

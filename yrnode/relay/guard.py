@@ -7,6 +7,7 @@ import asyncio
 from aiohttp import web
 
 from yrnode.relay.access import Access
+from yrnode.relay.cors import is_preflight
 from yrnode.relay.errors import RelayError
 from yrnode.relay.key_ring import KeyRing, find_secret
 from yrnode.relay.messages import NODE_HEADER, AccessRules
@@ -80,5 +81,4 @@ def _needs_no_key(request: web.BaseRequest, kind: PathKind) -> bool:
     """Neither a load balancer's health check nor a browser's CORS preflight has credentials."""
     if request.body_exists:
         return False
-    is_preflight = request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers
-    return kind is PathKind.HEALTH or (kind is PathKind.CLIENT and is_preflight)
+    return kind is PathKind.HEALTH or (kind is PathKind.CLIENT and is_preflight(request))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from yrnode.relay.client import RelayClient
+from yrnode.relay.messages import CorsRules
 
 COMMENT_PERIOD_S = 1.0
 
@@ -14,7 +15,8 @@ COMMENT_PERIOD_S = 1.0
 class KeepAlive:
     """One timer serves all streams of a process, since a timer for each would cost as much as a chunk a second."""
 
-    def __init__(self) -> None:
+    def __init__(self, get_cors_rules: Callable[[], Sequence[CorsRules]]) -> None:
+        self._get_cors_rules = get_cors_rules
         self._seen_writes: dict[RelayClient, int] = {}
         self._comments: dict[RelayClient, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -43,6 +45,6 @@ class KeepAlive:
         is_idle = client.writes == self._seen_writes.get(client, 0)
         self._seen_writes[client] = client.writes
         if is_idle and (client not in self._comments or self._comments[client].done()):
-            self._comments[client] = asyncio.create_task(client.write_comment())
+            self._comments[client] = asyncio.create_task(client.write_comment(self._get_cors_rules()))
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(COMMENT_PERIOD_S, self._check_all)

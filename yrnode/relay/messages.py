@@ -96,6 +96,15 @@ class AccessRules(TypedDict):
     """The addresses from which an API key counts as a node's credential. Empty once all nodes have a credential."""
 
 
+class CorsRules(TypedDict):
+    """The flags with which a rank admits the pages of other origins. In a list, `*` stands for every value."""
+
+    origins: list[str]
+    methods: list[str]
+    headers: list[str]
+    allows_credentials: bool
+
+
 class RemovedBackend(TypedDict):
     """A group has ceased to serve. Without a group, the router has."""
 
@@ -136,6 +145,8 @@ class RelayRoutes(TypedDict, total=False):
     """A request passes prefill or an encoder before the group that answers it."""
     has_custom_router: bool
     """The router is the operator's program, or validates API keys itself."""
+    cors_rules: list[CorsRules]
+    """Those of all ranks that give answers. Empty if any are unknown. A daemon of 0.5.0 does not send this."""
     certificate: str
     """The private key and the certificate chain as PEM. Empty while the daemon has not read usable files."""
     access: AccessRules | None

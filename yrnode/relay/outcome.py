@@ -22,6 +22,7 @@ class AttemptOutcome(Enum):
 
     UNAVAILABLE = "no rank was available"
     BUSY = "the rank was busy"
+    NOT_STORED = "the rank does not have the stored response"
     RESET = "the response was interrupted"
     ENGINE_DEAD = "the engine died"
     RANK_ERROR = "the rank responded with an error"

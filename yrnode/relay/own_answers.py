@@ -22,6 +22,7 @@ from yrnode.relay.routes import list_model_names
 
 MODELS_PATH = "/v1/models"
 MODELS_TIMEOUT = aiohttp.ClientTimeout(total=2.0)
+_KEPT_HEADERS = ("access-control-", "vary", "x-request-id")
 
 
 @dataclass
@@ -29,7 +30,7 @@ class _ModelList:
     """What one server has answered. `cards`: its models in OpenAI's form, by name."""
 
     cards: dict[str, Any] = field(default_factory=dict)
-    cors_headers: dict[str, str] = field(default_factory=dict)
+    headers: dict[str, str] = field(default_factory=dict)
     rejects_key: bool = False
 
 
@@ -73,7 +74,7 @@ async def _request_list(context: RelayContext, request: web.Request, access: Acc
         async with context.http.get(url, headers=headers, timeout=MODELS_TIMEOUT, allow_redirects=False) as answer:
             is_rejected = answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
             found.rejects_key = is_rejected and not access.is_key_changing(target.group, "")
-            found.cors_headers = {k: v for k, v in answer.headers.items() if k.lower().startswith("access-control-")}
+            found.headers = {k: v for k, v in answer.headers.items() if k.lower().startswith(_KEPT_HEADERS)}
             found.cards = {card["id"]: card for card in json.loads(await answer.read())["data"]}
     return found
 
@@ -89,8 +90,8 @@ def _join_lists(lists: list[_ModelList]) -> web.Response:
         raise RelayError(401, "invalid_api_key", "the API key is missing or wrong")
     joined = _ModelList()
     for found in lists:
-        joined.cors_headers |= found.cors_headers
+        joined.headers |= found.headers
         for name, card in found.cards.items():
             # A rank's card has more fields than one from the cluster file.
             joined.cards[name] = max(joined.cards.get(name, card), card, key=len)
-    return web.json_response({"object": "list", "data": list(joined.cards.values())}, headers=joined.cors_headers)
+    return web.json_response({"object": "list", "data": list(joined.cards.values())}, headers=joined.headers)

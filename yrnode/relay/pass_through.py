@@ -1,13 +1,15 @@
-"""Pass on a request that never waits and is received at most once: any but inference, and the daemon's tests."""
+"""Pass on a request that is carried out at most once: any but inference, and the daemon's tests."""
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 from aiohttp import web
 
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
+from yrnode.relay.cors import answer_preflight, is_preflight
 from yrnode.relay.errors import RelayError
 from yrnode.relay.messages import NO_ROUTER
 from yrnode.relay.rank_answers import list_possible_ranks
@@ -15,10 +17,14 @@ from yrnode.relay.rank_choice import Target
 from yrnode.relay.request_log import is_test_request
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 
+PREFLIGHT_RETRY_S = 1.0
+
 
 async def pass_through(context: RelayContext, client: RelayClient) -> web.StreamResponse:
     try:
         context.refuse_if_blocked(client)
+        if is_preflight(client.request):
+            return await _pass_preflight(context, client)
         await _send_to_reachable_target(context, client)
     except RelayError as e:
         context.count_if_error(client.request, e.status)
@@ -31,6 +37,25 @@ async def pass_through(context: RelayContext, client: RelayClient) -> web.Stream
     return client.response
 
 
+async def _pass_preflight(context: RelayContext, client: RelayClient) -> web.StreamResponse:
+    """A browser sends no inference after a failed preflight, so during an outage it is answered here, or waits.
+
+    It does not count for `max_waiting`, or clients without a key could take all places.
+    """
+    ends_at = time.monotonic() + context.settings.max_wait
+    while True:
+        try:
+            await _send_to_reachable_target(context, client)
+        except RelayError as e:
+            if e.code != NO_ROUTER or time.monotonic() >= ends_at:
+                raise
+        else:
+            return client.response
+        if (answer := answer_preflight(client.request, context.balancer.table.cors_rules)) is not None:
+            return answer
+        await asyncio.sleep(PREFLIGHT_RETRY_S)
+
+
 async def _send_to_reachable_target(context: RelayContext, client: RelayClient) -> None:
     balancer = context.balancer
     unreachable: list[Target] = []
@@ -41,23 +66,27 @@ async def _send_to_reachable_target(context: RelayContext, client: RelayClient) 
             upstream = Upstream(context, client, target)
             try:
                 with upstream.count_prefill_load():
-                    return await _copy_answer(context, client, upstream)
+                    if await _copy_answer(context, client, upstream):
+                        return
             except CONNECT_ERRORS:
                 unreachable.append(upstream.target)
             except TRANSFER_ERRORS:
                 transport = client.request.transport
                 if transport is None or transport.is_closing():
                     # A write to a client that has left raises the same errors.
-                    return None
+                    return
                 kind = "rank" if target.group else "router"
                 raise RelayError(502, "no_answer", f"the {kind} did not respond") from None
     is_router = target is not None and not target.group
     raise RelayError(503, NO_ROUTER, "the router is not running" if is_router else "no rank is available")
 
 
-async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Upstream) -> None:
+async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Upstream) -> bool:
+    """Return False without copying anything if the stored response must be sought at another rank."""
     sent_at = time.monotonic()
     async with upstream.open() as response:
+        if context.continue_search(client, upstream.chosen, response.status):
+            return False
         client.take_headers(response.status, response.headers)
         client.response.content_length = response.content_length
         await client.response.prepare(client.request)
@@ -67,3 +96,4 @@ async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Ups
                 ranks = list_possible_ranks(upstream.target, "", context.updates.state)
                 context.answers.record_answer(ranks, sent_at)
             await client.write(data)
+    return True

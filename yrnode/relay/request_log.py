@@ -16,19 +16,26 @@ BURST_LINES = 2048
 LINES_PER_S = 5.0
 SUMMARY_PERIOD_S = 1.0
 MAX_ID_LENGTH = 64
-_LOGGED_ID = web.RequestKey("logged_id", str)
+ID_HEADER = "X-Request-Id"
+_GIVEN_ID = web.RequestKey("given_id", str)
 
 
 def get_request_id(request: web.BaseRequest, fingerprint: str = "") -> str:
-    """Return the client's own ID in a form that is safe to print, else the fingerprint of the body, else a new ID."""
-    name = request.headers.get("X-Request-Id") or fingerprint or secrets.token_hex(8)
+    """Return a printable form of the client's own ID, else the assigned one, the fingerprint, or a new one."""
+    name = request.headers.get(ID_HEADER) or request.get(_GIVEN_ID) or fingerprint or secrets.token_hex(8)
     return re.sub(r"[^\w.:-]", "_", name[:MAX_ID_LENGTH], flags=re.ASCII)
 
 
-async def add_logged_id(request: web.Request, response: web.StreamResponse) -> None:
-    """Give the client the ID under which the log has its request."""
-    if _LOGGED_ID in request:
-        response.headers["X-Request-Id"] = request[_LOGGED_ID]
+def assign_request_id(request: web.BaseRequest, fingerprint: str = "") -> str:
+    """Return the ID for the log, and keep it for the response."""
+    name = request[_GIVEN_ID] = get_request_id(request, fingerprint)
+    return name
+
+
+async def add_request_id(request: web.Request, response: web.StreamResponse) -> None:
+    """Give the client its own ID back, or the one that the relay has assigned."""
+    if _GIVEN_ID in request:
+        response.headers[ID_HEADER] = request.headers.get(ID_HEADER) or request[_GIVEN_ID]
 
 
 def is_test_request(request: web.BaseRequest) -> bool:
@@ -51,7 +58,7 @@ class RequestLog:
         self, request: web.BaseRequest, end: str, status: int, code: str, fingerprint: str = "", detail: str = ""
     ) -> None:
         """`end` is "lost" or "refused". The message of an error is never logged, because it may quote the request."""
-        name = request[_LOGGED_ID] = get_request_id(request, fingerprint)
+        name = assign_request_id(request, fingerprint)
         line = f"request {name} of client {request.remote} {end}: {status} {code}"
         self._write(code, f"{line}; {detail}" if detail else line)
 

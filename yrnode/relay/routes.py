@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.relay.demand import Demand
-from yrnode.relay.messages import ANY_MODEL, DEFAULT_CAPACITY, RelayBackend, RelayRoutes
+from yrnode.relay.messages import ANY_MODEL, DEFAULT_CAPACITY, CorsRules, RelayBackend, RelayRoutes
 from yrnode.relay.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
 
 _COMPLETIONS = ("/v1/chat/completions", "/v1/completions")
 _VLLM_ROUTER_PATHS = (*_COMPLETIONS, "/v1/embeddings", "/generate", "/inference/v1/generate")
 """On other paths vllm-router drops the key and ignores the model."""
-_STORED_RESPONSE = re.compile("GET /v1/responses/[^/]+|POST /v1/responses/[^/]+/cancel")
-"""vllm-router also has routes of its own for these requests."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +31,7 @@ class RouteTable:
     has_prefill: bool = False
     has_custom_router: bool = False
     """The router may have its own paths, models or keys, so it gets every request."""
+    cors_rules: Sequence[CorsRules] = ()
 
 
 def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:
@@ -59,7 +57,7 @@ def _read_rank(backend: RelayBackend) -> Target:
 def select_groups(table: RouteTable, demand: Demand, may_use: Callable[[str], bool]) -> list[str]:
     """Select the groups that serve the request's model, among those that the client may use."""
     permitted = {group: names for group, names in table.models.items() if may_use(group)}
-    if demand.method != "POST" or not permitted:
+    if demand.method != "POST" or demand.has_response_id_in_path or not permitted:
         return list(permitted)
     # Without a name, it is always the first model, so that a retry cannot reach another one.
     model = demand.model or next(iter(permitted.values()))[0]
@@ -77,8 +75,7 @@ def may_bypass_router(table: RouteTable, demand: Demand) -> bool:
 def can_router_deliver(table: RouteTable, demand: Demand, groups: Sequence[str]) -> bool:
     """Whether the router would pass the request on with its key, and choose among exactly these groups."""
     if table.router_kind == "vllm-router":
-        is_stored = _STORED_RESPONSE.fullmatch(f"{demand.method} {demand.path}") is not None
-        is_supported = (demand.path in _VLLM_ROUTER_PATHS or is_stored) and demand.fits_vllm_router
+        is_supported = demand.path in _VLLM_ROUTER_PATHS and demand.fits_vllm_router
     else:
         is_supported = demand.path in _COMPLETIONS
     return is_supported and set(groups) == _predict_router_groups(table, demand.model)

@@ -11,6 +11,7 @@ import signal
 import socket
 import sys
 import time
+from http import HTTPStatus
 
 import aiohttp
 from aiohttp import web
@@ -19,6 +20,7 @@ from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.connector import LagTolerantConnector
 from yrnode.relay.context import RelayContext
+from yrnode.relay.cors import add_cors_headers
 from yrnode.relay.delivery import RelayDelivery
 from yrnode.relay.errors import RelayError
 from yrnode.relay.guard import EntryGuard
@@ -29,7 +31,7 @@ from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.quarantine import Quarantine
-from yrnode.relay.request_log import add_logged_id, is_test_request
+from yrnode.relay.request_log import add_request_id, is_test_request
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -66,7 +68,8 @@ class RelayServer:
         """Until SIGTERM, and then until the last request has ended."""
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", self._handle_request, expect_handler=_postpone_continue)
-        app.on_response_prepare.append(add_logged_id)
+        app.on_response_prepare.append(add_request_id)
+        app.on_response_prepare.append(self._add_cors_to_error)
         app.on_response_prepare.append(self._close_if_leaving)
         runner = web.AppRunner(
             app, access_log=None, handler_cancellation=True, auto_decompress=False, max_field_size=MAX_HEADER_BYTES
@@ -110,6 +113,7 @@ class RelayServer:
         try:
             access = await self._guard.admit(request)
             if (answer := await answer_itself(context, request, access)) is not None:
+                add_cors_headers(request, answer, context.balancer.table.cors_rules)
                 return answer
             body = await self._read_body(request, sizes)
             client = RelayClient(request, body, access, sends_tickets=context.settings.sends_tickets)
@@ -145,6 +149,11 @@ class RelayServer:
             sizes.append(len(data))
             body.write(data)
         raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")
+
+    async def _add_cors_to_error(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Let a browser read the errors of the relay, and those of its middleware in the ranks."""
+        if response.status >= HTTPStatus.BAD_REQUEST:
+            add_cors_headers(request, response, self._context.balancer.table.cors_rules)
 
     async def _close_if_leaving(self, _: web.Request, response: web.StreamResponse) -> None:
         if self._is_stopping:

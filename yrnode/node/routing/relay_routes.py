@@ -13,8 +13,9 @@ from yrnode.config.served_models import list_request_names
 from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
 from yrnode.programs.vllm.spec.capacity import compute_capacity
+from yrnode.programs.vllm.spec.cors import read_cors_rules
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
-from yrnode.relay.messages import RelayBackend, RelayRoutes
+from yrnode.relay.messages import CorsRules, RelayBackend, RelayRoutes
 
 VLLM_ROUTER_TIMEOUT_S = 1800
 """The default of its flag `--request-timeout-secs`."""
@@ -68,7 +69,22 @@ def _describe_groups(cluster: Cluster) -> RelayRoutes:
         "router_timeout_s": _read_timeout_s(cluster.router),
         "has_stages": bool(earlier_stages),
         "has_custom_router": cluster.router.kind == "command" or cluster.router.validates_keys,
+        # Another router has rules of its own.
+        "cors_rules": _list_cors_rules(cluster, answering) if cluster.router.kind == "relay" else [],
     }
+
+
+def _list_cors_rules(cluster: Cluster, names: Collection[str]) -> list[CorsRules]:
+    """List the different rules of the groups' servers, or none if those of any server are unknown."""
+    found: list[CorsRules] = []
+    servers = (server for name in names for server in list_group_servers(name, cluster.groups[name]) if server.port)
+    for server in servers:
+        rules = read_cors_rules(server, cluster.groups[server.group])
+        if rules is None:
+            return []
+        if rules not in found:
+            found.append(rules)
+    return found
 
 
 def _read_timeout_s(router: Router) -> float:
