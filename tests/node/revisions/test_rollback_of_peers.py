@@ -125,6 +125,18 @@ def test_a_group_is_retried_if_a_later_change_builds_on_its_revision(first: Edit
     assert (stages.fail("blue"), stages.numbers) == ({"blue"}, (3, 4))
 
 
+@pytest.mark.parametrize("failing", ["blue", "green"])
+def test_peers_never_return_to_revisions_with_different_blocks(failing: str) -> None:
+    stages = Stages()
+    stages.change_to(BLOCKS, "blue")
+    green = stages.get_record("green")
+    stages.serve("green", replace(green, rollout=replace(green.rollout, has_served=False)))
+    stages.change_to({"env.A": "1"}, "green", serves=False)
+    assert [get_number(stages.get_record(name).rollout.good) for name in ("blue", "green")] == [3, 1]
+    stages.fail(failing)
+    assert stages.numbers == (4, 4)
+
+
 @pytest.mark.parametrize("comes_up", [False, True])
 def test_the_trial_lasts_while_a_group_of_the_same_rollout_starts(comes_up: bool) -> None:
     stages = Stages()

@@ -119,16 +119,22 @@ def _return_to_good(group: GroupView, restart: WriteRecords | None, snapshot: Sn
     active = list_active_groups(snapshot)
     if any(_needs_undone_transfer(group, name, get_next(name).revision, snapshot) for name in active):
         return None
+    returning = (name for name in joined if states[name].revision != get_group_rollout(name, snapshot).revision)
+    if any(_has_other_transfer(group, name, states[name].revision, snapshot) for name in returning):
+        return None
     return RevisionChange(cause, states) if _can_run(states, snapshot) else None
 
 
 def _needs_undone_transfer(group: GroupView, peer: str, revision: str, snapshot: Snapshot) -> bool:
-    """Whether a peer with this revision could not exchange blocks with the group after the group's rollback.
+    """Whether a peer with this revision depends on a change of the blocks that the group's rollback undoes."""
+    is_later = get_number(revision) > get_number(group.record.rollout.good)
+    return is_later and _has_other_transfer(group, peer, revision, snapshot)
 
-    That is so if the revision is later than the group's good one, and both have other blocks there.
-    """
+
+def _has_other_transfer(group: GroupView, peer: str, revision: str, snapshot: Snapshot) -> bool:
+    """Whether both the group and its peer exchange other blocks in this revision than in the group's good one."""
     back = group.record.rollout.good
-    if peer not in snapshot.group_layouts[group.name].peer_set or get_number(revision) <= get_number(back):
+    if peer not in snapshot.group_layouts[group.name].peer_set:
         return False
     get_layout = snapshot.revisions.get_layout
     pairs = ((get_layout(back, name), get_layout(revision, name)) for name in (group.name, peer))
