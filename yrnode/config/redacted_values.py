@@ -6,15 +6,15 @@ import re
 
 from yrnode.config.limits import MAX_PROBLEMS
 from yrnode.config.redacted_text import Redact
-from yrnode.config.yaml import Document, KeyProblem, list_texts
+from yrnode.config.yaml import Document, KeyPath, KeyProblem, list_texts
 from yrnode.config.yaml_errors import RESTORE_ADVICE
 from yrnode.model.errors import UsageError
 from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import REDACTED
 
 _SEPARATE = re.compile(r"(?<![\w*])\*{3}(?![\w*])")
-_WHOLE_VALUE = re.compile(r"""(?:^|["'=])\*{3}(?:$|["',;&])""")
-"""Of the key itself, or within its text: of JSON, of a quoted word or of an assignment."""
+_WHOLE_VALUE = re.compile(r'^(?:[\w.-]+=)?\*{3}$|"\s*:\s*"\*{3}"')
+"""Of the key itself, of the flag or variable that its text sets, or of a key in JSON."""
 _PROBE = "yrnodeprobe"
 
 
@@ -30,14 +30,18 @@ def reject_redacted_values(document: Document) -> None:
 
 
 def reject_lost_secrets(old: Document, new: Document, redact: Redact) -> None:
-    """Raises UsageError for each key that had a secret, and has got `***`. `redact` knows the secrets of `old`.
+    """Raises UsageError for each text that had a secret, and has got `***`. `redact` knows the secrets of `old`.
 
     A known secret is redacted in any text, where only this comparison tells it from ordinary asterisks.
     """
     hidden = {path: text for path, text in list_texts(old.data) if redact(text) != text}
-    texts = ((path, text) for path, text in list_texts(new.data) if path in hidden)
-    lost = (path for path, text in texts if text.count(REDACTED) > hidden[path].count(REDACTED))
-    _reject(new, [(path, RESTORE_ADVICE) for path in lost])
+    shown = set(map(redact, hidden.values()))
+
+    def has_lost_secret(path: KeyPath, text: str) -> bool:
+        has_more_asterisks = path in hidden and text.count(REDACTED) > hidden[path].count(REDACTED)
+        return has_more_asterisks or text in shown
+
+    _reject(new, [(path, RESTORE_ADVICE) for path, text in list_texts(new.data) if has_lost_secret(path, text)])
 
 
 def _reject(document: Document, problems: list[KeyProblem]) -> None:

@@ -21,6 +21,7 @@ from yrnode.model.identity import Requester
 from yrnode.model.revision import CurrentRevision, Revision
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
+from yrnode.node.revisions.startup import find_local_config
 from yrnode.programs.known_secrets import create_redactor
 
 ADVICE = "it has *** in place of a redacted secret; write the real secret there"
@@ -113,6 +114,24 @@ def test_other_asterisks_are_ordinary_text(key: str, value: str) -> None:
     assert parse(write_text({key: value}, add_service("sh", "-c", f"echo '{value}'"))) == parse(write_text())
 
 
+@pytest.mark.parametrize(
+    "edits",
+    [
+        add_service("sh", "-c", 'echo "***"; serve'),
+        {"groups.blue.args.chat-template": "{{ '***' + messages[0].content }}"},
+        {"groups.blue.args.override-generation-config": json.dumps({"stop": ["***"]})},
+    ],
+)
+def test_quoted_asterisks_in_a_longer_text_are_ordinary_too(edits: Edits) -> None:
+    assert [warning for warning in parse(write_text(edits)) if ADVICE in warning] == []
+
+
+@pytest.mark.parametrize("value", ["***", "--upstream=***", '{"upstream": "***"}'])
+def test_asterisks_as_a_whole_value_are_rejected_under_any_name(value: str) -> None:
+    with pytest.raises(UsageError, match=r"env\.OPTIONS: it has"):
+        parse(write_text({"env.OPTIONS": value}))
+
+
 @pytest.mark.parametrize("line", ["env: {HF_TOKEN: ***}", "env:\n  HF_TOKEN: *** # the hub"])
 def test_asterisks_without_quotes_get_the_same_advice(line: str) -> None:
     with pytest.raises(UsageError) as raised:
@@ -131,12 +150,17 @@ def test_commands_reject_a_redacted_file(tmp_path: Path, command: str) -> None:
     assert list(tmp_path.iterdir()) == [file]
 
 
-async def test_a_copy_of_a_secret_in_any_text_must_be_restored_too(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("edit", "key"),
+    [(('serve"', 'serve -v"'), "s.argv[2]"), (('"-c"', '"-e", "-c"'), "s.argv[3]"), (('"s":', '"t":'), "t.argv[2]")],
+    ids=["changed", "moved", "renamed"],
+)
+async def test_a_copy_of_a_secret_in_any_text_must_be_restored_too(tmp_path: Path, edit: tuple, key: str) -> None:
     text = write_text(place_in(tmp_path), {KEY: SECRET}, add_service("sh", "-c", f"login {SECRET} && serve"))
     file = install_revisions(tmp_path, text)
     edited = tmp_path / "edited.yaml"
-    edited.write_text(show(text).replace('"***"', f'"{SECRET}"').replace('serve"', 'serve -v"'))
-    expected = f": services.s.argv[2]: {ADVICE}"
+    edited.write_text(show(text).replace('"***"', f'"{SECRET}"').replace(*edit))
+    expected = f": services.{key}: {ADVICE}"
 
     result = call_yrnode("apply", edited, "--local", "--yes", "--config", file, "--node", "a")
     assert (result.returncode, result.stderr.strip().endswith(expected)) == (2, True)
@@ -154,6 +178,14 @@ async def test_the_route_rejects_a_redacted_text_and_such_an_earlier_revision(
     with pytest.raises(UsageError) as raised:
         await post_apply(tmp_path, ApplyRequest(number=1) if is_stored else ApplyRequest(show(text)))
     assert raised.value.lines[0].endswith(f": {KEY}: {ADVICE}")
+
+
+@pytest.mark.parametrize("name", ["state", "my state+1@a"])
+def test_a_daemon_finds_its_revision_although_its_file_is_now_invalid(tmp_path: Path, name: str) -> None:
+    directory = tmp_path / name
+    directory.mkdir()
+    shown = show(write_text(place_in(directory), {KEY: SECRET}))
+    assert find_local_config(str(install_revisions(directory, shown)), "a").current.text == shown
 
 
 def test_a_node_that_runs_such_a_file_starts_and_can_get_the_real_secret(tmp_path: Path) -> None:

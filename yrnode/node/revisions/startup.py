@@ -22,6 +22,7 @@ from yrnode.config.load import ClusterFile, parse_cluster_file, read_cluster_fil
 from yrnode.config.local_node import identify_node
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, read_image_stage, read_own_image
 from yrnode.config.paths import find_file
+from yrnode.config.yaml import list_texts, parse_yaml
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import Revision, RevisionCheck, find_reading
@@ -117,6 +118,9 @@ def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount
     with contextlib.suppress(UsageError):
         text = clean_text(read_text(file))
     mentioned = re.findall(r"""state_dir["']?:[ \t]*["']?([\w./-]+)""", text)
+    with contextlib.suppress(UsageError):
+        texts = list_texts(parse_yaml(text.encode(), file, is_stored=True).data)
+        mentioned += [value for path, value in texts if path[-1:] == ("state_dir",)]
     paths = (*mentioned, Cluster.model_fields["state_dir"].default)
     for state_dir in {Path(os.path.normpath(Path(file).parent / path)) for path in paths}:
         wait_for_mount("state_dir", state_dir)
