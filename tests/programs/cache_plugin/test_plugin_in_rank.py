@@ -13,7 +13,7 @@ from tests.support.waiting import scale
 from yrnode.model.errors import UsageError
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.vllm.cache_plugin.bridge import SDK_MODULE
-from yrnode.programs.vllm.cache_plugin.plugin import BACKEND_MODULE, CONNECTOR_MODULE
+from yrnode.programs.vllm.cache_plugin.stores import BACKEND_MODULE, CONNECTOR_MODULE
 from yrnode.programs.vllm.spec.cache_breaker import prepare_cache_plugin, read_breaker_report
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
 
@@ -47,6 +47,7 @@ class AscendStoreConnector:
         from {BACKEND_MODULE} import YuanrongBackend
         self.client = YuanrongBackend(lazy_init=False).client
     def bind_connector_metadata(self, metadata): pass
+    def wait_for_save(self): pass
 """,
 }
 RANK = f"""

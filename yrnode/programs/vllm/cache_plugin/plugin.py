@@ -6,6 +6,7 @@ import functools
 import importlib
 import inspect
 import logging
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -18,12 +19,10 @@ from yrnode.programs.vllm.cache_plugin.save_gate import SaveGate
 from yrnode.programs.vllm.cache_plugin.scheduler_guard import SchedulerGuard
 from yrnode.programs.vllm.cache_plugin.settings import Settings, read_settings
 from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SharedState
+from yrnode.programs.vllm.cache_plugin.stores import BACKEND_MODULE, STORES, StoreConnector
 
 log = logging.getLogger("vllm.yrnode")
 
-_STORE_PACKAGE = "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store"
-BACKEND_MODULE = f"{_STORE_PACKAGE}.backend.yuanrong_backend"
-CONNECTOR_MODULE = f"{_STORE_PACKAGE}.ascend_store_connector"
 SCHEDULER_MODULE = "vllm.v1.core.sched.scheduler"
 _TIMEOUT_ARGUMENT = "req_timeout_ms"
 
@@ -32,12 +31,13 @@ _TIMEOUT_ARGUMENT = "req_timeout_ms"
 def register() -> None:
     patch_when_imported(bridge.SDK_MODULE, bridge.bridge_client)
     patch_when_imported(BACKEND_MODULE, bridge.bridge_backend)
-    patch_when_imported(CONNECTOR_MODULE, _patch_connector)
+    for store in STORES:
+        patch_when_imported(store.module, functools.partial(_patch_connector, store))
     patch_when_imported(SCHEDULER_MODULE, _patch_scheduler)
 
 
-def _patch_connector(module: ModuleType) -> None:
-    wrap_method(module.AscendStoreConnector, "__init__", _initialize_connector)
+def _patch_connector(store: StoreConnector, module: ModuleType) -> None:
+    wrap_method(getattr(module, store.name), "__init__", functools.partial(_initialize_connector, store))
 
 
 def _patch_scheduler(module: ModuleType) -> None:
@@ -46,9 +46,11 @@ def _patch_scheduler(module: ModuleType) -> None:
     wrap_method(base, "__init__", _initialize_scheduler)
 
 
-def _initialize_connector(initialize: Callable[..., None], connector: Any, *args: Any, **kwargs: Any) -> None:
+def _initialize_connector(
+    store: StoreConnector, initialize: Callable[..., None], connector: Any, *args: Any, **kwargs: Any
+) -> None:
     try:
-        guard = _create_guard(connector, *args, **kwargs)
+        guard = _create_guard(store, connector, *args, **kwargs)
     except Exception as e:
         log.warning("yrnode: the external cache has no circuit breaker: %r", e)
         guard = None
@@ -58,45 +60,44 @@ def _initialize_connector(initialize: Callable[..., None], connector: Any, *args
         guard.initialize_connector(lambda: initialize(connector, *args, **kwargs))
 
 
-def _create_guard(connector: Any, vllm_config: Any, role: Any, kv_cache_config: Any = None) -> ConnectorGuard | None:
-    """The parameters are those of a connector's constructor."""
+def _create_guard(
+    store: StoreConnector, connector: Any, vllm_config: Any, role: Any, kv_cache_config: Any = None
+) -> ConnectorGuard | None:
+    """Return None if the connector gets no breaker. The last parameters are those of its constructor."""
     settings = read_settings()
     extra = vllm_config.kv_transfer_config.kv_connector_extra_config
     if not settings.enabled or extra.get("backend", "").lower() != "yuanrong":
         return None
     parallel = vllm_config.parallel_config
     is_worker = role.name == "WORKER"
-    is_hidden = hides_failed_loads(connector, extra, kv_cache_config)
+    is_hidden = store.hides_failed_loads(connector, extra, kv_cache_config)
     path = Path(settings.directory, f"{FILE_PREFIX}{parallel.data_parallel_index}")
     # The scheduler's slot follows those of the workers.
     own_index = parallel.rank % parallel.world_size if is_worker else parallel.world_size
     state = SharedState(path, parallel.world_size + 1, own_index)
     suspects_all_loads = _may_span_nodes(parallel) and not extra.get("load_async")
     gate = SaveGate(state, hides_failed_loads=is_hidden, suspects_all_loads=suspects_all_loads)
-    return ConnectorGuard(connector, settings, state, gate, is_worker=is_worker)
+    return ConnectorGuard(store, connector, settings, state, gate, is_worker=is_worker)
 
 
 def _may_span_nodes(parallel_config: Any) -> bool:
     return bool(parallel_config.nnodes_within_dp > 1 or parallel_config.distributed_executor_backend == "ray")
 
 
-def hides_failed_loads(connector: Any, extra: dict[str, Any], kv_cache_config: Any) -> bool:
-    """Whether vLLM would compute on the blocks of a failed load, without reporting that to its scheduler."""
-    backend = importlib.import_module(BACKEND_MODULE).YuanrongBackend
-    # Before 0.23, a load returns nothing.
-    if "list" not in str(inspect.signature(backend.get).return_annotation) or extra.get("use_layerwise"):
-        return True
-    is_hybrid = len(kv_cache_config.kv_cache_groups) > 1
-    reports_requests = extra.get("load_async") and "get_transfer_results" in vars(type(connector))
-    return is_hybrid and not reports_requests
-
-
 class ConnectorGuard:
     """Puts the breaker into one connector, which is the scheduler's or a worker's."""
 
     def __init__(
-        self, connector: Any, settings: Settings, state: SharedState, gate: SaveGate, *, is_worker: bool
+        self,
+        store: StoreConnector,
+        connector: Any,
+        settings: Settings,
+        state: SharedState,
+        gate: SaveGate,
+        *,
+        is_worker: bool,
     ) -> None:
+        self._store = store
         self._connector = connector
         self._settings = settings
         self._state = state
@@ -105,18 +106,20 @@ class ConnectorGuard:
         self._has_client = False
 
     def initialize_connector(self, initialize: Callable[[], None]) -> None:
-        """The backend imports the client's class in its constructor, so it gets the replacement."""
-        sdk: Any = importlib.import_module(bridge.SDK_MODULE)
-        client_class = sdk.HeteroClient
-        sdk.HeteroClient = functools.partial(self._create_client, client_class)
+        """Run the constructor with a replacement for the client's class, which it looks up only then."""
+        module = importlib.import_module(self._store.client_module)
+        client_class = getattr(module, self._store.client_name)
+        setattr(module, self._store.client_name, functools.partial(self._create_client, client_class))
         try:
             initialize()
         finally:
-            sdk.HeteroClient = client_class
+            setattr(module, self._store.client_name, client_class)
         if self._is_worker and not self._has_client:
             self._state.record_defect("this vllm-ascend creates the datasystem's client in an unknown way")
-        elif not self._gate.hides_failed_loads:
-            with disabling_cache_on_error(self._state):
+            return
+        with disabling_cache_on_error(self._state):
+            wrap_method(self._connector, "wait_for_save", self._end_step)
+            if not self._gate.hides_failed_loads:
                 self._connector.yrnode_state = self._state
                 wrap_method(self._connector, "bind_connector_metadata", self._begin_step)
 
@@ -129,10 +132,14 @@ class ConnectorGuard:
 
     def _begin_step(self, bind: Callable[[Any], None], connector_metadata: Any) -> None:
         with disabling_cache_on_error(self._state):
-            sender = self._connector.connector_worker.kv_send_thread
-            is_saving = sender is not None and sender.request_queue.unfinished_tasks > 0
-            self._gate.begin_step(connector_metadata, is_saving=is_saving)
+            self._gate.begin_step(connector_metadata, is_saving=self._store.is_saving(self._connector))
         bind(connector_metadata)
+
+    def _end_step(self, wait_for_save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        # vLLM also saves after the forward pass has raised, when the blocks still hold the data of other prompts.
+        if sys.exc_info()[0] is not None:
+            self._gate.distrust_step()
+        return wait_for_save(*args, **kwargs)
 
 
 def _initialize_scheduler(initialize: Callable[..., None], scheduler: Any, *args: Any, **kwargs: Any) -> None:

@@ -32,10 +32,14 @@ class SaveGate:
         if not is_saving:
             self._processed_step = processed_step
         if self._suspects_all_loads and any(each.load_spec and each.load_spec.can_load for each in metadata.requests):
-            self._state.own.suspect_step = self._step
+            self.distrust_step()
+
+    def distrust_step(self) -> None:
+        """Stop the saves of all workers until the scheduler has processed this step."""
+        self._state.own.suspect_step = self._step
 
     def record_failed_load(self) -> None:
-        self._state.own.suspect_step = self._step
+        self.distrust_step()
         if self.hides_failed_loads:
             self._state.own.has_hidden_failure = True
 
