@@ -15,6 +15,7 @@ nav:
   - index.md
   - Tutorials:
       - tutorials/demo.md
+      - tutorials/real-model.md
       - tutorials/trial.md
       - tutorials/first-machine.md
       - tutorials/several-machines.md
@@ -74,6 +75,7 @@ nav:
       - explanation/measurements.md
   - 中文:
       - tutorials/demo.zh.md
+      - tutorials/real-model.zh.md
       - tutorials/trial.zh.md
       - tutorials/first-machine.zh.md
       - tutorials/several-machines.zh.md

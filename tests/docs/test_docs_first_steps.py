@@ -25,7 +25,7 @@ from yrnode.programs.base.spec.environment import filter_environment
 
 HOST_PAGES = (
     "README.md",
-    *(f"docs/tutorials/{name}.md" for name in ("demo", "trial", "first-machine", "several-machines")),
+    *(f"docs/tutorials/{name}.md" for name in ("demo", "real-model", "trial", "first-machine", "several-machines")),
 )
 CONTAINERS = "docs/guides/containers.md"
 _CODE = re.compile(r"```(\w*)\n(.*?)```|`([^`\n]+)`", re.DOTALL)

@@ -20,6 +20,8 @@ class ConnectorKind(Enum):
     UNKNOWN = auto()
 
 
+CPU_STORE = "CpuStoreConnector"
+"""The connector of the demo with a real model."""
 _NAMES = {
     ConnectorKind.HANDSHAKE: """
         MooncakeConnectorV1 MooncakeConnectorV2 MooncakePullConnector MooncakeSFACompatibleConnector
@@ -27,14 +29,14 @@ _NAMES = {
     ConnectorKind.TRANSFER: """
         MooncakeConnector MooncakeLayerwiseConnector MooncakePushConnector SfaRemoteD2HConnector
         NixlPushConnector P2pNcclConnector MoRIIOConnector""",
-    ConnectorKind.STORE: "AscendStoreConnector MooncakeConnectorStoreV1 MooncakeStoreConnector",
+    ConnectorKind.STORE: f"AscendStoreConnector MooncakeConnectorStoreV1 MooncakeStoreConnector {CPU_STORE}",
     ConnectorKind.OFFLOAD: """
         OffloadingConnector AscendOffloadingConnector SimpleCPUOffloadConnector RecomputeCPUOffloadConnector
         PreemptOffloadConnector HiSparseConnector LayerwisePoolConnector UCMConnector UCMConnectorV1
         LMCacheAscendConnector LMCacheConnectorV1 LMCacheMPConnector FlexKVConnectorV1 HF3FSKVConnector
         UMBPStoreConnector ExampleConnector ExampleHiddenStatesConnector DecodeBenchConnector""",
 }
-"""Those of vLLM and vllm-ascend 0.18 to 0.35."""
+"""Those of vLLM and vllm-ascend 0.18 to 0.35, and our own."""
 KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
 _MOONCAKE_V2 = ("MooncakeConnectorV2", "MooncakePullConnector", "MooncakeSFACompatibleConnector")
 """With `use_layerwise`, prefill pushes the blocks."""

@@ -309,6 +309,26 @@ class VerificationJson(VerifiedStackJson):
     gaps: Annotated[dict[str, str], Doc("with `--all`: why a node was not reached, keyed by node")]
 
 
+class CacheHitJson(TypedDict):
+    prompt_tokens: Annotated[int, Doc("the length of the prompt")]
+    hit_tokens: Annotated[int, Doc("the tokens that the second replica loaded from the external cache")]
+    first_token_s: Annotated[float, Doc("the TTFT on the replica that computed the prompt")]
+    hit_first_token_s: Annotated[float, Doc("the TTFT on the replica that loaded it")]
+    same_text: Annotated[bool, Doc("both replicas gave the same text")]
+
+
+class KilledStreamJson(TypedDict):
+    rank: Annotated[str, Doc("the rank that was killed")]
+    resumed: Annotated[bool, Doc("the relay resumed the stream")]
+    pause_s: Annotated[float, Doc("the longest pause of the stream")]
+    same_text: Annotated[bool, Doc("the text equals that of the same request without a kill")]
+
+
+class ShowcaseJson(TypedDict):
+    cache_hit: Annotated[CacheHitJson, Doc("a long prompt that one replica computed, and the other one loaded")]
+    killed_stream: Annotated[KilledStreamJson, Doc("a stream through the relay whose rank was killed")]
+
+
 class DemoJson(TypedDict):
     ready: Annotated[bool, Doc("all nodes became ready")]
     start_duration_s: Annotated[float | None, Doc("the time until all nodes were ready")]
@@ -318,3 +338,4 @@ class DemoJson(TypedDict):
     verify: Annotated[VerifiedStackJson, Doc("the result of the test requests")]
     left_over: Annotated[list[str], Doc("leftovers after the stop")]
     reasons: Annotated[list[str], Doc("why a node was not ready")]
+    showcase: NotRequired[Annotated[ShowcaseJson, Doc("with `--hub-model`: what the real model showed")]]
