@@ -102,7 +102,8 @@ def cluster(lab, tmp_path_factory):
 def test_it_serves_passes_verify_and_heals_without_a_prompt_on_decode(cluster):
     assert Path(f"/proc/{cluster['p0'].pids()['etcd']}/exe").resolve() == Path(find_etcd_of_path()).resolve()
     assert is_answering(cluster)
-    assert check(cluster["d0"], "canary", "rank/decode/0")[0] == "ok"
+    # Decode may become ready before prefill, without which it gets no canary.
+    cluster.wait("a canary", lambda: check(cluster["d0"], "canary", "rank/decode/0")[0] == "ok", 60)
     for name, count in (("p0", 1), ("d0", 2)):
         verified = cluster[name].cli("verify", "-o", "json")
         assert verified.returncode == 0, verified
