@@ -70,6 +70,8 @@ def test_the_outcome_of_an_error(status, body, behind_router, direct):
         ("RANK_ERROR", "IMPAIRED", {"rank_answers": True}, "BAD_REQUEST"),
         ("RANK_ERROR", "UNKNOWN", {}, "UNEXPLAINED"),
         ("RANK_ERROR", "UNKNOWN", {"rank_answers": True}, "BAD_REQUEST"),
+        ("RANK_ERROR", "SERVING", {"may_be_failed_load": True}, "FAILED_LOAD"),
+        ("RANK_ERROR", "SERVING", {"may_be_failed_load": True, "may_be_failed_transfer": True}, "FAILED_TRANSFER"),
         ("ROUTER_ERROR", "SERVING", {}, "UNEXPLAINED"),
         ("ROUTER_ERROR", "SERVING", {"rank_answers": True}, "BAD_REQUEST"),
         ("ROUTER_ERROR", "DOWN", {}, "OUTAGE"),
@@ -102,6 +104,7 @@ def test_the_cause_of_a_failure(outcome, health, facts, cause):
         ("BAD_REQUEST", {"OVERLOAD": 9, "CRASH": 1}, "RETRY"),
         ("BAD_REQUEST", {"BAD_REQUEST": 1}, "PASS_ON"),
         ("BAD_REQUEST", {"POSSIBLE_FAULT": 1}, "PASS_ON"),
+        ("BAD_REQUEST", {"FAILED_TRANSFER": 9}, "RETRY"),
         ("INCOMPATIBLE_RANK", {"INCOMPATIBLE_RANK": 8}, "RETRY"),
         ("INCOMPATIBLE_RANK", {"INCOMPATIBLE_RANK": 9}, "PASS_ON"),
         ("POSSIBLE_FAULT", {"POSSIBLE_FAULT": 999}, "RETRY"),
@@ -113,7 +116,7 @@ def test_the_decision_after_a_failure(cause, earlier, decision):
     history = RetryHistory(Counter({FailureCause[name]: count for name, count in earlier.items()}))
 
     def decide(**request):
-        return decide_retry(FailureCause[cause], history, **request).name
+        return decide_retry(FailureCause[cause], history, 0, **request).name
 
     assert decide(can_continue=True, has_error=True) == decision
     assert decide(can_continue=True, has_error=False) == decision.replace("PASS_ON", "REFUSE")
@@ -123,7 +126,26 @@ def test_the_decision_after_a_failure(cause, earlier, decision):
 @pytest.mark.parametrize(("crashes", "decision"), [(2, "REPLAY"), (3, "REFUSE")])
 def test_a_request_of_a_batch_survives_one_more_crash(crashes, decision):
     history = RetryHistory(Counter({FailureCause.CRASH: crashes}), was_in_batch=True)
-    assert decide_retry(FailureCause.CRASH, history, can_continue=True, has_error=False).name == decision
+    assert decide_retry(FailureCause.CRASH, history, 0, can_continue=True, has_error=False).name == decision
+
+
+@pytest.mark.parametrize(
+    ("earlier", "now", "decision"),
+    [
+        ([("FAILED_TRANSFER", 0)] * 99, 29, "RETRY"),
+        ([("FAILED_TRANSFER", 0)] * 4, 30, "REFUSE"),
+        ([("FAILED_TRANSFER", 0)] * 3, 999, "RETRY"),
+        ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1)], 999, "RETRY"),
+        ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1), ("FAILED_TRANSFER", 300)], 329, "RETRY"),
+        ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1), ("FAILED_TRANSFER", 300)], 330, "REFUSE"),
+    ],
+)
+def test_failed_transfers_are_retried_for_a_time_and_slow_ones_several_times(earlier, now, decision):
+    history = RetryHistory()
+    for cause, failed_at in earlier:
+        history.record_failure(FailureCause[cause], failed_at)
+    cause = FailureCause.FAILED_TRANSFER
+    assert decide_retry(cause, history, now, can_continue=True, has_error=True).name == decision
 
 
 def test_the_budget_grows_with_requests_and_time_and_serves_every_retry():
@@ -141,6 +163,8 @@ def test_the_budget_grows_with_requests_and_time_and_serves_every_retry():
     budget.leave_place(places[0])
     budget.leave_place(places[-1])
     assert count_due(2) == MAX_BURST + 21
+    budget.record_successful_retry()
+    assert count_due(2) == MAX_BURST + 22
     assert count_due(20) == 100
 
 

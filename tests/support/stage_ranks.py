@@ -47,6 +47,7 @@ class StageRank:
         """New sequences stay in the queue."""
         self.pause_state = "UNPAUSED"
         self.step_s = 0
+        self.fails_transfers = False
         self.received_ids = set()
         self.template = ""
         self.key = ""
@@ -152,6 +153,8 @@ class StageRank:
         body = json.loads((await asgi.read_body(receive))["body"])
         if self.key and asgi.read_header(scope, "authorization") != f"Bearer {self.key}":
             return await asgi.send_error(send, 401, "wrong key")
+        if self.fails_transfers:
+            return await asgi.send_error(send, 500, "Internal server error")
         if "messages" in body:
             body["prompt"] = body["messages"][0]["content"]
         if body.get("echo") and body.get("prompt_logprobs") is None:

@@ -81,6 +81,13 @@ class RelayAttempt:
         return list_possible_ranks(self.target, self.stream.group, self.state, self._client.demand.model)
 
     @property
+    def needs_transfer(self) -> bool:
+        """Whether the rank that has the request fetches its blocks from prefill. A router hides the stage."""
+        if self.target and self.is_direct:
+            return self.target.prefill is not None
+        return self._context.balancer.table.has_prefill
+
+    @property
     def has_generation_error(self) -> bool:
         """Whether a working engine has ended the request with an error."""
         body = None if self.error is None else self.error.body

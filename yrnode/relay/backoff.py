@@ -33,6 +33,10 @@ class RequestBackoff:
         self._closed_until[target] = now + retry_after_s * _JITTER.uniform(1.0, 1.5)
         return now + interval_s * _JITTER.uniform(0.5, 1.0)
 
+    def record_common_failure(self, now: float) -> float:
+        """Return when the next attempt is due after a failure that all targets may share, so that none is quick."""
+        return self.record_failure(None, 0.0, now)
+
     def is_open(self, target: Target | None, now: float) -> bool:
         """Return whether the time of the target's `Retry-After` is over."""
         ranks = (target, target.prefill) if target and target.prefill else (target,)

@@ -132,13 +132,15 @@ class RelayDelivery:
         cause = find_failure_cause(diagnosis.describe_failure())
         # The error of a resumed request may quote its ticket.
         has_error = attempt.error is not None and not client.writes
-        decision = decide_retry(cause, self._history, can_continue=client.can_continue, has_error=has_error)
-        self._record_failure(cause, attempt, survived_s=failed_at - attempt.began_at)
+        decision = decide_retry(
+            cause, self._history, failed_at, can_continue=client.can_continue, has_error=has_error
+        )
+        self._record_failure(cause, attempt, failed_at)
 
         if decision is RetryDecision.PASS_ON:
             return attempt.error
         if decision is RetryDecision.REFUSE:
-            raise self._explain_refusal(outcome)
+            raise self._explain_refusal(outcome, cause)
         if decision is RetryDecision.REPLAY or (cause is FailureCause.OUTAGE and diagnosis.reached_rank):
             self._was_interrupted = True
         if decision is RetryDecision.RETRY:
@@ -193,6 +195,9 @@ class RelayDelivery:
             # Decode reports a failed transfer, but the fault may be at its other end.
             self._backoff.record_failure(attempt.target.prefill, 0.0, failed_at)
         due_at = self._backoff.record_failure(attempt.target, attempt.retry_after_s, failed_at)
+        if self._history.last_cause is FailureCause.FAILED_TRANSFER:
+            # Each attempt costs a prefill, and an outage of the network fails it at every pair of ranks.
+            due_at = max(due_at, self._backoff.record_common_failure(failed_at))
         await self._wait.wait_for(self._context.updates.wait_for_change(due_at - time.monotonic()))
 
     async def _await_next_attempt(self) -> None:
@@ -225,28 +230,36 @@ class RelayDelivery:
             return False
         return self._backoff.is_open(self._choose_target(), time.monotonic())
 
-    def _explain_refusal(self, outcome: AttemptOutcome) -> RelayError:
+    def _explain_refusal(self, outcome: AttemptOutcome, cause: FailureCause) -> RelayError:
         if outcome is AttemptOutcome.STUCK:
             return RelayError(504, "request_stuck", outcome.value)
         if outcome in TIMEOUTS:
             return RelayError(504, "answer_timeout", outcome.value)
         if not self._client.can_continue:
             return RelayError(502, "stream_lost", "the response was interrupted, and this request cannot be resumed")
-        message = f"no rank responded in {self._history.failures.total()} attempts: {outcome.value}"
+        if cause is FailureCause.FAILED_TRANSFER:
+            message = (
+                f"decode aborted {self._history.failures[cause]} attempts, probably because the KV transfer "
+                "from prefill fails; the decode rank's log has the cause"
+            )
+        else:
+            message = f"no rank responded in {self._history.failures.total()} attempts: {outcome.value}"
         return RelayError(502, "stream_lost" if self._client.writes else "no_answer", message)
 
-    def _record_failure(self, cause: FailureCause, attempt: RelayAttempt, survived_s: float) -> None:
-        self._history.failures[cause] += 1
+    def _record_failure(self, cause: FailureCause, attempt: RelayAttempt, failed_at: float) -> None:
+        self._history.record_failure(cause, failed_at)
         self._kept_target = attempt.target if should_keep_rank(cause, self._history) else None
         if cause is FailureCause.OVERLOAD:
             self._wait.record_busy_rank(attempt.retry_after_s)
         if cause is FailureCause.CRASH and not self._client.is_stream:
             # Without events, only time shows that the next attempt has got past the place of the crash.
-            self._permit_s = min(MAX_PERMIT_S, START_S + 2 * survived_s)
+            self._permit_s = min(MAX_PERMIT_S, START_S + 2 * (failed_at - attempt.began_at))
 
     def _record_progress(self) -> None:
         """The request has shown that it is harmless, so its earlier failures no longer count."""
         self._context.quarantine.release(self._client.fingerprint, QuarantineState.SUSPECT, QuarantineState.ISOLATED)
+        if self._history.retries:
+            self._context.budget.record_successful_retry()
         self._history = RetryHistory()
         self._backoff = RequestBackoff()
         self._dying_group = ""

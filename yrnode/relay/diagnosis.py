@@ -55,8 +55,9 @@ class AttemptDiagnosis:
         self._attempt = attempt
         self._outcome = outcome
         self._dying_group = dying_group
-        is_rank_error = outcome is AttemptOutcome.RANK_ERROR
-        self._may_be_failed_load = allows_failed_load and is_rank_error and attempt.has_generation_error
+        is_aborted = outcome is AttemptOutcome.RANK_ERROR and attempt.has_generation_error
+        self._may_be_failed_load = is_aborted and allows_failed_load
+        self._may_be_failed_transfer = is_aborted and attempt.needs_transfer and not attempt.stream.events
         self._failed_at = time.monotonic()
 
     async def run(self, permit: Permit, *, is_retry: bool, was_interrupted: bool) -> None:
@@ -84,6 +85,7 @@ class AttemptDiagnosis:
             rank_answers=self._rank_answers(),
             lacks_replica=self._context.updates.lacks_replica(self._client.demand.model),
             may_be_failed_load=self._may_be_failed_load,
+            may_be_failed_transfer=self._may_be_failed_transfer,
         )
 
     def find_dying_group(self) -> str:
@@ -118,7 +120,9 @@ class AttemptDiagnosis:
 
     @property
     def _expects_sign(self) -> bool:
-        if self._outcome in _NOT_TAKEN or self._outcome is AttemptOutcome.IDLE_TIMEOUT or self._may_be_failed_load:
+        if self._outcome in _NOT_TAKEN or self._outcome is AttemptOutcome.IDLE_TIMEOUT:
+            return False
+        if self._may_be_failed_load or self._may_be_failed_transfer:
             return False
         if self._outcome in INTERRUPTIONS.values():
             return False

@@ -29,6 +29,7 @@ class FailureCause(Enum):
     STUCK = auto()  # the engine works, but this request has not moved for its limit
     TIMEOUT = auto()  # the answer takes longer than it may
     FAILED_LOAD = auto()  # the engine works, but probably could not load the KV blocks of this request
+    FAILED_TRANSFER = auto()  # the decode engine works, but probably could not fetch the KV blocks from prefill
     BAD_REQUEST = auto()  # the rank works, but not for this request
     INCOMPATIBLE_RANK = auto()  # the rank cannot continue this stream or take this handoff, but another one may
     POSSIBLE_FAULT = auto()  # the cluster is not known to serve, which may explain the failure
@@ -53,6 +54,8 @@ class AttemptFailure:
     """A group of the request's model does not serve."""
     may_be_failed_load: bool = False
     """The engine has ended only this request, and too few attempts have ended so to suspect another cause."""
+    may_be_failed_transfer: bool = False
+    """A decode engine has ended only this request, before the client got anything of the attempt."""
 
 
 _EVIDENT_CAUSES = {
@@ -69,6 +72,8 @@ def find_failure_cause(failure: AttemptFailure) -> FailureCause:
     outcome = failure.outcome
     if outcome in _EVIDENT_CAUSES:
         return _EVIDENT_CAUSES[outcome]
+    if failure.may_be_failed_transfer:
+        return FailureCause.FAILED_TRANSFER
     if failure.may_be_failed_load:
         return FailureCause.FAILED_LOAD
     if failure.removal is not None:

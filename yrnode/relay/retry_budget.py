@@ -21,6 +21,10 @@ class RetryBudget:
     def record_request(self) -> None:
         self._add_credit(RETRY_SHARE)
 
+    def record_successful_retry(self) -> None:
+        """Give its credit back, so that the queue empties at the pace of the ranks once a fault is over."""
+        self._add_credit(1)
+
     def take_place(self, now: float) -> int:
         self._refill(now)
         self._last_place += 1

@@ -20,6 +20,8 @@ from yrnode.relay.failure_cause import FailureCause
 
 MAX_FAILED_LOADS = 4
 """vLLM gives the same error for a grammar that fails. So a further one is diagnosed like any error of a rank."""
+TRANSFER_OUTAGE_S = 30.0
+"""A request outlasts an outage of the KV transfer that ends within this time."""
 
 
 class RetryDecision(Enum):
@@ -35,6 +37,8 @@ class _Rule:
     decision: RetryDecision
     max_failures: float = math.inf
     """Give up after this many failures with the cause. `max_wait` limits the causes that have no number."""
+    min_duration_s: float = 0.0
+    """Do not give up before the cause has lasted this long, however many failures that takes."""
 
 
 _RULES = {
@@ -46,6 +50,7 @@ _RULES = {
     FailureCause.STUCK: _Rule(RetryDecision.RETRY, max_failures=2),
     FailureCause.TIMEOUT: _Rule(RetryDecision.REFUSE),
     FailureCause.FAILED_LOAD: _Rule(RetryDecision.RETRY),
+    FailureCause.FAILED_TRANSFER: _Rule(RetryDecision.RETRY, max_failures=5, min_duration_s=TRANSFER_OUTAGE_S),
     FailureCause.BAD_REQUEST: _Rule(RetryDecision.RETRY, max_failures=2),
     FailureCause.INCOMPATIBLE_RANK: _Rule(RetryDecision.RETRY, max_failures=10),
     FailureCause.POSSIBLE_FAULT: _Rule(RetryDecision.RETRY),
@@ -62,6 +67,19 @@ class RetryHistory:
     """It was sent together with other suspects."""
     refusing_groups: set[str] = field(default_factory=set)
     """These have refused to continue its stream."""
+    last_cause: FailureCause | None = None
+    last_cause_since: float = 0.0
+    """The time of the first of the failures in a row that had `last_cause`."""
+
+    def record_failure(self, cause: FailureCause, failed_at: float) -> None:
+        self.failures[cause] += 1
+        if cause is not self.last_cause:
+            self.last_cause = cause
+            self.last_cause_since = failed_at
+
+    def measure_duration_s(self, cause: FailureCause, now: float) -> float:
+        """Return for how long all attempts have failed with this cause."""
+        return now - self.last_cause_since if cause is self.last_cause else 0.0
 
     @property
     def allows_failed_load(self) -> bool:
@@ -73,7 +91,9 @@ class RetryHistory:
         return sum(count for cause, count in self.failures.items() if _RULES[cause].decision is RetryDecision.RETRY)
 
 
-def decide_retry(cause: FailureCause, history: RetryHistory, *, can_continue: bool, has_error: bool) -> RetryDecision:
+def decide_retry(
+    cause: FailureCause, history: RetryHistory, failed_at: float, *, can_continue: bool, has_error: bool
+) -> RetryDecision:
     """Return what follows a failure that is not in the history yet.
 
     `can_continue`: another attempt could complete what the client has received. `has_error`: the attempt has ended
@@ -84,6 +104,11 @@ def decide_retry(cause: FailureCause, history: RetryHistory, *, can_continue: bo
     rule = _RULES[cause]
     if _count_earlier_failures(cause, history) + 1 < rule.max_failures:
         return rule.decision
+    if history.measure_duration_s(cause, failed_at) < rule.min_duration_s:
+        return rule.decision
+    if cause is FailureCause.FAILED_TRANSFER:
+        # vLLM's error is only "Internal server error".
+        return RetryDecision.REFUSE
     return RetryDecision.PASS_ON if has_error else RetryDecision.REFUSE
 
 
@@ -91,15 +116,16 @@ def should_keep_rank(cause: FailureCause, history: RetryHistory) -> bool:
     """Return whether the same rank gets the next attempt, after a failure that is in the history.
 
     A fault of the cache fails one load on every rank, whose circuit breaker then opens. Another rank is still tried
-    first, because one without a breaker may reuse the blocks that did not arrive.
+    first, because one without a breaker may reuse the blocks that did not arrive. A decode rank reports a failed
+    load like a failed transfer.
     """
-    return cause is FailureCause.FAILED_LOAD and history.failures[cause] % 2 == 0
+    return cause in (FailureCause.FAILED_LOAD, FailureCause.FAILED_TRANSFER) and history.failures[cause] % 2 == 0
 
 
 def _count_earlier_failures(cause: FailureCause, history: RetryHistory) -> int:
     if cause is FailureCause.BAD_REQUEST:
         # It also explains the errors whose cause was still open.
-        return history.retries
+        return history.retries - history.failures[FailureCause.FAILED_TRANSFER]
     if cause is FailureCause.CRASH and history.was_in_batch:
         # A search by batches takes one more crash, which the other suspects have to survive.
         return history.failures[cause] - 1
