@@ -1,4 +1,4 @@
-"""The entry point that vLLM calls in each process of a rank. It lets the API server ask the scheduler."""
+"""The entry point that vLLM calls in each process of a rank. It also lets the API server ask the scheduler."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import threading
 from concurrent.futures import Future
 from typing import Any
 
-from yrnode.relay.rank import grammar, switch
+from yrnode.relay.rank import failed_transfers, grammar, switch
 from yrnode.relay.rank.engine import SequencePhase
 
 DESCRIBE_METHOD = "yrnode_describe_sequences"
@@ -19,6 +19,7 @@ def register() -> None:
     _add_method()
     # The API server loads plug-ins before it imports the engine, and a forked engine does not load them again.
     os.register_at_fork(after_in_child=_add_method)
+    failed_transfers.register()
     _REGISTERED.set()
     if not switch.is_off():
         grammar.register()

@@ -9,14 +9,17 @@ from pathlib import Path
 from types import ModuleType
 
 from yrnode.process.paths import create_file, open_regular
+from yrnode.relay.rank import hooks
 
 _MAX_FILE_BYTES = 1 << 16
 
 
 def build_package_files(source: ModuleType, name: str, plugin_module: str | None) -> dict[str, str]:
     """Return the files of the copy by their relative paths. vLLM calls `register` of `plugin_module`."""
-    modules = Path(source.__path__[0]).glob("*.py")
-    files = {f"{name}/{each.name}": each.read_text("utf-8").replace(source.__name__, name) for each in modules}
+    files = {}
+    for module in (*Path(source.__path__[0]).glob("*.py"), Path(hooks.__file__)):
+        text = module.read_text("utf-8").replace(hooks.__name__, f"{name}.hooks")
+        files[f"{name}/{module.name}"] = text.replace(source.__name__, name)
     entry_points = f"[vllm.general_plugins]\n{name} = {name}.{plugin_module}:register\n" if plugin_module else ""
     files[f"{name}-1.dist-info/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n"
     files[f"{name}-1.dist-info/entry_points.txt"] = entry_points
