@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.ascend_cluster import READY_S, print_logs
 from tests.support.ascend_releases import WITH_STORE
-from tests.support.block_cluster import FAILED, RIGHT, WRONG, A, B, block_cluster, count_results, create_text
+from tests.support.block_cluster import FAILED, RIGHT, A, B, block_cluster, count_results, create_text
 from tests.support.revisions import change_file, read_command_line, run_command
 
 pytestmark = [pytest.mark.ascend, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(2400)]
@@ -54,7 +54,7 @@ def test_blocks_are_freed_after_one_worker_has_failed_and_the_other_was_late(clu
 
 @pytest.mark.one_release
 def test_a_rollout_of_other_weights_loses_no_response_and_gives_no_wrong_one(lab, cluster, tmp_path):
-    """It comes last, because its control leaves the replica a with wrong responses."""
+    """It comes last, because the replicas end with different weights."""
     nodes, node, model = cluster.nodes, cluster.nodes["n0"], tmp_path / "glm"
     write_weights(lab, model, 2)
     workers = nodes.pids("worker")
@@ -73,10 +73,10 @@ def test_a_rollout_of_other_weights_loses_no_response_and_gives_no_wrong_one(lab
     assert nodes.pids("worker") == workers
     assert cluster.count_hits(B, unread + "y"), "the blocks of the earlier weights are still in the cache"
 
-    # The control: a restart keeps the seed, so weights that are overwritten in use find the wrong blocks.
+    # A restart keeps the seed, so only the samples of the weights keep these blocks apart.
     write_weights(lab, model, 3)
     old = node.component("rank/a/0")["pid"]
     run_command(node, "restart", "a", timeout=READY_S)
     node.wait("a new rank", lambda: node.component("rank/a/0").get("pid") not in (old, None), READY_S)
     nodes.wait_ready(READY_S)
-    assert {cluster.complete(A, document + "z").result for document in documents} == {WRONG}
+    assert {cluster.complete(A, document + "z").result for document in documents} == {RIGHT}

@@ -73,8 +73,8 @@ class Node:
     def record_features(self, name, _, features):
         self.components[name] = replace(self.components[name], features=features)
 
-    def record_breaker(self, name, _, report):
-        self.components[name] = replace(self.components[name], breaker=report)
+    def record_cache_plugin(self, name, _, report, key_defect):
+        self.components[name] = replace(self.components[name], breaker=report, key_defect=key_defect)
 
     def create_snapshot(self, now):
         worker = view("worker", checks={"acts": FAILING} if self.fault == "worker" else {})

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support import netns
-from tests.support.ascend_cluster import MODEL, RANK_PORT, build_cluster_file, build_group, running
+from tests.support.ascend_cluster import MODEL, RANK_PORT, LabNode, build_cluster_file, build_group, running
 from tests.support.cluster_file import STORE
 from tests.support.node import open_url
 from tests.support.waiting import scale
@@ -181,7 +181,7 @@ def count_results(responses):
 
 
 @contextlib.contextmanager
-def block_cluster(lab, changes=None):
+def block_cluster(lab, changes=None, kind=LabNode):
     """Start the cluster, with these changes of its file."""
     groups = {name: build_group(lab, {node: 1}, kv_connector=STORE) for name, node in (("a", "n0"), ("b", "n1"))}
     router = {"nodes": ["n1"], "port": 8000, "kind": "relay", "groups": list(groups)}
@@ -192,6 +192,6 @@ def block_cluster(lab, changes=None):
             "OMP_NUM_THREADS": "1",
         }
         file = build_cluster_file(lab, groups, env=env, cache=True, router=router).changed(changes or {})
-        with running(file, 2) as nodes:
+        with running(file, 2, kind=kind) as nodes:
             nodes.wait("relay", lambda: nodes["n1"].chat(RELAY))
             yield BlockCluster(nodes, file, Path(faults))

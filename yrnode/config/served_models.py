@@ -1,7 +1,8 @@
 """The model names and API keys that a group accepts in requests."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from yrnode.config import layout
 from yrnode.config.arguments import list_arg_tables, merge_rank_args, merge_rank_env
@@ -27,7 +28,7 @@ def list_request_names(cluster: Cluster, group: Group) -> list[str]:
     for node, rank in _list_heads(group):
         args = merge_rank_args(group, node, rank)
         names += _list_words(args.get(_NAME_FLAG) or group.model)
-        names += _list_adapter_names(args.get("lora-modules"))
+        names += collect_adapters(args)
         takes_all_names = "VLLM_SKIP_MODEL_NAME_VALIDATION" in merge_rank_env(cluster, group, node, rank)
         # Adapters can be loaded at run time, and the file of `config` is only on the rank's node.
         if takes_all_names or args.get("enable-lora") or args.get(CONFIG_FLAG):
@@ -35,15 +36,19 @@ def list_request_names(cluster: Cluster, group: Group) -> list[str]:
     return list(dict.fromkeys(names)) or [group.model]
 
 
-def _list_adapter_names(modules: object) -> Iterator[str]:
-    """vLLM takes each adapter as `name=path`, or as JSON."""
-    for module in modules if isinstance(modules, tuple) else (modules,):
+def collect_adapters(args: Mapping[str, Any]) -> dict[str, str]:
+    """Return the paths of the LoRA adapters by their names. vLLM takes each as `name=path`, or as JSON."""
+    modules = args.get("lora-modules")
+    adapters = {}
+    for module in modules if isinstance(modules, tuple | list) else (modules,):
         try:
             fields = json.loads(module) if isinstance(module, str) else module
         except ValueError:
-            fields = {"name": str(module).partition("=")[0]}
+            name, _, path = str(module).partition("=")
+            fields = {"name": name, "path": path}
         if isinstance(fields, dict) and fields.get("name"):
-            yield str(fields["name"])
+            adapters[str(fields["name"])] = str(fields.get("path", ""))
+    return adapters
 
 
 def collect_api_keys(cluster: Cluster, group: Group) -> frozenset[str]:

@@ -100,6 +100,7 @@ class Reason(OpenEnum):
     RANK_UNREACHABLE = "rank-unreachable"  # a router cannot connect to a rank that is healthy on its own node
     DEPLOYING = "deploying"  # `yrnode deploy` has stopped a node to replace its container
     DEPLOY_UNFINISHED = "deploy-unfinished"  # that deployment has ended, and the node has not started again
+    KEY_COLLISION = "key-collision"  # a rank may load the cached blocks of a group with another model or settings
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

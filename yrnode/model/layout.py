@@ -23,6 +23,8 @@ KEEPALIVED = f"{SERVICE}/keepalived"
 
 BlockFormat = Mapping[str, frozenset[str]]
 """The settings that determine a group's blocks in the external cache: by name, the values on its nodes."""
+STORE_BACKEND = "ascend_store.backend"
+"""The one of these settings that names the store."""
 
 
 def name_service(key: str, group: str | None = None) -> str:

@@ -101,6 +101,8 @@ class ComponentView:
     features: Mapping[Feature, FeatureEvidence] = field(default_factory=dict)
     breaker: BreakerReport | None = None
     """Of a rank that has or should have a circuit breaker. If it has none, the report has a defect."""
+    key_defect: str = ""
+    """Why the keys of a rank with the cache plug-in do not identify its model, with the remedy."""
     last_failure: Failure | None = None
     failure_count: int = 0
     restart_count: int = 0

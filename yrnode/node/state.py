@@ -122,10 +122,12 @@ class NodeState(NodeView):
         if view is not None and view.instance == instance and not features.items() <= view.features.items():
             self._set(replace(view, features={**view.features, **features}))
 
-    def record_breaker(self, name: str, instance: str, report: BreakerReport | None) -> None:
+    def record_cache_plugin(self, name: str, instance: str, breaker: BreakerReport | None, key_defect: str) -> None:
         view = self.components.get(name)
-        if view is not None and view.instance == instance and view.breaker != report:
-            self._set(replace(view, breaker=report))
+        if view is None or view.instance != instance:
+            return
+        if (view.breaker, view.key_defect) != (breaker, key_defect):
+            self._set(replace(view, breaker=breaker, key_defect=key_defect))
 
     def reset_checks(self, name: str) -> None:
         """Failures during the start do not count against the running instance."""

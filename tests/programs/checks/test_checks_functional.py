@@ -126,6 +126,14 @@ async def test_ranks_that_do_not_find_the_prompts_of_others_fail(ranks, values):
     assert (report.passed, report.is_cache_tested, [r.has_missed for r in report.ranks]) == (False, True, [True] * 3)
 
 
+async def test_ranks_from_before_an_upgrade_are_only_compared_with_each_other(ranks):
+    ranks.islands = {"c": "new", "d": "new"}
+    servers = {name: ModelServer(f"{ranks.url}/{name}", "m", "") for name in "abcd"}
+    targets = [RankToVerify(name, "serve", servers[name], True, has_own_keys=name in "cd") for name in servers]
+    report = await verify_ranks(targets)
+    assert (report.passed, list_results(report)) == (True, ["ok"] * 4)
+
+
 async def test_one_rank_without_hits_fails_although_others_have_some(ranks):
     ranks.islands = {"c": "1"}
     report = await verify(ranks, "a", "b", "c")

@@ -189,6 +189,12 @@ ADVICE = {
         "该 rank 使用缓存期间，缓存故障可能导致其停顿或返回错误的响应；yrnode 不会因此重启任何组件。",
         "A rank has no circuit breaker",
     ),
+    Reason.KEY_COLLISION: _inform(
+        "缓存键冲突",
+        "its responses can be wrong until the groups have keys of their own; nothing restarts for this",
+        "在各组使用各自的缓存键之前，其响应可能出错；yrnode 不会因此重启任何组件。",
+        "Groups have the same cache keys",
+    ),
     Reason.SLOW_REPLICA: _watch(
         "副本过慢",
         "compare the NPUs, CPUs and flags of {target} with those of its replicas; nothing restarts",

@@ -32,6 +32,7 @@ WORDS_ZH = {
     "A rank gives wrong answers": "rank 回答错误",
     "The handoff fails": "交接失败",
     "A rank has no circuit breaker": "rank 缺少熔断器",
+    "Groups have the same cache keys": "多个组的缓存键相同",
     "The router cannot reach a rank": "路由无法连接 rank",
     "The disk is full": "磁盘已满",
     "A mount does not answer": "挂载点无响应",

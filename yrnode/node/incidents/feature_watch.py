@@ -21,7 +21,13 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
-from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, allows_cache_plugin, read_breaker_report
+from yrnode.programs.vllm.spec.cache_breaker import (
+    ADD_PLUGIN,
+    PLUGIN,
+    allows_cache_plugin,
+    has_own_keys,
+    read_breaker_report,
+)
 from yrnode.programs.vllm.spec.cache_use import list_features
 from yrnode.threads import Lane
 
@@ -33,6 +39,7 @@ RECONNECT_S = 30.0
 class _Reading:
     errors: dict[Feature, FeatureError]
     breaker: BreakerReport | None
+    key_defect: str
 
 
 @dataclass
@@ -48,7 +55,9 @@ class _WatchedRank:
         report = None
         if spec.expects_breaker:
             report = read_breaker_report(spec) or BreakerReport(defect=self._explain_missing_breaker(spec))
-        return _Reading(find_feature_errors(self.output.read_new_lines()), report)
+        lacks_keys = spec.cache_plugin.get("block_digest") and not has_own_keys(spec)
+        key_defect = self._explain_missing_keys(spec) if lacks_keys else ""
+        return _Reading(find_feature_errors(self.output.read_new_lines()), report, key_defect)
 
     def _explain_missing_breaker(self, spec: ComponentSpec) -> str:
         if not allows_cache_plugin(spec.env):
@@ -56,6 +65,13 @@ class _WatchedRank:
         if self.is_adopted:
             return f"it was started without one, as before yrnode 0.5.0; to add it: yrnode restart {spec.group}"
         return f"vLLM has not loaded the plug-in {PLUGIN}; for the cause: yrnode logs {spec.name}"
+
+    def _explain_missing_keys(self, spec: ComponentSpec) -> str:
+        if not allows_cache_plugin(spec.env):
+            return f"its keys do not identify its model without the cache plug-in; {ADD_PLUGIN}"
+        if self.is_adopted:
+            return f"its keys do not identify its model, as before yrnode 0.6.0; run: yrnode restart {spec.group}"
+        return f"the plug-in {PLUGIN} has not changed its keys; for the cause: yrnode logs {spec.name}"
 
     def compare_dependencies(self, rank: ComponentView, snapshot: Snapshot) -> None:
         ready = rule.list_ready_dependencies(rank, snapshot)
@@ -109,7 +125,7 @@ class FeatureWatch:
                 evidence = self._add_log(rank, previous, reading.errors.get(feature), now)
                 evidence = add_stall(evidence, rank, now)
             watched.features[feature] = rule.forget_errors(evidence, now, is_excused=now < watched.excused_until)
-        self._state.record_breaker(rank.name, rank.instance, report)
+        self._state.record_cache_plugin(rank.name, rank.instance, report, reading.key_defect)
         self._publish_evidence(rank)
 
     def _add_log(

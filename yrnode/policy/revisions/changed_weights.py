@@ -53,7 +53,7 @@ def list_weights_warnings(name: str, revision: str, snapshot: Snapshot) -> list[
     if allows_hash_seeds(snapshot) and not layout.has_fixed_seed:
         cure = f"run yrnode apply while {name} is stopped, start it, and roll out the other groups"
     problem = f"files of the model of {name} are newer than its cached blocks"
-    return [f"{problem}; if the weights changed, a start leads to wrong responses: {cure}"]
+    return [f"{problem}; if the weights changed, a start can lead to wrong responses: {cure}"]
 
 
 def _has_older_blocks(layout: GroupLayout, snapshot: Snapshot) -> bool:

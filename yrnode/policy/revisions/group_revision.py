@@ -19,13 +19,8 @@ from yrnode.policy.cluster.fences import list_fenced_members
 from yrnode.policy.components.cached_blocks import collides
 from yrnode.policy.revisions import trial
 from yrnode.policy.revisions.current import list_component_rollouts
-from yrnode.policy.revisions.joined_groups import (
-    find_joined_groups,
-    get_group_rollout,
-    list_active_groups,
-    list_block_changes,
-    may_share_keys,
-)
+from yrnode.policy.revisions.joined_groups import find_joined_groups, get_group_rollout, list_active_groups
+from yrnode.policy.revisions.key_collisions import list_block_changes, may_share_keys
 from yrnode.policy.revisions.withdrawal import must_withdraw
 
 

@@ -13,6 +13,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import FIFTH_VERSION, SECOND_VERSION, is_before
 from yrnode.policy.cluster.operator_requests import get_group_record, is_stopped
 from yrnode.policy.components.cached_blocks import MAX_KINDS, find_collision
+from yrnode.policy.revisions.key_collisions import find_key_collisions, list_block_changes, may_share_keys
 
 
 def get_group_rollout(name: str, snapshot: Snapshot) -> RolloutState:
@@ -106,14 +107,6 @@ def _changes_transfer(snapshot: Snapshot, name: str, revision: str) -> bool:
     return new is not None and new.transfer_format != snapshot.group_layouts[name].transfer_format
 
 
-def list_block_changes(old: GroupLayout | None, new: GroupLayout | None) -> list[str]:
-    """Return the settings in which the blocks of two layouts differ."""
-    if not (old and new and old.block_format and new.block_format):
-        return []
-    names = old.block_format.keys() | new.block_format.keys()
-    return sorted(name for name in names if old.block_format.get(name) != new.block_format.get(name))
-
-
 def describe_block_change(name: str, old: GroupLayout | None, revision: str, snapshot: Snapshot) -> str:
     """Return the settings because of which a group needs an empty cache for `revision`, or an empty string."""
     new = snapshot.revisions.get_layout(revision, name)
@@ -152,10 +145,6 @@ def needs_new_seed(name: str, revision: str, snapshot: Snapshot) -> bool:
     return sum(kind.hash_seed == layout.hash_seed for kind in record.left_blocks) >= MAX_KINDS // 2
 
 
-def may_share_keys(one: GroupLayout, other: GroupLayout) -> bool:
-    return bool(one.block_format and other.block_format) and one.block_kind.may_share_keys(other.block_kind)
-
-
 def find_shared_keys(name: str, snapshot: Snapshot) -> dict[str, list[str]]:
     """Return the groups whose keys this one begins to share in the current revision although their blocks differ,
     each with the differing settings. An empty cache does not help then. A peer differs by design."""
@@ -167,10 +156,6 @@ def find_shared_keys(name: str, snapshot: Snapshot) -> dict[str, list[str]]:
         return {}
     return {
         other: settings
-        for other, theirs in layouts.items()
-        if other not in own.peers
-        and theirs.key_name == own.key_name
-        and may_share_keys(own, theirs)
-        and theirs.block_kind.digest != own.block_kind.digest
-        and (settings := list_block_changes(own, theirs))
+        for other, settings in find_key_collisions(name, layouts).items()
+        if other not in own.peers and layouts[other].key_name == own.key_name
     }

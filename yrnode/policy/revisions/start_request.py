@@ -14,12 +14,8 @@ from yrnode.policy.components.cached_blocks import has_other_format
 from yrnode.policy.components.services import describe_unready_services
 from yrnode.policy.revisions.changed_weights import list_weights_warnings
 from yrnode.policy.revisions.group_revision import get_last_attempt
-from yrnode.policy.revisions.joined_groups import (
-    describe_block_change,
-    get_group_rollout,
-    list_active_groups,
-    list_block_changes,
-)
+from yrnode.policy.revisions.joined_groups import describe_block_change, get_group_rollout, list_active_groups
+from yrnode.policy.revisions.key_collisions import list_block_changes
 from yrnode.policy.revisions.report import collect_revision_reports, list_mount_warnings, list_target_statuses
 
 

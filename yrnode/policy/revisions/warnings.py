@@ -17,9 +17,9 @@ from yrnode.policy.revisions.joined_groups import (
     describe_block_change,
     find_shared_keys,
     lists_left_blocks,
-    may_share_keys,
     needs_new_seed,
 )
+from yrnode.policy.revisions.key_collisions import may_share_keys
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_order import find_failed_twin
 from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout

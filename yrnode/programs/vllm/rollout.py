@@ -3,29 +3,19 @@
 from __future__ import annotations
 
 from yrnode.config import hccl, layout
-from yrnode.config.arguments import merge_node_args, merge_node_env, merge_rank_args
+from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import CircuitBreaker
 from yrnode.config.declarations import dump_for_digest
-from yrnode.config.group import Group
-from yrnode.config.peers import find_peer, list_peers
-from yrnode.config.ports import list_group_port_usages
-from yrnode.config.start_timeouts import compute_group_timeout
+from yrnode.config.peers import find_peer
 from yrnode.model.flag_check import FlagCheck
 from yrnode.model.layout import GroupLayout, name_service
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import HANDOFF_SETTING, RolloutTarget, StatePlace
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
-from yrnode.programs.vllm.spec.block_format import (
-    compute_block_format,
-    compute_transfer_format,
-    get_hash_seed,
-    get_key_name,
-    select_pairing,
-    stores_in_workers,
-)
-from yrnode.programs.vllm.spec.hash_seeds import list_fixed_seed_groups
+from yrnode.programs.vllm.spec.block_format import compute_block_format
+from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
@@ -101,45 +91,7 @@ def _resolve_group(cluster: Cluster, name: str, settings: Settings) -> Settings:
 
 
 def _build_layouts(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, GroupLayout]:
-    return {name: _build_layout(cluster, name, group) for name, group in cluster.groups.items()}
-
-
-def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
-    nodes = layout.list_group_nodes(group)
-    blocks = compute_block_format(cluster, group)
-    served = merge_rank_args(group, nodes[0], 0).get("served-model-name") or group.model
-    peers = list_peers(cluster, name)
-    transfer = compute_transfer_format(cluster, group) if peers else {}
-    return GroupLayout(
-        nodes,
-        rank_count=layout.get_data_parallel_size(group),
-        resources={node: _list_resources(cluster, name, node) for node in nodes},
-        block_format=blocks,
-        peers=peers,
-        transfer_format=transfer,
-        pairing=select_pairing(transfer),
-        hands_off=layout.hands_off(cluster, name),
-        tolerant_ranks=_list_tolerant_ranks(name, group),
-        key_name=get_key_name(group, blocks),
-        hash_seed=get_hash_seed(group, blocks),
-        has_fixed_seed=name in list_fixed_seed_groups(cluster),
-        stores_in_workers=stores_in_workers(cluster, blocks),
-        served_names=frozenset(map(str, served if isinstance(served, tuple) else (served,))),
-        start_timeout_s=compute_group_timeout(cluster, name),
-    )
-
-
-def _list_tolerant_ranks(name: str, group: Group) -> dict[str, str]:
-    if not layout.has_fault_tolerance(group):
-        return {}
-    return {server.name: server.node for server in layout.list_group_servers(name, group)}
-
-
-def _list_resources(cluster: Cluster, name: str, node: str) -> frozenset[str]:
-    """HCCL's ports are left out: each device uses the one with its own number."""
-    ports = (port for use in list_group_port_usages(cluster, name, node) for port in range(use.first, use.last + 1))
-    devices = layout.list_node_devices(cluster.groups[name], node)
-    return frozenset((*(f"port {port}" for port in ports), *(f"NPU {device}" for device in devices)))
+    return build_group_layouts(cluster)
 
 
 def _check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:

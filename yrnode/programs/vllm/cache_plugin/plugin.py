@@ -12,7 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from yrnode.programs.vllm.cache_plugin import bridge
+from yrnode.programs.vllm.cache_plugin import bridge, key_space
 from yrnode.programs.vllm.cache_plugin.guarded_client import GuardedClient
 from yrnode.programs.vllm.cache_plugin.patching import disabling_cache_on_error, patch_when_imported, wrap_method
 from yrnode.programs.vllm.cache_plugin.save_gate import SaveGate
@@ -31,6 +31,7 @@ _TIMEOUT_ARGUMENT = "req_timeout_ms"
 def register() -> None:
     patch_when_imported(bridge.SDK_MODULE, bridge.bridge_client)
     patch_when_imported(BACKEND_MODULE, bridge.bridge_backend)
+    patch_when_imported(key_space.EXECUTOR_MODULE, key_space.patch_executor)
     for store in STORES:
         patch_when_imported(store.module, functools.partial(_patch_connector, store))
     patch_when_imported(SCHEDULER_MODULE, _patch_scheduler)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +19,10 @@ class Settings:
     copy_timeout_s: float
     batch_bytes: int
     directory: str
+    block_digest: str = ""
+    """Of the settings that determine the rank's blocks. Empty if it neither reads nor writes any."""
+    adapters: Sequence[str] = ()
+    """The paths of its LoRA adapters."""
 
 
 def read_settings() -> Settings:

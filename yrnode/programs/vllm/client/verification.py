@@ -76,7 +76,7 @@ class BlockSharing:
 @dataclass(frozen=True)
 class RankToVerify:
     """The `RankTester` of a rank on this node. `prefill_servers`: through which a decode rank is tested.
-    `not_tested`: as in `ComponentSpec`."""
+    `not_tested`: as in `ComponentSpec`. `has_own_keys`: as in `RankReport`."""
 
     name: str
     group: str
@@ -84,6 +84,7 @@ class RankToVerify:
     uses_external_cache: bool
     prefill_servers: tuple[ModelServer, ...] = ()
     not_tested: str = ""
+    has_own_keys: bool = False
 
     async def check(self) -> RankReport:
         """Read its health, and request a completion."""
@@ -132,6 +133,8 @@ class RankReport:
     has_missed: bool = False
     """It has not found a prompt in the external cache that had to be there."""
     logged_errors: Mapping[str, str] = field(default_factory=dict)
+    has_own_keys: bool = False
+    """Its keys identify its model, so it shares no blocks with a rank that yrnode 0.5.0 has started."""
 
     def redact(self, redact: Callable[[str], str]) -> RankReport:
         """Its texts have responses of other programs."""
@@ -237,12 +240,12 @@ async def verify_ranks(
     `sharing`: by group. One without an entry shares blocks with no other.
     """
     reports = list(await asyncio.gather(*(rank.check() for rank in ranks)))
-    sets: dict[tuple[BlockSharing, bool], dict[int, Member]] = {}
+    sets: dict[tuple[BlockSharing, bool, bool], dict[int, Member]] = {}
     for at, (rank, report) in enumerate(zip(ranks, reports, strict=True)):
         if report.passed and report.gets_long_prompts:
             blocks = (sharing or {}).get(rank.group, BlockSharing(rank.group))
-            sets.setdefault((blocks, report.uses_external_cache), {})[at] = Member(rank)
-    for (blocks, is_external), members in sets.items():
+            sets.setdefault((blocks, report.uses_external_cache, report.has_own_keys), {})[at] = Member(rank)
+    for (blocks, is_external, _), members in sets.items():
         await CacheVerification(list(members.values()), is_external, blocks.doubt).run()
         for at, m in members.items():
             reports[at] = replace(
@@ -318,4 +321,10 @@ async def _check_rank(http: aiohttp.ClientSession, rank: RankToVerify) -> RankRe
         health = describe_request_error(e)
         result = "not tested"
     report = RankReport(rank.name, health, result, rank.uses_external_cache, is_decode=rank.server.is_decode)
-    return replace(report, generates=rank.server.generates, group=rank.group, not_tested=rank.not_tested)
+    return replace(
+        report,
+        generates=rank.server.generates,
+        group=rank.group,
+        not_tested=rank.not_tested,
+        has_own_keys=rank.has_own_keys,
+    )

@@ -9,6 +9,7 @@ from yrnode.programs.base.preflight.parallel import QUICK_TIMEOUT_S, run_concurr
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.preflight import (
     ascend_versions,
+    block_keys,
     config_files,
     failed_loads,
     fast_recovery,
@@ -46,6 +47,7 @@ def list_checks(stage: Stage) -> Checks:
                 kv_settings.CONNECTORS: kv_settings.check_connectors,
                 kv_settings.CLIENT: kv_settings.check_cache_clients,
                 "hash seed": kv_settings.check_hash_seed,
+                block_keys.NAME: block_keys.check_block_keys,
                 failed_loads.NAME: failed_loads.check_load_settings,
                 "copying": kv_settings.check_npu_copy,
                 "models": model_files.check_model_files,

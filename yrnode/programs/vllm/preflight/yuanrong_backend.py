@@ -18,7 +18,7 @@ from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.cache_plugin import bridge
 from yrnode.programs.vllm.preflight import backend_source, failed_loads, npus
-from yrnode.programs.vllm.spec.cache_breaker import PLUGIN, allows_cache_plugin
+from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
@@ -34,7 +34,6 @@ _BRIDGED_METHODS = {
     bridge.mset_d2h_from_multi_buffers.__name__: "mset_d2h",
 }
 """The methods that the plug-in adds to the client, each with the method that it needs for that."""
-ADD_PLUGIN = f"add {PLUGIN} to VLLM_PLUGINS"
 GUIDE_PATCHES = "0001-Implement-yuanrong-backend.patch and the others for this release"
 _EFFECTS = {
     "__init__": "every engine fails at its start",

@@ -1,8 +1,8 @@
 """Which settings of vLLM and vllm-ascend can make the blocks in the external cache wrong.
 
-The key of a block has the last part of the model's path, the parallel ranks, and a hash of its token IDs, LoRA name
-and media. Its value is the raw memory of all layers. So a setting is harmful if it changes the keys, the layout of
-that memory, or by more than rounding the numbers in it.
+In vllm-ascend, the key of a block has the last part of the model's path, the parallel ranks, and a hash of its token
+IDs, LoRA name and media. Its value is the raw memory of all layers. So a setting is harmful if it changes the keys,
+the layout of that memory, or by more than rounding the numbers in it.
 
 An unknown setting counts as harmful, so one of a later release costs at most the content of the cache.
 """

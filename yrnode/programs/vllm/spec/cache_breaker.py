@@ -1,10 +1,10 @@
-"""Put `cache_plugin/` into a rank that uses the datasystem, and read the report of its circuit breaker."""
+"""Put `cache_plugin/` into a rank that uses the datasystem, and read what it reports."""
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from yrnode.model.cache_breaker import OPERATIONS, BreakerReport, CallCounts
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm import cache_plugin
+from yrnode.programs.vllm.cache_plugin.key_space import IDENTITY_FILE
 from yrnode.programs.vllm.cache_plugin.settings import SETTINGS_FILE, Settings
 from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SlotCounts, parse_slots
 from yrnode.programs.vllm.spec.rank_packages import (
@@ -25,11 +26,14 @@ from yrnode.programs.vllm.spec.rank_packages import (
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
 PLUGIN = "yrnode_cache"
+ADD_PLUGIN = f"add {PLUGIN} to VLLM_PLUGINS"
 _FOLDER = "cache-plugin"
 _MAX_STATE_BYTES = 1 << 20
 
 
-def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path) -> ComponentSpec:
+def add_cache_plugin(
+    spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path, block_digest: str, adapters: Iterable[str]
+) -> ComponentSpec:
     if FAKE_MODULE in spec.program:
         return spec
     settings = Settings(
@@ -38,6 +42,8 @@ def add_cache_plugin(spec: ComponentSpec, breaker: CircuitBreaker, run_dir: Path
         copy_timeout_s=breaker.copy_timeout,
         batch_bytes=breaker.batch_size,
         directory=str(run_dir),
+        block_digest=block_digest,
+        adapters=tuple(adapters),
     )
     return replace(spec, cache_plugin=asdict(settings))
 
@@ -59,6 +65,11 @@ def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:
 
 def build_plugin_files(settings: Mapping[str, Any]) -> dict[str, str]:
     return build_package_files(cache_plugin, PLUGIN, "plugin") | {f"{PLUGIN}/{SETTINGS_FILE}": json.dumps(settings)}
+
+
+def has_own_keys(spec: ComponentSpec) -> bool:
+    """Whether a running rank has reported that the keys of its blocks identify its model."""
+    return bool(spec.cache_plugin and read_rank_file(Path(spec.cache_plugin["directory"], IDENTITY_FILE)))
 
 
 def read_breaker_report(spec: ComponentSpec) -> BreakerReport | None:

@@ -18,6 +18,7 @@ from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.layout import Server
 from yrnode.config.peers import find_peer
+from yrnode.config.served_models import collect_adapters
 from yrnode.config.start_timeouts import compute_group_timeout
 from yrnode.config.vllm_arguments import is_encoder_group, parse_flags, parse_number
 from yrnode.config.yaml import format_key_path
@@ -51,6 +52,7 @@ from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
 from yrnode.programs.vllm.spec.api_key import move_api_key
+from yrnode.programs.vllm.spec.block_format import hash_rank_blocks
 from yrnode.programs.vllm.spec.cache_breaker import add_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_datasystem, uses_external_cache
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
@@ -139,7 +141,8 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     if layout.resumes_streams(cluster, server.group):
         spec = add_resumption(spec, group.model, args, run_dir)
     if uses_datasystem(format_arguments(args)):
-        spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir)
+        digest = hash_rank_blocks(cluster, server, host.engine_env)
+        spec = add_cache_plugin(spec, cluster.datasystem.breaker, run_dir, digest, collect_adapters(args).values())
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
 
 

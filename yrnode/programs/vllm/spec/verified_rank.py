@@ -10,13 +10,14 @@ from yrnode.model.check_params import PromptParams
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.vllm.client.verification import BlockSharing, RankToVerify
 from yrnode.programs.vllm.spec.block_format import compute_block_format, stores_in_workers
+from yrnode.programs.vllm.spec.cache_breaker import has_own_keys
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors, list_prefill_backends
 from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank_to_verify
 
 
 def describe_rank(cluster: Cluster, spec: ComponentSpec) -> RankToVerify:
     """A server of a headless group is tested by its first engine: the head's load balancer might choose any node."""
-    rank = create_rank_to_verify(spec)
+    rank = replace(create_rank_to_verify(spec), has_own_keys=has_own_keys(spec))
     if engines := spec.get_params("canary", PromptParams).get("ranks"):
         rank = replace(rank, server=replace(rank.server, rank=engines[0]))
     backends = list_prefill_backends(cluster, rank.group)

@@ -1,0 +1,100 @@
+"""Without the plug-in's keys, `check` and the status name the groups that may read each other's blocks."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.explain.test_feature_evidence import Node
+from tests.policy.snapshots import view
+from tests.programs.cache_plugin.test_key_space import FILE, STAGES
+from tests.programs.conftest import by_name, create_host  # noqa: F401  a fixture
+from yrnode.explain.incidents.key_collisions import detect_key_collisions
+from yrnode.explain.status.cache_stats import CacheHistory
+from yrnode.node.incidents.feature_watch import FeatureWatch
+from yrnode.programs.base.preflight.finding import PreflightContext
+from yrnode.programs.vllm.cache_plugin.key_space import IDENTITY_FILE
+from yrnode.programs.vllm.preflight.block_keys import check_block_keys
+from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
+
+RANK = "rank/a/0"
+OTHER_MODEL = {"groups.b.model": "/models/dpo/final"}
+MOONCAKE = {f"groups.{name}.kv_connector.ascend_store.backend": "mooncake" for name in "ab"}
+
+
+@pytest.fixture
+def examine(create_host, tmp_path):  # noqa: F811
+    async def find(changes, *, has_identity=False, is_adopted=False):
+        """Return the problem of the group a, and the warning of `check`."""
+        host = create_host(str(FILE.changed(changes)), "n0")
+        spec = by_name(host)[RANK]
+        warnings = [finding.line for finding in check_block_keys(PreflightContext(host, [spec]))]
+        if has_identity:
+            (tmp_path / IDENTITY_FILE).write_text("1")
+        plugin = spec.cache_plugin and {**spec.cache_plugin, "directory": str(tmp_path)}
+        ranks = {RANK: view("rank/serve/0", spec=replace(spec, cache_plugin=plugin, log_file=tmp_path / "log"))}
+        node = Node()
+        node.components = ranks if is_adopted else {}
+        watch = FeatureWatch(node, CacheHistory())
+        node.components = ranks
+        await watch.read_ranks()
+        snapshot = replace(node.create_snapshot(0), group_layouts=build_group_layouts(host.cluster))
+        causes = detect_key_collisions(snapshot).values()
+        return " ".join(f"{cause.message}: {cause.detail}" for cause in causes), " ".join(warnings)
+
+    return find
+
+
+@pytest.mark.parametrize(
+    ("changes", "setting"),
+    [
+        (OTHER_MODEL, "model"),
+        ({"groups.b.args.hf-overrides": {"rope_theta": 1}}, "hf-overrides.rope_theta"),
+        ({"groups.b.model": "/models/dpo/"}, "model"),
+        (OTHER_MODEL | {"env.PYTHONHASHSEED": "7"}, "model"),
+        (STAGES | OTHER_MODEL, "model"),
+        ({}, ""),
+        (STAGES, ""),
+        ({"groups.b.args.max-num-seqs": 8}, ""),
+        ({"groups.b.model": "/models/sft/final/"}, ""),
+        ({"groups.b.model": "/models/dpo"}, ""),
+        (OTHER_MODEL | {"groups.b.env.PYTHONHASHSEED": "7"}, ""),
+        (OTHER_MODEL | {"groups.b.kv_connector": {}}, ""),
+    ],
+)
+async def test_groups_of_another_pool(examine, changes, setting):
+    backends = {
+        key: value for key, value in MOONCAKE.items() if changes.get("groups.b.kv_connector") != {} or ".a." in key
+    }
+    for text in await examine(changes | backends):
+        assert bool(text) is bool(setting)
+        if setting:
+            assert f"blocks of b, which were computed with another {setting}" in text
+            assert "symbolic link" in text
+
+
+async def test_groups_in_different_stores_do_not_collide(examine):
+    assert await examine(OTHER_MODEL | {"groups.a.kv_connector.ascend_store.backend": "mooncake"}) == ("", "")
+
+
+@pytest.mark.parametrize("breaker", [True, False])
+@pytest.mark.parametrize(
+    ("situation", "remedy"),
+    [
+        ({"has_identity": True}, ""),
+        ({"has_identity": True, "is_adopted": True}, ""),
+        ({"is_adopted": True}, "yrnode restart a"),
+        ({}, f"yrnode logs {RANK}"),
+    ],
+)
+async def test_a_rank_with_the_datasystem_is_named_only_without_its_own_keys(examine, breaker, situation, remedy):
+    problem, warning = await examine(OTHER_MODEL | {"datasystem.breaker.enabled": breaker}, **situation)
+    assert (bool(problem), remedy in problem, warning) == (bool(remedy), True, "")
+
+
+async def test_an_earlier_rank_beside_an_equal_replica_is_no_problem(examine):
+    assert await examine({}, is_adopted=True) == ("", "")
+
+
+async def test_a_rank_that_excludes_the_plugin(examine):
+    for text in await examine(OTHER_MODEL | {"env.VLLM_PLUGINS": "ascend"}):
+        assert "add yrnode_cache to VLLM_PLUGINS" in text

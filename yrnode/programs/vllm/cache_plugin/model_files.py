@@ -1,0 +1,101 @@
+"""Compute a digest of a model's files that is equal for equal copies on all machines.
+
+Reading all weights would take minutes, and the times of equal copies differ. So the digest has only samples.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import BinaryIO
+
+_WEIGHT_FILE = re.compile(r".*\.(safetensors|bin|pt|pth|gguf)")
+_CONFIG_FILE = re.compile(r"(?!tokenizer|generation)(.*config.*\.json|quant.*\.json|params\.json|.*\.py)")
+"""A tokenizer only chooses the token IDs, which a block's hash has already. Sampling comes after the blocks."""
+_INDEX_FILES = "*.index.json"
+_EXPERT = re.compile(r"experts\.\d+")
+_SAMPLE_BYTES = 4096
+_EVEN_SAMPLES = 16
+_SMALL_FILE_BYTES = 1 << 20
+_MAX_HEADER_BYTES = 100_000_000
+"""The limit of the safetensors format."""
+_READERS = 8
+"""A network file system answers each small read only after a round trip."""
+
+
+def hash_model(path: Path) -> str:
+    """Return the digest of a model's directory, or of its only file. A name on a hub has no files."""
+    files = _list_files(path)
+    with ThreadPoolExecutor(_READERS) as readers:
+        digests = dict(zip(files, readers.map(_hash_file, files.values()), strict=True))
+    return hashlib.sha256(json.dumps(digests, sort_keys=True).encode()).hexdigest()
+
+
+def _list_files(path: Path) -> dict[str, Path]:
+    """By their names in the directory. Other subdirectories than an index names may hold further checkpoints."""
+    if path.is_file():
+        return {"": path}
+    names = [each.name for each in path.glob("*") if _is_weights(each) or _CONFIG_FILE.fullmatch(each.name)]
+    for index in path.glob(_INDEX_FILES):
+        names += [index.name, *_list_indexed_files(index)]
+    return {name: path / name for name in names if (path / name).is_file()}
+
+
+def _is_weights(path: Path) -> bool:
+    return bool(_WEIGHT_FILE.fullmatch(path.name))
+
+
+def _list_indexed_files(index: Path) -> set[str]:
+    try:
+        return set(map(str, json.loads(index.read_bytes())["weight_map"].values()))
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return set()
+
+
+def _hash_file(path: Path) -> str:
+    digest = hashlib.sha256()
+    try:
+        with path.open("rb") as file:
+            for part in _read_samples(file) if _is_weights(path) else [file.read()]:
+                digest.update(part)
+    except PermissionError:
+        # vLLM cannot have read it either.
+        return ""
+    return digest.hexdigest()
+
+
+def _read_samples(file: BinaryIO) -> Iterator[bytes]:
+    size = os.fstat(file.fileno()).st_size
+    if size <= _SMALL_FILE_BYTES:
+        yield file.read()
+        return
+    header = _read_header(file)
+    yield b"%d %b" % (size, header)
+    even_offsets = [(size - _SAMPLE_BYTES) * number // (_EVEN_SAMPLES - 1) for number in range(_EVEN_SAMPLES)]
+    for offset in sorted((*even_offsets, *_locate_tensors(header))):
+        yield os.pread(file.fileno(), _SAMPLE_BYTES, offset)
+
+
+def _read_header(file: BinaryIO) -> bytes:
+    """Return the table of tensors with which a safetensors file begins. A file of another format has none."""
+    length = int.from_bytes(file.read(8), "little")
+    return file.read(length) if length <= _MAX_HEADER_BYTES else b""
+
+
+def _locate_tensors(header: bytes) -> list[int]:
+    """Return the offset of a sample for each tensor, because a merged adapter changes only a few of them.
+
+    One expert stands for all of its layer, which are most tensors of a large model.
+    """
+    try:
+        tensors = json.loads(header)
+        tensors.pop("__metadata__", None)
+        spans = {_EXPERT.sub("", name): tensor["data_offsets"] for name, tensor in tensors.items()}
+        return [8 + len(header) + max(start, (start + end - _SAMPLE_BYTES) // 2, 0) for start, end in spans.values()]
+    except (ValueError, LookupError, TypeError, AttributeError):
+        return []
