@@ -1,4 +1,4 @@
-"""What the circuit breaker costs a healthy cache, and what a fault on one machine costs the replica on the other.
+"""What the circuit breaker costs a healthy cache, and what a fault or a long load costs other streams.
 
 Two replicas of the Ascend lab share real blocks. Needs root.
 """
@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import random
 import signal
+import sys
 import tempfile
 import time
 import timeit
@@ -19,8 +20,9 @@ from types import SimpleNamespace
 
 from tests.support import ascend
 from tests.support.ascend_releases import NEWEST
-from tests.support.block_cluster import RELAY, A, B, BlockCluster, block_cluster, count_results, create_text
+from tests.support.block_cluster import RELAY, RIGHT, A, B, BlockCluster, block_cluster, count_results, create_text
 from yrnode.model.units import MB
+from yrnode.programs.vllm.cache_plugin.copy_progress import CopyProgress, ProgressSlot
 from yrnode.programs.vllm.cache_plugin.guarded_client import GuardedClient
 from yrnode.programs.vllm.cache_plugin.save_gate import SaveGate
 from yrnode.programs.vllm.cache_plugin.settings import Settings
@@ -28,6 +30,10 @@ from yrnode.programs.vllm.cache_plugin.shared_state import SharedState
 
 CALLS = 5000
 LOST_MACHINE_S = 60.0
+LONG_LOAD_S = 30.0
+LONG_LOAD_BLOCKS = 60
+MAX_PAUSE_S = 2.0
+"""The target for a stream beside an asynchronous load."""
 
 
 def measure_calls(directory: Path) -> None:
@@ -36,8 +42,9 @@ def measure_calls(directory: Path) -> None:
     blocks = [SimpleNamespace(blob_list=[SimpleNamespace(size=MB // 16)] * 160)] * len(keys)
     state = SharedState(directory / "state", 17, 0)
     gate = SaveGate(state, hides_failed_loads=False, suspects_all_loads=False)
+    progress = CopyProgress(ProgressSlot())
     instant = SimpleNamespace(exist=lambda keys: [True] * len(keys), mget_h2d=lambda *_: [], mset_d2h=lambda *_: None)
-    client = GuardedClient(instant, Settings(True, 1, 5, 64 * MB, str(directory)), state, gate)
+    client = GuardedClient(instant, Settings(True, 1, 5, 64 * MB, str(directory)), state, gate, progress)
     calls: dict[str, Callable[[], object]] = {
         "lookup": partial(client.exist, keys),
         "load": partial(client.mget_h2d, keys, blocks),
@@ -107,8 +114,38 @@ def measure_healthy_cache(cluster: BlockCluster) -> None:
     measure_hits(cluster, "full cache", document_count=50, request_count=200)
 
 
-PARTS = {"hits": (measure_healthy_cache, "256MB"), "faults": (measure_faults, "2GB")}
-"""With the memory of each worker. A tiny, full cache has pauses of its own, which would hide those of faults."""
+def measure_pause_beside_load(cluster: BlockCluster, name: str, writer: str, reader: str) -> float:
+    """The other clients send new prompts, so that their pauses include lookups and saves."""
+    document = cluster.store(writer, blocks=LONG_LOAD_BLOCKS)
+    with cluster.under_load([""], base=reader, clients=2, tokens=100) as responses:
+        time.sleep(1)
+        with cluster.fault("copy-in", f"sleep {LONG_LOAD_S / LONG_LOAD_BLOCKS}"):
+            loaded = cluster.complete(reader, document + "y")
+    results = count_results([loaded, *responses])
+    pause_s: float = max(each.pause_s for each in responses)
+    print(f"{name} load of {loaded.pause_s:.1f} s: longest pause of another stream {pause_s:.2f} s, {results}")
+    if set(results) != {RIGHT} or loaded.pause_s < LONG_LOAD_S:
+        sys.exit("a response was not right, or the document was not loaded")
+    return pause_s
+
+
+def measure_long_loads(cluster: BlockCluster) -> None:
+    cluster.wait_until_shared()
+    measure_pause_beside_load(cluster, "synchronous", B, A)
+    if measure_pause_beside_load(cluster, "asynchronous", A, B) > MAX_PAUSE_S:
+        sys.exit(f"beside an asynchronous load, a stream has paused for more than {MAX_PAUSE_S:g} s")
+
+
+PARTS: dict[str, tuple[Callable[[BlockCluster], None], dict[str, object]]] = {
+    "hits": (measure_healthy_cache, {"datasystem.shared_memory": "256MB"}),
+    # A tiny, full cache has pauses of its own, which would hide those of faults.
+    "faults": (measure_faults, {"datasystem.shared_memory": "2GB"}),
+    "load": (
+        measure_long_loads,
+        {"datasystem.breaker.batch_size": "1MB", "groups.b.kv_connector.ascend_store.extra": {"load_async": True}},
+    ),
+}
+"""With their changes of the cluster file."""
 
 
 def main() -> None:
@@ -122,8 +159,8 @@ def main() -> None:
         lab = ascend.create_lab(NEWEST, Path(directory))
         # The prompts of this check would change the hits.
         changes = {"datasystem.breaker.enabled": not options.no_breaker, "checks": {"rank.cache": {"period": "30m"}}}
-        for measure, memory in [PARTS[options.only]] if options.only else PARTS.values():
-            with block_cluster(lab, {**changes, "datasystem.shared_memory": memory}) as cluster:
+        for measure, own_changes in [PARTS[options.only]] if options.only else PARTS.values():
+            with block_cluster(lab, changes | own_changes) as cluster:
                 measure(cluster)
                 if not options.no_breaker:
                     print(*(cluster.read_report(node) for node in ("n0", "n1")), sep="\n")

@@ -6,11 +6,13 @@ import random
 import signal
 import time
 
-from tests.support.block_cluster import RIGHT, WRONG, count_results, create_text
+from tests.support.block_cluster import RELAY, REPLICAS, RIGHT, WRONG, A, B, count_results, create_text
 
 DURATION_S = float(os.environ.get("YRNODE_TEST_FAULTS_S", "0"))
 SEED = int(os.environ.get("YRNODE_TEST_FAULTS_SEED", "1"))
 CHANGES = {"groups.b.tensor_parallel": 2, "datasystem.breaker.batch_size": "4MB"}
+SMALL_CACHES = {f"groups.{group}.args.num-gpu-blocks-override": 73 for group in "ab"}
+"""One of the blocks is reserved."""
 
 
 def fail_a_load_of_each_replica(cluster, _source):
@@ -60,21 +62,54 @@ def freeze_worker(cluster, source):
     cluster.wait_for_new_worker(node, cluster.signal_worker(node, signal.SIGSTOP))
 
 
+def cancel_a_load_of_each_replica(cluster, source):
+    """The clients that cancel all the time seldom do so during a load, because that is short."""
+
+    def cancel_load(node, writer):
+        document = cluster.store(writer, blocks=16)
+        with cluster.fault(source.choice(["copy-in", "copy-in.0"]), "sleep 0.8"):
+            response = cluster.complete(REPLICAS[node], document + "y", seconds=source.uniform(0.5, 1.5))
+            assert response.result != WRONG
+            return "Timeout" in response.detail and cluster.is_loading(node)
+
+    cluster.nodes.wait("a cancelled load of a", lambda: cancel_load("n0", B), 120)
+    cluster.nodes.wait("a cancelled load of b", lambda: cancel_load("n1", A), 120)
+
+
+def preempt_requests_of_each_replica(cluster, source):
+    """The KV caches must be those of `SMALL_CACHES`. Each response needs one more block than its prompt."""
+
+    def count_preemptions():
+        return [cluster.read_counter(base, "num_preemptions") for base in (A, B)]
+
+    def fill_caches():
+        responses = cluster.complete_all(RELAY, [create_text(8.9, source) for _ in range(18)], tokens=24)
+        assert [each for each in responses if each.result != RIGHT] == []
+        return all(new > old for old, new in zip(before, count_preemptions(), strict=True))
+
+    before = count_preemptions()
+    cluster.nodes.wait("preemptions", fill_caches, 180)
+
+
 COPY_FAULTS = [fail_loads, fail_loads, fail_saves, delay_copies, copy_after_failing, evict_during_loads]
 WORKER_FAULTS = [kill_worker, freeze_worker]
 
 
-def plan_faults(source, duration_s):
+def plan_faults(source, duration_s, further):
     """Yield each fault once, and then further ones until the time is over."""
     end = time.monotonic() + duration_s
-    faults = COPY_FAULTS + WORKER_FAULTS
+    faults = [*COPY_FAULTS, *WORKER_FAULTS, *further]
     yield from source.sample(faults, len(faults))
     while time.monotonic() < end:
         yield source.choice(COPY_FAULTS + faults)
 
 
-def run_faults(cluster, duration_s=DURATION_S, first=()):
-    """Return the bad responses. The run ends early at a wrong one. `first`: faults before the seeded ones."""
+def run_faults(cluster, duration_s=DURATION_S, first=(), further=()):
+    """Return the bad responses. The run ends early at a wrong one, or when a rank has restarted.
+
+    `first`: faults before the seeded ones. `further`: more kinds of seeded faults.
+    """
+    ranks = cluster.nodes.pids("rank")
     cluster.wait_until_shared()
     source = random.Random(SEED)
     # Together they exceed a rank's own cache. The first ones are popular, so requests share their loads.
@@ -84,9 +119,9 @@ def run_faults(cluster, duration_s=DURATION_S, first=()):
         cluster.under_load(documents, clients=6, tokens=4, seed=SEED) as responses,
         cluster.under_load(documents, clients=2, tokens=4, seed=SEED, seconds=0.4) as impatient,
     ):
-        for fault in itertools.chain(first, plan_faults(source, duration_s)):
+        for fault in itertools.chain(first, plan_faults(source, duration_s, further)):
             time.sleep(5)
-            if WRONG in count_results(responses + impatient):
+            if WRONG in count_results(responses + impatient) or cluster.nodes.pids("rank") != ranks:
                 break
             print(time.strftime("%T"), count_results(responses), fault.__name__)
             fault(cluster, source)

@@ -16,6 +16,7 @@ import tempfile
 import threading
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,12 +25,14 @@ from tests.support.ascend_cluster import MODEL, RANK_PORT, LabNode, build_cluste
 from tests.support.cluster_file import STORE
 from tests.support.node import open_url
 from tests.support.waiting import scale
-from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX
+from yrnode.programs.vllm.cache_plugin.copy_progress import PROGRESS_PREFIX, ProgressSlot
+from yrnode.programs.vllm.cache_plugin.shared_state import parse_slots
 from yrnode.programs.vllm.spec.cache_breaker import read_state_files
 
 A, B = (f"http://{netns.address(i)}:{RANK_PORT}" for i in range(2))
 RELAY = f"http://{netns.address(1)}:8000"
 BLOCK_TOKENS = 128
+REPLICAS = {"n0": A, "n1": B}
 RIGHT, WRONG, FAILED = "right", "wrong", "failed"
 _FILL_CACHE = """
 import contextlib, sys, time, uuid
@@ -112,8 +115,26 @@ class BlockCluster:
 
     def read_report(self, node):
         """Return the report of the breaker in this node's rank."""
-        (path,) = (self.nodes.dir / node / "run").rglob(f"{FILE_PREFIX}*")
-        return read_state_files(path.parent)
+        return read_state_files(self._find_progress_file(node).parent)
+
+    def read_progress(self, node):
+        """Return what each worker of this node's rank has recorded about its copies."""
+        return parse_slots(self._find_progress_file(node).read_bytes(), ProgressSlot)
+
+    def _find_progress_file(self, node):
+        (path,) = (self.nodes.dir / node / "run").rglob(f"{PROGRESS_PREFIX}*")
+        return path
+
+    def is_loading(self, node):
+        return any(slot.load_began_at for slot in self.read_progress(node))
+
+    def complete_all(self, base, prompts, tokens=4):
+        """Send the prompts at once, and return their responses."""
+        with ThreadPoolExecutor(len(prompts)) as pool:
+            return list(pool.map(lambda prompt: self.complete(base, prompt, tokens), prompts))
+
+    def wait_for_free_blocks(self):
+        self.nodes.wait("free blocks", lambda: not any(self.read_counter(at, "kv_cache_usage_perc") for at in (A, B)))
 
     def wait_until_shared(self):
         def is_shared():

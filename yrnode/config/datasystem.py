@@ -57,7 +57,7 @@ class CircuitBreaker(Model):
     batch_size: Annotated[Size, require(lambda size: size >= MB, "must be at least 1MB")] = Field(
         default="64MB", validate_default=True
     )
-    """Loads and saves are split into batches of this size."""
+    """Loads and saves are split into batches of this size, even without the breaker. Each counts as progress."""
 
 
 class Datasystem(Model):

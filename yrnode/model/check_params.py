@@ -108,6 +108,7 @@ class ProgressParams(EnginesParams, TimingParams):
     router_period_s: NotRequired[float]  # of the router's test request, only behind a router
     without_stats: NotRequired[bool]  # a flag has switched the metrics of its engines off
     run_dir: NotRequired[str]  # behind a relay: where the rank reports its stalled requests
+    copies_dir: NotRequired[str]  # with the datasystem: where the rank's workers record the progress of their copies
     seats: int  # with so many running requests, a rank counts as full
     balances_by_variable: bool  # a variable is set that only earlier releases of vllm-ascend read
 

@@ -9,7 +9,9 @@ import pytest
 from tests.support.waiting import scale, wait_until
 from yrnode.model.cache_breaker import CallCounts
 from yrnode.programs.vllm.cache_plugin import breaker
-from yrnode.programs.vllm.cache_plugin.guarded_client import MAX_BATCH_KEYS, PROBE_KEYS, GuardedClient, split_batches
+from yrnode.programs.vllm.cache_plugin.batched_client import MAX_BATCH_KEYS, BatchedClient, split_batches
+from yrnode.programs.vllm.cache_plugin.copy_progress import CopyProgress, ProgressSlot
+from yrnode.programs.vllm.cache_plugin.guarded_client import PROBE_KEYS, GuardedClient
 from yrnode.programs.vllm.cache_plugin.save_gate import STAMP, SaveGate
 from yrnode.programs.vllm.cache_plugin.settings import Settings
 from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SharedState
@@ -56,7 +58,7 @@ class Worker:
         self.gate = SaveGate(self.state, hides_failed_loads=hidden, suspects_all_loads=split)
         self.client = Client()
         settings = Settings(True, lookup_timeout_s, copy_timeout_s, batch_bytes=20, directory=str(directory))
-        self.guarded = GuardedClient(self.client, settings, self.state, self.gate)
+        self.guarded = GuardedClient(self.client, settings, self.state, self.gate, CopyProgress(ProgressSlot()))
 
     def begin_step(self, step, processed, *, loads=False, is_saving=False):
         request = SimpleNamespace(load_spec=SimpleNamespace(can_load=loads))
@@ -212,14 +214,36 @@ def test_a_rank_on_several_nodes_does_not_save_while_any_load_is_in_flight(tmp_p
     assert saved == [True, False, False, True]
 
 
-def test_where_vllm_hides_failures_a_load_is_neither_skipped_nor_split(tmp_path):
+def test_where_vllm_hides_failures_a_load_is_not_skipped(tmp_path):
     worker = Worker(tmp_path, 0, hidden=True)
     worker.client.faults["lookup"] = UNAVAILABLE
     worker.lookup()
     assert worker.load() == []
-    assert worker.client.calls["load"] == [KEYS]
+    assert worker.client.calls["load"] == BATCHES
     worker.recover()
     assert worker.save()
+
+
+@pytest.mark.parametrize("fault", [UNAVAILABLE, list])
+def test_where_vllm_hides_failures_the_rest_of_a_failed_load_is_one_call(tmp_path, fault):
+    worker = Worker(tmp_path, 0, hidden=True)
+    worker.client.faults["load"] = fault
+    assert worker.load() == KEYS
+    assert worker.client.calls["load"] == [KEYS[:2], KEYS[2:]]
+
+
+def test_without_the_breaker_copies_are_split_and_keep_their_results():
+    client = Client()
+    batched = BatchedClient(client, 20, CopyProgress(ProgressSlot()))
+    batched.mset_d2h(KEYS, BLOCKS)
+    assert batched.mget_h2d(KEYS, BLOCKS) == []
+    assert client.calls == {"lookup": [], "load": BATCHES, "save": BATCHES}
+    for missing in (["a", "e"], ["d"], ["e"]):
+        client.faults["load"] = lambda keys, missing=missing: [key for key in keys if key in missing]
+        assert batched.mget_h2d(KEYS, BLOCKS) == missing
+    client.faults["load"] = UNAVAILABLE
+    with pytest.raises(RuntimeError, match="the worker is gone"):
+        batched.mget_h2d(KEYS, BLOCKS)
 
 
 def test_after_a_hidden_failure_the_rank_reports_it_and_saves_nothing(tmp_path):

@@ -32,7 +32,9 @@ class HeteroClient:
         self.timeout_ms = req_timeout_ms
     def exist(self, keys):
         return [True] * len(keys)
-    mget_h2d = mset_d2h = exist
+    mget_h2d = exist
+    def mset_d2h(self, keys, blocks):
+        print(*keys)
 """,
     BACKEND_MODULE: f"""
 class YuanrongBackend:
@@ -42,12 +44,14 @@ class YuanrongBackend:
     def get(self) RESULT: pass
 """,
     CONNECTOR_MODULE: f"""
+from types import SimpleNamespace
 class AscendStoreConnector:
     def __init__(self, vllm_config, role, kv_cache_config):
         from {BACKEND_MODULE} import YuanrongBackend
         self.client = YuanrongBackend(lazy_init=False).client
     def bind_connector_metadata(self, metadata): pass
-    def wait_for_save(self): pass
+    def wait_for_save(self):
+        self.client.mset_d2h([str(self.computed)], [SimpleNamespace(blob_list=[])])
 """,
 }
 RANK = f"""
@@ -59,22 +63,34 @@ from {CONNECTOR_MODULE} import AscendStoreConnector
 extra, groups = json.loads(sys.argv[1])
 parallel = Of(nnodes_within_dp=1, distributed_executor_backend="mp", data_parallel_index=0, rank=0, world_size=1)
 config = Of(parallel_config=parallel, kv_transfer_config=Of(kv_connector_extra_config=extra))
-client = AscendStoreConnector(config, Of(name="WORKER"), Of(kv_cache_groups=range(groups))).client
-assert client.batch_is_exist(["key"]) == [1]
-print(client.timeout_ms)
+connector = AscendStoreConnector(config, Of(name="WORKER"), Of(kv_cache_groups=range(groups)))
+assert connector.client.batch_is_exist(["key"]) == [1]
+"""
+PRINT_TIMEOUT = "print(connector.client.timeout_ms)"
+TAKE_STEPS = """
+import contextlib
+for connector.computed in (1, None, 3):
+    with contextlib.suppress(TypeError):
+        try:
+            connector.computed += 0
+        finally:
+            connector.wait_for_save()
 """
 
 
 @pytest.fixture
 def run_rank(create_host, tmp_path):
-    def run(breaker=None, extra=None, groups=1, result="-> list[int] | None", directory=tmp_path):
-        """Return the client's timeout, and the breaker's report."""
+    def run(
+        breaker=None, extra=None, groups=1, result="-> list[int] | None", directory=tmp_path, script=PRINT_TIMEOUT
+    ):
+        """Return the number that the script prints, and the breaker's report."""
         spec = by_name(create_host(str(FILE.changed({"datasystem.breaker": breaker or {}})), "n0"))["rank/cached/0"]
         settings = {**spec.cache_plugin, "directory": str(directory)}
         spec = replace(spec, working_dir=tmp_path, env={"PYTHONPATH": str(tmp_path)}, cache_plugin=settings)
         files = {name.replace(".", "/") + ".py": text.replace("RESULT", result) for name, text in MODULES.items()}
         write_package_files(tmp_path, files)
-        words = [sys.executable, "-S", "-c", RANK, json.dumps([{"backend": "yuanrong", **(extra or {})}, groups])]
+        arguments = json.dumps([{"backend": "yuanrong", **(extra or {})}, groups])
+        words = [sys.executable, "-S", "-c", RANK + script, arguments]
         output = subprocess.check_output(words, env=prepare_cache_plugin(spec), cwd="/", timeout=scale(60))
         return int(output), read_breaker_report(spec)
 
@@ -87,6 +103,7 @@ def run_rank(create_host, tmp_path):
         ({}, 5000),
         ({"breaker": {"copy_timeout": "8s"}}, 8000),
         ({"groups": 2}, 0),
+        ({"groups": 2, "extra": {"load_async": True}}, 5000),
         ({"extra": {"use_layerwise": True}}, 0),
         ({"result": ""}, 0),
     ],
@@ -99,6 +116,12 @@ def test_copies_get_a_timeout_only_where_vllm_reports_failed_loads(run_rank, sit
 def test_without_the_breaker_the_store_is_still_bridged(run_rank, tmp_path):
     assert run_rank(breaker={"enabled": False}) == (0, None)
     assert run_rank(directory=tmp_path / "missing") == (0, None)
+
+
+@pytest.mark.parametrize("situation", [{}, {"groups": 2}, {"breaker": {"enabled": False}}])
+def test_nothing_is_saved_of_a_forward_pass_that_raises_and_of_the_next_one(run_rank, situation):
+    saved_step, _ = run_rank(**situation, script=TAKE_STEPS)
+    assert saved_step == 1
 
 
 def test_only_a_rank_with_the_store_gets_it_and_its_rendering_does_not_change(create_host):

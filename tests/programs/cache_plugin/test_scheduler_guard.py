@@ -16,7 +16,6 @@ class Scheduler:
     """Has the policy `recompute`. Like vLLM after a preemption, it finds no affected request by itself."""
 
     def __init__(self, state, *, spans_nodes=False):
-        self.loading = set()
         self.state = state
         self.recompute_kv_load_failures = True
         self.failed_recving_kv_req_ids = set()
@@ -28,7 +27,7 @@ class Scheduler:
             evict_blocks=self.evicted.update,
         )
         self.connector = SimpleNamespace(
-            build_connector_meta=lambda _: SimpleNamespace(loading_req_ids=set(self.loading)),
+            build_connector_meta=lambda _: SimpleNamespace(),
             get_num_new_matched_tokens=lambda *_: HIT,
         )
         SchedulerGuard(self, state, spans_nodes=spans_nodes).attach(self.connector)
@@ -109,18 +108,6 @@ def test_a_load_that_is_reported_by_request_is_not_repeated(scheduler):
     waiting = scheduler.add("xy", [7, 8])
     scheduler._handle_failed_recving({"xy"})
     assert scheduler.connector.get_num_new_matched_tokens(waiting, 0) == (0, False)
-
-
-def test_workers_report_the_load_of_a_failed_request_until_its_blocks_are_freed(scheduler):
-    failed = scheduler.add("xy", [7, 8])
-    scheduler.add("ab", [1, 2])
-    scheduler.loading = {"xy", "ab"}
-    scheduler.schedule()
-    failed.is_finished = lambda: True
-    scheduler.loading = set()
-    assert [scheduler.schedule().metadata.loading_req_ids for _ in range(2)] == [{"xy"}] * 2
-    del scheduler.requests["xy"]
-    assert scheduler.schedule().metadata.loading_req_ids == set()
 
 
 def test_each_step_names_the_last_one_that_was_processed(scheduler):

@@ -177,6 +177,18 @@ async def test_a_slow_cache_is_not_a_dead_link(checks: Checks) -> None:
     assert most == 1, "the next timeout is longer"
 
 
+async def test_a_prompt_behind_a_long_load_is_not_lost(checks: Checks) -> None:
+    a, b = await checks.start("a"), await checks.start("b")
+    checks.ranks.dead_links.add("b")
+    results = []
+    for _ in range(4):
+        await a.probe()
+        b.activity.record_background_load(checks.clock.now + PERIOD_S)
+        results.append(await b.probe())
+    assert any(result.status is UNKNOWN and "behind a load" in result.detail for result in results)
+    assert not any("lost" in result.measurements for result in results)
+
+
 async def test_a_hung_engine_is_not_a_dead_link(checks: Checks) -> None:
     a, b = await checks.start("a"), await checks.start("b")
     await a.probe()

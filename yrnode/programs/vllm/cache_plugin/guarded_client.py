@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from concurrent import futures
 from typing import Any
 
+from yrnode.programs.vllm.cache_plugin.batched_client import MAX_BATCH_KEYS, BatchedClient, split_batches
 from yrnode.programs.vllm.cache_plugin.breaker import Breaker
+from yrnode.programs.vllm.cache_plugin.copy_progress import Copy, CopyProgress
 from yrnode.programs.vllm.cache_plugin.save_gate import SaveGate
 from yrnode.programs.vllm.cache_plugin.settings import Settings
 from yrnode.programs.vllm.cache_plugin.shared_state import Operation, SharedState
 
-MAX_BATCH_KEYS = 2000
 PROBE_KEYS = [f"yrnode-probe-{number}" for number in range(256)]
 """Their hashes spread over the cache workers, as those of a long prompt do."""
 _WAIT_SLICES = 10
 _FULL_CACHE_ERROR = re.compile(r"code: \[(Key not found|Out of memory)\]")
 
-Copy = Callable[[slice], list[str] | None]
-"""Copies a part of a call's blocks. A load returns the keys that it has not found."""
 
-
-class GuardedClient:
-    def __init__(self, client: Any, settings: Settings, state: SharedState, gate: SaveGate) -> None:
-        self._client = client
+class GuardedClient(BatchedClient):
+    def __init__(
+        self, client: Any, settings: Settings, state: SharedState, gate: SaveGate, progress: CopyProgress
+    ) -> None:
+        super().__init__(client, settings.batch_bytes, progress)
         self._settings = settings
         self._state = state
         self._gate = gate
@@ -33,8 +34,8 @@ class GuardedClient:
         # With a single thread, abandoned lookups cannot pile up in a sick cache worker.
         self._lookups = futures.ThreadPoolExecutor(1, "yrnode-lookup")
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._client, name)
+    def distrust_step(self) -> None:
+        self._gate.distrust_step()
 
     def exist(self, keys: list[str]) -> list[bool]:
         found: list[bool] = []
@@ -49,37 +50,10 @@ class GuardedClient:
     def batch_is_exist(self, keys: list[str]) -> list[int]:
         return [int(is_found) for is_found in self.exist(keys)]
 
-    def mget_h2d(self, keys: list[str], blocks: list[Any], *args: Any, **kwargs: Any) -> list[str]:
-        def copy(part: slice) -> Any:
-            return self._client.mget_h2d(keys[part], blocks[part], *args, **kwargs)
-
-        return self._load(keys, _measure_blocks(blocks), copy)
-
-    def mset_d2h(self, keys: list[str], blocks: list[Any], *args: Any, **kwargs: Any) -> None:
-        def copy(part: slice) -> None:
-            self._client.mset_d2h(keys[part], blocks[part], *args, **kwargs)
-
-        self._save(keys, _measure_blocks(blocks), copy)
-
-    def mget_h2d_from_multi_buffers(
-        self, keys: list[str], addresses: list[list[int]], sizes: list[list[int]], *args: Any, **kwargs: Any
-    ) -> list[str]:
-        def copy(part: slice) -> Any:
-            return self._client.mget_h2d_from_multi_buffers(keys[part], addresses[part], sizes[part], *args, **kwargs)
-
-        return self._load(keys, list(map(sum, sizes)), copy)
-
-    def mset_d2h_from_multi_buffers(
-        self, keys: list[str], addresses: list[list[int]], sizes: list[list[int]], *args: Any, **kwargs: Any
-    ) -> None:
-        def copy(part: slice) -> None:
-            self._client.mset_d2h_from_multi_buffers(keys[part], addresses[part], sizes[part], *args, **kwargs)
-
+    def mset_d2h_from_multi_buffers(self, keys: list[str], *args: Any, **kwargs: Any) -> None:
         # The callers of this method save without a lookup.
         self._check_workers(keys)
-        if not self._save(keys, list(map(sum, sizes)), copy):
-            # Otherwise they would take the blocks for stored, and leave a gap in the prompt.
-            raise RuntimeError("the blocks were not saved; `yrnode cache` shows the circuit breaker")
+        super().mset_d2h_from_multi_buffers(keys, *args, **kwargs)
 
     def _check_workers(self, keys: list[str]) -> None:
         """Open the breaker if a worker of these keys is sick, which a lookup finds much sooner than a copy."""
@@ -103,19 +77,23 @@ class GuardedClient:
         must_try_all = self._gate.hides_failed_loads
         if not must_try_all:
             self._check_workers(keys)
-        for part in [slice(0, None)] if must_try_all else split_batches(sizes, self._settings.batch_bytes):
+        for part in split_batches(sizes, self._batch_bytes):
             if self._state.is_open and not must_try_all:
                 self._state.count("load", "skipped")
             elif self._copy_batch("load", keys, part, copy):
                 continue
             self._gate.record_failed_load()
+            if must_try_all and keys[part.stop :]:
+                # The rest is one call, because each further batch could wait for the client's whole timeout.
+                with contextlib.suppress(Exception):
+                    copy(slice(part.stop, None))
             return keys[part.start :]
         self._breaker.record_success("load")
         return []
 
     def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> bool:
         """Return whether all blocks were saved."""
-        for part in split_batches(sizes, self._settings.batch_bytes):
+        for part in split_batches(sizes, self._batch_bytes):
             if self._state.is_open or not self._gate.may_save():
                 self._state.count("save", "skipped")
                 return False
@@ -152,23 +130,6 @@ class GuardedClient:
             took_s = time.monotonic() - began
             if took_s > self._settings.lookup_timeout_s:
                 raise TimeoutError(f"a lookup took {took_s:.1f} s")
-
-
-def split_batches(sizes: Sequence[int], max_bytes: int) -> Iterator[slice]:
-    """Yield consecutive parts of at most `max_bytes`. A larger block is a part of its own."""
-    start = total = 0
-    for index, size in enumerate(sizes):
-        is_full = total + size > max_bytes or index - start == MAX_BATCH_KEYS
-        if is_full and index > start:
-            yield slice(start, index)
-            start, total = index, 0
-        total += size
-    if sizes:
-        yield slice(start, len(sizes))
-
-
-def _measure_blocks(blocks: Sequence[Any]) -> list[int]:
-    return [sum(blob.size for blob in block.blob_list) for block in blocks]
 
 
 def _wait_for(lookup: futures.Future[list[bool]], timeout_s: float) -> list[bool]:

@@ -3,28 +3,27 @@
 from __future__ import annotations
 
 import functools
-import importlib
-import inspect
 import logging
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from yrnode.programs.vllm.cache_plugin import bridge, key_space
-from yrnode.programs.vllm.cache_plugin.guarded_client import GuardedClient
+from yrnode.programs.vllm.cache_plugin.async_loads import AsyncLoadGuard
+from yrnode.programs.vllm.cache_plugin.connector_guard import BreakerGuard, ConnectorGuard
+from yrnode.programs.vllm.cache_plugin.copy_progress import PROGRESS_PREFIX, CopyProgress, ProgressSlot
+from yrnode.programs.vllm.cache_plugin.hybrid_loads import discard_failed_loads, report_failed_blocks
 from yrnode.programs.vllm.cache_plugin.patching import disabling_cache_on_error, patch_when_imported, wrap_method
 from yrnode.programs.vllm.cache_plugin.save_gate import SaveGate
 from yrnode.programs.vllm.cache_plugin.scheduler_guard import SchedulerGuard
 from yrnode.programs.vllm.cache_plugin.settings import Settings, read_settings
-from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SharedState
-from yrnode.programs.vllm.cache_plugin.stores import BACKEND_MODULE, STORES, StoreConnector
+from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SharedState, map_slots
+from yrnode.programs.vllm.cache_plugin.stores import BACKEND_MODULE, CONNECTOR_MODULE, STORES, StoreConnector
 
 log = logging.getLogger("vllm.yrnode")
 
 SCHEDULER_MODULE = "vllm.v1.core.sched.scheduler"
-_TIMEOUT_ARGUMENT = "req_timeout_ms"
 
 
 @functools.cache
@@ -59,18 +58,23 @@ def _initialize_connector(
         initialize(connector, *args, **kwargs)
     else:
         guard.initialize_connector(lambda: initialize(connector, *args, **kwargs))
+    if _loads_asynchronously(connector, "connector_worker"):
+        _guard_hybrid_loads(connector, lambda: report_failed_blocks(connector))
 
 
 def _create_guard(
     store: StoreConnector, connector: Any, vllm_config: Any, role: Any, kv_cache_config: Any = None
 ) -> ConnectorGuard | None:
-    """Return None if the connector gets no breaker. The last parameters are those of its constructor."""
+    """Return None for another backend. The last parameters are those of its constructor."""
     settings = read_settings()
     extra = vllm_config.kv_transfer_config.kv_connector_extra_config
-    if not settings.enabled or extra.get("backend", "").lower() != "yuanrong":
+    if extra.get("backend", "").lower() != "yuanrong":
         return None
     parallel = vllm_config.parallel_config
     is_worker = role.name == "WORKER"
+    progress = CopyProgress(_open_progress_slot(settings, parallel) if is_worker else ProgressSlot())
+    if not settings.enabled:
+        return ConnectorGuard(store, connector, settings, progress)
     is_hidden = store.hides_failed_loads(connector, extra, kv_cache_config)
     path = Path(settings.directory, f"{FILE_PREFIX}{parallel.data_parallel_index}")
     # The scheduler's slot follows those of the workers.
@@ -78,78 +82,60 @@ def _create_guard(
     state = SharedState(path, parallel.world_size + 1, own_index)
     suspects_all_loads = _may_span_nodes(parallel) and not extra.get("load_async")
     gate = SaveGate(state, hides_failed_loads=is_hidden, suspects_all_loads=suspects_all_loads)
-    return ConnectorGuard(store, connector, settings, state, gate, is_worker=is_worker)
+    return BreakerGuard(store, connector, settings, progress, state, gate, is_worker=is_worker)
+
+
+def _open_progress_slot(settings: Settings, parallel_config: Any) -> ProgressSlot:
+    path = Path(settings.directory, f"{PROGRESS_PREFIX}{parallel_config.data_parallel_index}")
+    workers = parallel_config.world_size
+    slot: ProgressSlot = map_slots(path, ProgressSlot, workers)[parallel_config.rank % workers]
+    # The slot may be that of a replaced worker, which has ended during a copy.
+    slot.load_began_at = slot.save_began_at = 0.0
+    # For a model without experts, vLLM makes each engine a group of its own.
+    slot.is_in_lockstep = getattr(parallel_config, "data_parallel_size", 1) > 1
+    return slot
 
 
 def _may_span_nodes(parallel_config: Any) -> bool:
     return bool(parallel_config.nnodes_within_dp > 1 or parallel_config.distributed_executor_backend == "ray")
 
 
-class ConnectorGuard:
-    """Puts the breaker into one connector, which is the scheduler's or a worker's."""
-
-    def __init__(
-        self,
-        store: StoreConnector,
-        connector: Any,
-        settings: Settings,
-        state: SharedState,
-        gate: SaveGate,
-        *,
-        is_worker: bool,
-    ) -> None:
-        self._store = store
-        self._connector = connector
-        self._settings = settings
-        self._state = state
-        self._gate = gate
-        self._is_worker = is_worker
-        self._has_client = False
-
-    def initialize_connector(self, initialize: Callable[[], None]) -> None:
-        """Run the constructor with a replacement for the client's class, which it looks up only then."""
-        module = importlib.import_module(self._store.client_module)
-        client_class = getattr(module, self._store.client_name)
-        setattr(module, self._store.client_name, functools.partial(self._create_client, client_class))
-        try:
-            initialize()
-        finally:
-            setattr(module, self._store.client_name, client_class)
-        if self._is_worker and not self._has_client:
-            self._state.record_defect("this vllm-ascend creates the datasystem's client in an unknown way")
-            return
-        with disabling_cache_on_error(self._state):
-            wrap_method(self._connector, "wait_for_save", self._end_step)
-            if not self._gate.hides_failed_loads:
-                self._connector.yrnode_state = self._state
-                wrap_method(self._connector, "bind_connector_metadata", self._begin_step)
-
-    def _create_client(self, client_class: type, *args: Any, **kwargs: Any) -> GuardedClient:
-        takes_timeout = _TIMEOUT_ARGUMENT in inspect.signature(client_class).parameters
-        if takes_timeout and not kwargs.get(_TIMEOUT_ARGUMENT) and not self._gate.hides_failed_loads:
-            kwargs[_TIMEOUT_ARGUMENT] = round(self._settings.copy_timeout_s * 1000)
-        self._has_client = True
-        return GuardedClient(client_class(*args, **kwargs), self._settings, self._state, self._gate)
-
-    def _begin_step(self, bind: Callable[[Any], None], connector_metadata: Any) -> None:
-        with disabling_cache_on_error(self._state):
-            self._gate.begin_step(connector_metadata, is_saving=self._store.is_saving(self._connector))
-        bind(connector_metadata)
-
-    def _end_step(self, wait_for_save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        # vLLM also saves after the forward pass has raised, when the blocks still hold the data of other prompts.
-        if sys.exc_info()[0] is not None:
-            self._gate.distrust_step()
-        return wait_for_save(*args, **kwargs)
-
-
 def _initialize_scheduler(initialize: Callable[..., None], scheduler: Any, *args: Any, **kwargs: Any) -> None:
     initialize(scheduler, *args, **kwargs)
     for connector in _list_connectors(getattr(scheduler, "connector", None)):
+        if _loads_asynchronously(connector, "connector_scheduler"):
+            _guard_async_loads(scheduler, connector)
+            _guard_hybrid_loads(connector, lambda: discard_failed_loads(scheduler))
         if state := getattr(connector, "yrnode_state", None):
             with disabling_cache_on_error(state):
                 spans_nodes = _may_span_nodes(scheduler.vllm_config.parallel_config)
                 SchedulerGuard(scheduler, state, spans_nodes=spans_nodes).attach(connector)
+
+
+def _loads_asynchronously(connector: Any, side: str) -> bool:
+    """Whether it is this side of vllm-ascend's store, with `load_async`."""
+    is_store = type(connector).__module__ == CONNECTOR_MODULE
+    return is_store and bool(getattr(getattr(connector, side, None), "load_async", False))
+
+
+def _guard_async_loads(scheduler: Any, connector: Any) -> None:
+    try:
+        AsyncLoadGuard(scheduler, connector.connector_scheduler).attach()
+    except AttributeError as e:
+        log.warning("yrnode: load_async may cause wrong responses with this vllm-ascend: %r", e)
+
+
+def _guard_hybrid_loads(connector: Any, attach: Callable[[], None]) -> None:
+    """vllm-ascend 0.35 reports these failures by itself."""
+    try:
+        is_hybrid = len(connector._kv_cache_config.kv_cache_groups) > 1
+        if is_hybrid and "get_transfer_results" not in vars(type(connector)):
+            attach()
+    except Exception as e:
+        reason = f"this vllm-ascend may hide the failed loads of a hybrid model ({type(e).__name__}: {e})"
+        log.warning("yrnode: %s", reason)
+        if state := getattr(connector, "yrnode_state", None):
+            state.disable_cache(reason)
 
 
 def _list_connectors(connector: Any) -> Iterator[Any]:

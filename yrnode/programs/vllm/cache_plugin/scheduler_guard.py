@@ -41,8 +41,6 @@ class SchedulerGuard:
         """Those of the steps in flight."""
         self._bypass_until: dict[bytes, float] = {}
         """By `_identify_prompt`."""
-        self._loading: set[str] = set()
-        """The requests with an asynchronous load."""
 
     def attach(self, connector: Any) -> None:
         wrap_method(connector, "get_num_new_matched_tokens", self._match_tokens)
@@ -68,15 +66,7 @@ class SchedulerGuard:
             # vLLM 0.35 schedules a resumed request as a new one.
             resumed = getattr(scheduler_output.scheduled_cached_reqs, "resumed_req_ids", ())
             self._admissions += map(self._describe_admission, (*started, *resumed))
-            self._keep_running_loads(getattr(metadata, "loading_req_ids", set()))
         return metadata
-
-    def _keep_running_loads(self, loading: set[str]) -> None:
-        """vllm-ascend 0.23 forgets the load of a failed request, so that its blocks would never be freed."""
-        for request in map(self._scheduler.requests.get, self._loading):
-            if request is not None and request.is_finished():
-                loading.add(request.request_id)
-        self._loading = set(loading)
 
     def _describe_admission(self, request_id: str) -> Admission:
         block_ids = self._scheduler.kv_cache_manager.get_block_ids(request_id)[0]

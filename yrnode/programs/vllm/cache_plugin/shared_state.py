@@ -11,7 +11,7 @@ import os
 import threading
 import time
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypeVar
 
 FILE_PREFIX = "cache-breaker-1."
 """A later daemon reads the files of running ranks, so another layout needs another number."""
@@ -19,6 +19,7 @@ _TEXT_BYTES = 400
 
 Operation = Literal["lookup", "load", "save"]
 Result = Literal["succeeded", "failed", "missed", "skipped"]
+_AnySlot = TypeVar("_AnySlot", bound=ctypes.Structure)
 
 
 class SlotCounts(ctypes.Structure):
@@ -49,15 +50,7 @@ class Slot(ctypes.Structure):
 
 class SharedState:
     def __init__(self, path: Path, slot_count: int, own_index: int) -> None:
-        size = slot_count * ctypes.sizeof(Slot)
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
-        try:
-            # Otherwise a full disk would kill the process at its first write.
-            os.posix_fallocate(descriptor, 0, size)
-            memory = mmap.mmap(descriptor, size)
-        finally:
-            os.close(descriptor)
-        self._slots: list[Slot] = list((Slot * slot_count).from_buffer(memory))
+        self._slots = map_slots(path, Slot, slot_count)
         self.own = self._slots[own_index]
         # The slot may be that of a replaced worker, whose probe has ended with it.
         self.own.is_open = False
@@ -89,9 +82,22 @@ class SharedState:
         self.own.is_disabled = True
 
 
-def parse_slots(content: bytes) -> list[Slot]:
-    count = len(content) // ctypes.sizeof(Slot)
-    return list((Slot * count).from_buffer_copy(content))
+def map_slots(path: Path, kind: type[_AnySlot], count: int) -> list[_AnySlot]:
+    """Return the slots of a file that other processes map too. The first one creates it."""
+    size = count * ctypes.sizeof(kind)
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+    try:
+        # Otherwise a full disk would kill the process at its first write.
+        os.posix_fallocate(descriptor, 0, size)
+        memory = mmap.mmap(descriptor, size)
+    finally:
+        os.close(descriptor)
+    return list((kind * count).from_buffer(memory))
+
+
+def parse_slots(content: bytes, kind: type[_AnySlot]) -> list[_AnySlot]:
+    count = len(content) // ctypes.sizeof(kind)
+    return list((kind * count).from_buffer_copy(content))
 
 
 def _encode(text: str) -> bytes:

@@ -13,6 +13,7 @@ from yrnode.programs.vllm.cache_plugin.bridge import SDK_MODULE
 _ASCEND_PACKAGE = "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store"
 BACKEND_MODULE = f"{_ASCEND_PACKAGE}.backend.yuanrong_backend"
 CONNECTOR_MODULE = f"{_ASCEND_PACKAGE}.ascend_store_connector"
+TRANSFER_MODULE = f"{_ASCEND_PACKAGE}.kv_transfer"
 CPU_STORE_MODULE = "yrnode_cpu_store"
 """Only the ranks of the demo have it (`extras/demo/cpu_store.py`)."""
 
@@ -37,9 +38,7 @@ def _ascend_hides_failed_loads(connector: Any, extra: dict[str, Any], kv_cache_c
     # Before 0.23, a load returns nothing.
     if "list" not in str(inspect.signature(backend.get).return_annotation) or extra.get("use_layerwise"):
         return True
-    is_hybrid = len(kv_cache_config.kv_cache_groups) > 1
-    reports_requests = extra.get("load_async") and "get_transfer_results" in vars(type(connector))
-    return is_hybrid and not reports_requests
+    return len(kv_cache_config.kv_cache_groups) > 1 and not extra.get("load_async")
 
 
 def _is_ascend_saving(connector: Any) -> bool:

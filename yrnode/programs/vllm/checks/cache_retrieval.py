@@ -231,6 +231,8 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
                     test = self.send_test(activity, create_short_prompt())
                     short = await run_with_timeout(test, self.params["answer_s"])
                     if short.status is CheckStatus.OK and not request.done():
+                        if activity.is_loading(self.get_time()):
+                            return unknown("the long test prompt waits behind a load that makes progress")
                         return fail("timed out", lost=1)
             return request.result() if request.done() else unknown("long and short test prompts both timed out")
         finally:

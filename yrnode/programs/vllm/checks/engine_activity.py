@@ -42,13 +42,16 @@ class OvertakenRequests:
         explained_s = answered_wait_s - self._answered_wait_s
         self._answered_wait_s = answered_wait_s
         if not waiting:
-            self.waited_s = 0.0
-            self._updated_at = None
+            self.forget_wait()
         elif self._updated_at is None:
             self._updated_at = now if waiting > tests else None
         elif explained_s > 0:
             self.waited_s = max(0.0, self.waited_s + now - self._updated_at - explained_s)
             self._updated_at = now
+
+    def forget_wait(self) -> None:
+        self.waited_s = 0.0
+        self._updated_at = None
 
 
 @dataclass
@@ -84,6 +87,8 @@ class EngineActivity:
     worked_at: float = -math.inf
     stepped_at: float = -math.inf
     worked_for_clients_at: float = -math.inf
+    loaded_at: float = -math.inf
+    """When a long load in the background last advanced."""
     client_success_at: float = -math.inf
     client_errors: float = 0
     first_error_at: float = -math.inf
@@ -145,6 +150,16 @@ class EngineActivity:
     def record_client_work(self, now: float) -> None:
         self.record_answer(now)
         self.worked_for_clients_at = now
+
+    def record_background_load(self, now: float) -> None:
+        """Later requests overtake the one that is loaded, which is not stuck."""
+        self.record_client_work(now)
+        self.loaded_at = now
+        self.overtaken.forget_wait()
+
+    def is_loading(self, now: float) -> bool:
+        """Whether a long load advances in the background. Later loads wait behind it."""
+        return now - self.loaded_at < self.stall_threshold_s
 
     def record_demand(self, in_flight: int, unfinished: int, now: float, *, is_known: bool = True) -> None:
         """`in_flight`: at the API server. `unfinished`: in the engine, which is done with a request before a slow

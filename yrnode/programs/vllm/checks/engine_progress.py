@@ -18,9 +18,15 @@ from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.checks.long_copies import CopyHistory, read_copies
 from yrnode.programs.vllm.checks.per_engine import select_worst_result
 from yrnode.programs.vllm.checks.rank_check import RankCheck, RankContext
-from yrnode.programs.vllm.checks.stalled_requests import StallHistory, compute_request_limits, exchange_stall_files
+from yrnode.programs.vllm.checks.stalled_requests import (
+    StallHistory,
+    StallLimits,
+    compute_request_limits,
+    exchange_stall_files,
+)
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
 from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.completion import describe_response
@@ -35,7 +41,7 @@ from yrnode.programs.vllm.client.engine_metrics import (
 )
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
 from yrnode.store.http_responses import MAX_PAGE_BYTES
-from yrnode.threads import wait_until_done
+from yrnode.threads import Lane, wait_until_done
 from yrnode.timing import run_with_timeout
 
 OVERTAKEN_PERIODS = 30
@@ -72,13 +78,15 @@ class EngineProgressCheck(RankCheck):
         self._ranks = self.params.get("ranks", ())
         self._full_ranks = FullRanks(context, self.params)
         self._stalls = StallHistory()
+        self._copies = [CopyHistory() for _ in self._ranks or (None,)]
+        self._copies_lane = Lane()
         self._meters = [TrafficMeter() for _ in self._ranks or (None,)]
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         activities = self.list_engines(subject)
         self._configure(activities)
         error = await self._await_reading(subject, activities)
-        await self._read_stalls(activities)
+        await asyncio.gather(self._read_copies(activities), self._read_stalls(activities))
         now = self.get_time()
         results = [self._evaluate(activity, error, now) for activity in activities]
         weights = [(activity.get_stalled_s(now), activity.get_requests_stalled_s(now)) for activity in activities]
@@ -202,11 +210,21 @@ class EngineProgressCheck(RankCheck):
             waiting = max(reading.waiting, in_flight - reading.running) if reading.has_metrics else 0
             activity.overtaken.add_reading(waiting, reading.answered_wait_s, now, activity.tests.ledger.in_flight)
 
+    async def _read_copies(self, activities: list[EngineActivity]) -> None:
+        if "copies_dir" not in self.params:
+            return
+        reading = self._copies_lane.submit(read_copies, Path(self.params["copies_dir"]), self._ranks)
+        if await wait_until_done(reading, FILES_SHARE * self.spec.timeout_s):
+            for history, copies, activity in zip(self._copies, reading.result(), activities, strict=True):
+                history.add_reading(copies, activity, self.get_time())
+
     async def _read_stalls(self, activities: list[EngineActivity]) -> None:
         if "run_dir" not in self.params:
             return
         limit_s = max(map(self._compute_limit, activities))
-        limits = compute_request_limits(limit_s, self.params["abort_timeout_s"]) if self.spec.triggers_restart else {}
+        limits: StallLimits = {}
+        if self.spec.triggers_restart:
+            limits = compute_request_limits(limit_s, self.params["abort_timeout_s"], self._stalls.loading_s)
         reading = self.lane.submit(exchange_stall_files, Path(self.params["run_dir"]), limits)
         is_read = await wait_until_done(reading, FILES_SHARE * self.spec.timeout_s)
         self._stalls.add_report(reading.result() if is_read else [], limits, activities, self.get_time())

@@ -23,7 +23,7 @@ from yrnode.relay.rank.stalls import LIMITS_FILE, REPORT_PREFIX, Obstacle, Stall
 
 ATTEMPTS = 2
 WORK_FACTOR = 4
-"""A load or a compilation shows no progress, and gets so many stall limits."""
+"""A request shows no progress during a load or a compilation, and gets so many stall limits."""
 GAP_SHARE = 1 / 3
 """A request is remembered for this share of its limit, which bridges the time until its repetition is reported."""
 REPORT_DELAY_S = 5.0
@@ -35,8 +35,10 @@ NAMED_REQUESTS = 3
 StallLimits = Mapping[Obstacle, float]
 
 
-def compute_request_limits(stall_limit_s: float, connector_timeout_s: float) -> StallLimits:
+def compute_request_limits(stall_limit_s: float, connector_timeout_s: float, loading_s: float = 0.0) -> StallLimits:
+    """`loading_s`: the time in which loads have advanced, which does not count against a request."""
     limits = {obstacle: stall_limit_s * (WORK_FACTOR if obstacle.may_be_work else 1) for obstacle in Obstacle}
+    limits[Obstacle.LOAD] += loading_s
     return limits | {Obstacle.TRANSFER: max(stall_limit_s, connector_timeout_s)}
 
 
@@ -66,6 +68,9 @@ class StallHistory:
     """The reports of one instance, and what they add to the result of its progress check."""
 
     def __init__(self) -> None:
+        self.loading_s = 0.0
+        """For how long loads have advanced during the wait of the oldest request that waits for one."""
+        self._reported_at = math.inf
         self._requests: list[StalledRequest] = []
         self._limits: StallLimits = {}
         self._recent: dict[tuple[Obstacle, str], float] = {}
@@ -91,8 +96,16 @@ class StallHistory:
         self._several_since = {obstacle: self._several_since.get(obstacle, now) for obstacle in shared}
         if requests and sum(engine.client_requests for engine in engines) - len(requests) < BACKLOG_REQUESTS:
             self._explained_at = now
+        self._record_loading(engines, now)
         self._record_demand(engines, now)
         self._record_newcomers(engines, now)
+
+    def _record_loading(self, engines: Sequence[EngineActivity], now: float) -> None:
+        if any(engine.is_loading(now) for engine in engines):
+            self.loading_s += max(0.0, now - self._reported_at)
+        self._reported_at = now
+        waits_s = (request.stalled_s for request in self._requests if request.obstacle is Obstacle.LOAD)
+        self.loading_s = min(self.loading_s, max(waits_s, default=0.0))
 
     def _record_demand(self, engines: Sequence[EngineActivity], now: float) -> None:
         pause_s = GAP_SHARE * min(self._limits.values(), default=0.0)

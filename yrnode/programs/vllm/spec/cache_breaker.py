@@ -16,7 +16,7 @@ from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm import cache_plugin
 from yrnode.programs.vllm.cache_plugin.key_space import IDENTITY_FILE
 from yrnode.programs.vllm.cache_plugin.settings import SETTINGS_FILE, Settings
-from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, SlotCounts, parse_slots
+from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, Slot, SlotCounts, parse_slots
 from yrnode.programs.vllm.spec.rank_packages import (
     allows_plugin,
     build_package_files,
@@ -79,7 +79,7 @@ def read_breaker_report(spec: ComponentSpec) -> BreakerReport | None:
 
 def read_state_files(directory: Path) -> BreakerReport | None:
     contents = (read_rank_file(path, _MAX_STATE_BYTES) for path in directory.glob(f"{FILE_PREFIX}*"))
-    slots = [slot for content in contents for slot in parse_slots(content or b"")]
+    slots = [slot for content in contents for slot in parse_slots(content or b"", Slot)]
     if not slots:
         return None
     latest_error = max(slots, key=lambda slot: slot.error_at_ns).error

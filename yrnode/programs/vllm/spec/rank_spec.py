@@ -286,6 +286,8 @@ def _build_checks(
         load["without_stats"] = True
     if spec.resumption:
         load["run_dir"] = str(host.get_run_dir(spec.name))
+    if spec.cache_plugin:
+        load["copies_dir"] = spec.cache_plugin["directory"]
     # Each request to a prefill rank has a single token, as the router's test has.
     if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
         load["router_period_s"] = _get_router_test_period_s(host.cluster)

@@ -1,0 +1,39 @@
+"""Two replicas with `load_async` under seeded faults, with cancels and preemption."""
+
+import pytest
+
+from tests.ascend.seeded_faults import (
+    CHANGES,
+    SMALL_CACHES,
+    cancel_a_load_of_each_replica,
+    fail_a_load_of_each_replica,
+    preempt_requests_of_each_replica,
+    run_faults,
+)
+from tests.support.ascend_releases import WITH_STORE
+from tests.support.block_cluster import REPLICAS, block_cluster
+
+pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(3600)]
+
+
+def test_through_the_relay_seeded_faults_of_asynchronous_loads_cause_no_wrong_and_no_failed_response(lab):
+    """Each of the named faults waits until it has occurred in both replicas. The replica b has two workers."""
+    changes = {f"groups.{group}.kv_connector.ascend_store.extra": {"load_async": True} for group in "ab"}
+    changes["groups.a.kv_connector.extra"] = {"kv_load_failure_policy": "recompute"}
+    first = [cancel_a_load_of_each_replica, fail_a_load_of_each_replica]
+    further = [cancel_a_load_of_each_replica, preempt_requests_of_each_replica]
+    with block_cluster(lab, CHANGES | SMALL_CACHES | changes) as cluster:
+        ranks = cluster.nodes.pids("rank")
+        assert run_faults(cluster, first=first, further=further) == []
+        assert cluster.nodes.pids("rank") == ranks
+        for node, base in REPLICAS.items():
+            report = cluster.read_report(node)
+            names = ("num_preemptions", "prefix_cache_hits", "external_prefix_cache_hits")
+            counters = {name: cluster.read_counter(base, name) for name in names}
+            print(node, report, counters)
+            assert all(counters.values())
+            assert report.calls["load"].succeeded
+            assert any(slot.background_at for slot in cluster.read_progress(node)), "no load was slow"
+        assert len(cluster.read_progress("n1")) == 2
+        cluster.wait_for_free_blocks()
+        cluster.wait_until_shared()

@@ -1,0 +1,42 @@
+"""Count a long load or save of the external cache as the work of its engine, for as long as it advances."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from itertools import islice
+from pathlib import Path
+
+from yrnode.programs.vllm.cache_plugin.copy_progress import PROGRESS_PREFIX, EngineCopies, ProgressSlot, combine_slots
+from yrnode.programs.vllm.cache_plugin.shared_state import parse_slots
+from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.spec.rank_packages import read_rank_file
+
+
+def read_copies(directory: Path, ranks: Sequence[int]) -> list[EngineCopies]:
+    """Return those of each engine, or of the only one if `ranks` is empty. A rank of 0.5.0 records none."""
+    paths = [directory / f"{PROGRESS_PREFIX}{rank}" for rank in ranks]
+    try:
+        paths = paths or list(islice(directory.glob(f"{PROGRESS_PREFIX}*"), 1))
+    except OSError:
+        paths = []
+    contents = [read_rank_file(path) or b"" for path in paths] or [b""]
+    return [combine_slots(parse_slots(content, ProgressSlot)) for content in contents]
+
+
+class CopyHistory:
+    """The last reading of one engine."""
+
+    def __init__(self) -> None:
+        self._last = EngineCopies()
+
+    def add_reading(self, copies: EngineCopies, engine: EngineActivity, now: float) -> None:
+        # The first reading of an adopted rank may show copies that have ended long ago.
+        recent = time.monotonic() - engine.stall_threshold_s
+        if copies.background_at > max(self._last.background_at, recent):
+            engine.record_background_load(now)
+        if copies.blocking_at > max(self._last.blocking_at, recent):
+            # In lockstep, the hang of one engine also ends the steps of the others, and with them their copies.
+            for each in (engine, *engine.group.values()) if copies.is_in_lockstep else (engine,):
+                each.record_client_work(now)
+        self._last = copies
