@@ -73,6 +73,12 @@ def test_why_a_group_was_removed(snapshot, cause):
     assert list_new_removals(snapshot) == ([("pre", cause)] if cause else [])
 
 
+@pytest.mark.parametrize("reason", [Reason.HUNG, Reason.EXITED, Reason.OPERATOR])
+def test_a_restart_shows_whether_it_is_for_a_hang(reason):
+    removal = build_relay_state(restart(Cause(reason, "")))["departures"]["pre 2.0"]
+    assert (removal["cause"], removal.get("restarts_for_hang", False)) == ("other", reason is Reason.HUNG)
+
+
 def test_a_removed_router_has_no_group():
     assert list_new_removals(set_router(SERVICE, state=ComponentState.STARTING)) == [("", "other")]
 

@@ -42,11 +42,21 @@ IDLE_CHECKS = 10
 
 
 class RelayAttempt:
-    """One attempt at one target. `on_progress` is called when it shows that the request is harmless."""
+    """One attempt at one target. `on_progress` is called when it shows that the request is harmless.
+
+    `was_moved_for_hang`: an earlier attempt has ended with a hang before its first token.
+    """
 
     def __init__(
-        self, context: RelayContext, client: RelayClient, target: Target | None, on_progress: Callable[[], None]
+        self,
+        context: RelayContext,
+        client: RelayClient,
+        target: Target | None,
+        on_progress: Callable[[], None],
+        *,
+        was_moved_for_hang: bool = False,
     ) -> None:
+        self.was_moved_for_hang = was_moved_for_hang
         self.began_at = time.monotonic()
         self.state = context.updates.state
         """The cluster state at the beginning."""
@@ -122,6 +132,9 @@ class RelayAttempt:
         if not self._client.can_continue:
             # A group that hangs may still finish what no other one can.
             return removal["group"] == self.group and removal["cause"] == "lost"
+        if removal["cause"] == "hung" and self.was_moved_for_hang and not self.stream.events:
+            # The request may stall every rank that gets it. This one either finishes it or is restarted.
+            return False
         if self.group:
             return removal["group"] == self.group
         return removal["cause"] in SILENT_CAUSES

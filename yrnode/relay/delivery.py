@@ -78,7 +78,11 @@ class RelayDelivery:
         while True:
             with self._assign_target() as target:
                 attempt = RelayAttempt(
-                    self._context, self._client, self._screen_target(target), self._record_progress
+                    self._context,
+                    self._client,
+                    self._screen_target(target),
+                    self._record_progress,
+                    was_moved_for_hang=self._history.was_moved_for_hang,
                 )
                 result = await self._send(attempt)
             if not isinstance(result, AttemptOutcome):
@@ -242,6 +246,8 @@ class RelayDelivery:
                 f"decode aborted {self._history.failures[cause]} attempts, probably because the KV transfer "
                 "from prefill fails; the decode rank's log has the cause"
             )
+        elif cause is FailureCause.SECOND_HANG:
+            message = "a rank hung with this request twice, so it is not sent again; the request may be the cause"
         else:
             message = f"no rank responded in {self._history.failures.total()} attempts: {outcome.value}"
         return RelayError(502, "stream_lost" if self._client.writes else "no_answer", message)
@@ -249,6 +255,8 @@ class RelayDelivery:
     def _record_failure(self, cause: FailureCause, attempt: RelayAttempt, failed_at: float) -> None:
         self._history.record_failure(cause, failed_at)
         self._kept_target = attempt.target if should_keep_rank(cause, self._history) else None
+        if cause is FailureCause.HANG and not attempt.stream.events:
+            self._history.was_moved_for_hang = True
         if cause is FailureCause.OVERLOAD:
             self._wait.record_busy_rank(attempt.retry_after_s)
         if cause is FailureCause.CRASH and not self._client.is_stream:

@@ -84,6 +84,7 @@ class AttemptDiagnosis:
             has_progressed=self._attempt.stream.events > 0,
             rank_answers=self._rank_answers(),
             lacks_replica=self._context.updates.lacks_replica(self._client.demand.model),
+            was_moved_for_hang=self._attempt.was_moved_for_hang,
             may_be_failed_load=self._may_be_failed_load,
             may_be_failed_transfer=self._may_be_failed_transfer,
         )
@@ -189,7 +190,10 @@ class AttemptDiagnosis:
             return "other"
         if self._find_crash():
             return "raised"
-        return next((removal["cause"] for removal in self._list_blamable_removals()), "other")
+        removals = self._list_blamable_removals()
+        if any(removal.get("restarts_for_hang") for removal in removals):
+            return "hung"
+        return next((removal["cause"] for removal in removals), "other")
 
     def _report_blocked_request(self, crash: RemovedBackend) -> None:
         client = self._client

@@ -25,6 +25,9 @@ class FailureCause(Enum):
     OVERLOAD = auto()  # the rank works, but has no room
     CRASH = auto()  # the engine has raised an exception, perhaps because of this request
     HANG = auto()  # the group has ceased to deliver, perhaps because of this request
+    SECOND_HANG = (
+        auto()
+    )  # the same for two attempts, each before its first token, so this request is the likely cause
     INTERRUPTION = auto()  # the rank or the router has ended for another reason
     STUCK = auto()  # the engine works, but this request has not moved for its limit
     TIMEOUT = auto()  # the answer takes longer than it may
@@ -52,6 +55,8 @@ class AttemptFailure:
     """Since the failure, the rank has answered another request or a test."""
     lacks_replica: bool = False
     """A group of the request's model does not serve."""
+    was_moved_for_hang: bool = False
+    """An earlier attempt has ended with a hang before its first token."""
     may_be_failed_load: bool = False
     """The engine has ended only this request, and too few attempts have ended so to suspect another cause."""
     may_be_failed_transfer: bool = False
@@ -76,6 +81,8 @@ def find_failure_cause(failure: AttemptFailure) -> FailureCause:
         return FailureCause.FAILED_TRANSFER
     if failure.may_be_failed_load:
         return FailureCause.FAILED_LOAD
+    if failure.removal == "hung" and failure.was_moved_for_hang and not failure.has_progressed:
+        return FailureCause.SECOND_HANG
     if failure.removal is not None:
         return _classify_removal(failure.removal)
     if outcome is AttemptOutcome.IDLE_TIMEOUT and failure.has_progressed:

@@ -105,7 +105,14 @@ class CorsRules(TypedDict):
     allows_credentials: bool
 
 
-class RemovedBackend(TypedDict):
+class RemovalDetails(TypedDict, total=False):
+    """A daemon of 0.5.0 does not send these."""
+
+    restarts_for_hang: bool
+    """Its cause is not `hung`, because the restart closes the group's connections."""
+
+
+class RemovedBackend(RemovalDetails):
     """A group has ceased to serve. Without a group, the router has."""
 
     group: str

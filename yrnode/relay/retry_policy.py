@@ -46,6 +46,7 @@ _RULES = {
     FailureCause.OVERLOAD: _Rule(RetryDecision.WAIT),
     FailureCause.CRASH: _Rule(RetryDecision.REPLAY, max_failures=3),
     FailureCause.HANG: _Rule(RetryDecision.REPLAY, max_failures=3),
+    FailureCause.SECOND_HANG: _Rule(RetryDecision.REFUSE),
     FailureCause.INTERRUPTION: _Rule(RetryDecision.REPLAY, max_failures=10),
     FailureCause.STUCK: _Rule(RetryDecision.RETRY, max_failures=2),
     FailureCause.TIMEOUT: _Rule(RetryDecision.REFUSE),
@@ -65,6 +66,8 @@ class RetryHistory:
     failures: Counter[FailureCause] = field(default_factory=Counter)
     was_in_batch: bool = False
     """It was sent together with other suspects."""
+    was_moved_for_hang: bool = False
+    """An attempt has ended with a hang before its first token."""
     refusing_groups: set[str] = field(default_factory=set)
     """These have refused to continue its stream."""
     last_cause: FailureCause | None = None

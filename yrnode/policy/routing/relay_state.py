@@ -84,7 +84,10 @@ def _list_removals(snapshot: Snapshot) -> Iterator[tuple[str, RemovedBackend]]:
                 or not _list_backends(name, snapshot)
                 or record.recovery.count
             ):
-                yield key, RemovedBackend(group=name, cause=_classify_end(name, record), incident=incident)
+                removal = RemovedBackend(group=name, cause=_classify_end(name, record), incident=incident)
+                if record.cause.reason is Reason.HUNG and not record.recovery.count:
+                    removal["restarts_for_hang"] = True
+                yield key, removal
         if cause := _find_silence(name, snapshot):
             yield f"{name} {cause}", RemovedBackend(group=name, cause=cause, incident="")
 
