@@ -3,8 +3,10 @@
 import asyncio
 import os
 import signal
+import sys
 import time
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 
@@ -77,6 +79,20 @@ async def test_each_sequence_gets_its_own_blocks_and_the_cache_count_of_prefill(
     assert {each.sampling_params.max_tokens for each in stages.decode.submitted} == {9}
 
 
+@pytest.mark.parametrize("kind", ["image", "embeddings"])
+async def test_prompts_with_the_same_tokens_get_their_own_blocks_in_any_order(stages, kind):
+    stages.decode.reverses_prompts = True
+    _, answer = await stages.post(prompt=[{kind: "cat"}, {kind: "dog"}], n=2)
+    assert [choice["text"] for choice in answer["choices"]] == ["cat", "dog"] * 2
+
+
+async def test_the_handoffs_of_an_earlier_prefill_rank_are_taken_in_their_order(stages):
+    # 0.5.0 sends no index.
+    stages.prefill.package.prefill.Handoff = lambda index, **fields: fields
+    _, answer = await stages.post(prompt=[{"image": "cat"}, {"image": "dog"}])
+    assert [choice["text"] for choice in answer["choices"]] == ["cat", "dog"]
+
+
 async def test_no_path_or_header_brings_an_ordinary_prompt_to_decode(stages):
     for path in ("/v1/completions?probe=yrnode", "/v1/%63ompletions", "/a/route/of/a/plug-in"):
         _, answer = await stages.post(path, {"x-yrnode-stage": "prefill"}, prompt="text")
@@ -119,6 +135,32 @@ async def test_a_decode_rank_that_would_keep_those_logprobs_finds_no_handoff(sta
 
 async def test_the_choices_of_one_prompt_share_its_room(stages):
     assert (await stages.post(prompt="a" * 600, n=4))[0] == 200
+
+
+@pytest.mark.parametrize("kind", ["image", "embeddings"])
+async def test_prompts_that_differ_only_beside_their_tokens_share_no_room(stages, kind):
+    assert (await stages.post(prompt=[{kind: "a" * 600}], n=4))[0] == 200
+    assert (await stages.post(prompt=[{kind: "a" * 600}, {kind: "b" * 600}]))[0] == 400
+
+
+class SpecOf023:
+    def max_memory_usage_bytes(self, parallel):
+        return 1 / parallel.decode_context_parallel_size / parallel.prefill_context_parallel_size
+
+
+class SpecOf026:
+    def max_memory_usage_bytes(self, parallel):
+        return 1 / parallel.decode_context_parallel_size
+
+
+@pytest.mark.parametrize(
+    ("spec", "stage", "status"),
+    [(SpecOf023, "prefill", 200), (SpecOf026, "prefill", 400), (SpecOf026, "decode", 200), (None, "prefill", 400)],
+)
+async def test_context_parallelism_adds_room_only_where_it_shards_the_cache(stages, monkeypatch, spec, stage, status):
+    monkeypatch.setitem(sys.modules, "vllm.v1.kv_cache_interface", SimpleNamespace(FullAttentionSpec=spec))
+    setattr(stages.prefill.client.vllm_config.parallel_config, f"{stage}_context_parallel_size", 2)
+    assert (await stages.post(prompt=["a" * 600, "b" * 600]))[0] == status
 
 
 async def test_prefill_gets_its_own_key_which_admits_no_client(stages):
@@ -172,6 +214,24 @@ async def test_decode_never_submits_a_handoff_that_has_expired_on_its_way(stages
     assert not stages.decode.submitted
     monkeypatch.undo()
     assert (await stream).parts["text"] == "text"
+
+
+@pytest.mark.parametrize("clock_lead_s", [0, 5000, -5000])
+@pytest.mark.parametrize(("slow_part", "prefills"), [("server", 2), ("engine", 1)])
+async def test_the_lease_begins_when_the_engine_has_finished(stages, monkeypatch, clock_lead_s, slow_part, prefills):
+    lease_s = 2
+    stages.prefill.clock_lead_s = clock_lead_s
+    await stages.post(prompt="a quick one")
+    monkeypatch.setenv("VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", str(lease_s))
+    stages.prefill.submitted.clear()
+    stream, sequence = await stages.queue_at(stages.prefill)
+    read_output = stages.prefill.compute(sequence) if slow_part == "server" else None
+    exchange = stages.prefill.package.exchange.BY_REQUEST_ID[sequence.request_id]
+    await until(lambda: exchange.age_s > lease_s)
+    (read_output or stages.prefill.compute(sequence))()
+    assert (await stream).parts["text"] == "text"
+    fetched = stages.decode.submitted[-1].sampling_params.extra_args["kv_transfer_params"]["remote_request_id"]
+    assert (len(stages.prefill.submitted), fetched) == (prefills, stages.prefill.submitted[-1].request_id)
 
 
 @pytest.mark.parametrize("handoff_id", ["", "0" * 31, "0" * 32 + "/../escaped"])

@@ -5,6 +5,7 @@ import contextlib
 import importlib
 import json
 import sys
+import time
 import uuid
 from types import SimpleNamespace
 
@@ -48,6 +49,10 @@ class StageRank:
         self.pause_state = "UNPAUSED"
         self.step_s = 0
         self.fails_transfers = False
+        self.clock_lead_s = 0
+        """How far the engine's clock is ahead of the server's."""
+        self.reverses_prompts = False
+        """The prompts of a request reach the engine in the opposite order."""
         self.received_ids = set()
         self.template = ""
         self.key = ""
@@ -83,12 +88,16 @@ class StageRank:
         return list(self.directory.glob("claim-*"))
 
     def finish(self, request, stop_reason=None):
+        self.compute(request, stop_reason)()
+
+    def compute(self, request, stop_reason=None):
+        """Finish the sequence in the engine. Return a function with which the server reads its output."""
         given = request.sampling_params.extra_args.get("kv_transfer_params", {})
         params = None
         if given.get("do_remote_decode"):
             request.move("FINISHED_LENGTH_CAPPED")
             self.requests[request.request_id] = request
-            blocks = request.prompt_token_ids
+            blocks = request.content
             params = {"do_remote_prefill": True, "remote_block_ids": blocks, "remote_request_id": request.request_id}
             params |= self.further_params
         else:
@@ -101,7 +110,8 @@ class StageRank:
             kv_transfer_params=params,
             prefill_stats=SimpleNamespace(num_cached_tokens=CACHED_TOKENS if params else 1000),
         )
-        self.client.output_processor.process_outputs([output])
+        timestamp = time.monotonic() + self.clock_lead_s
+        return lambda: self.client.output_processor.process_outputs([output], timestamp, None)
 
     async def _add(self, request):
         request.move("WAITING")
@@ -110,7 +120,7 @@ class StageRank:
         if not self.is_paused:
             self.finish(request)
 
-    def _process(self, outputs):
+    def _process(self, outputs, timestamp, stats):
         for output in outputs:
             if state := self._states.pop(output.request_id, None):
                 # As in vLLM 0.18, each step sets the count again.
@@ -171,14 +181,32 @@ class StageRank:
 
     async def _generate(self, body):
         sampling = SimpleNamespace(extra_args={}, max_tokens=9, prompt_logprobs=body.get("prompt_logprobs"))
-        results = []
-        for prompt in (body["prompt"] if isinstance(body["prompt"], list) else [body["prompt"]]) * body.get("n", 1):
-            tokens = list((self.template + prompt).encode())
-            request = ScheduledRequest(request_id=uuid.uuid4().hex, prompt_token_ids=tokens, sampling_params=sampling)
-            state = self._states[request.request_id] = RequestState()
-            results.append(state.result)
+        prompts = body["prompt"] if isinstance(body["prompt"], list) else [body["prompt"]]
+        requests = [
+            ScheduledRequest(
+                request_id=uuid.uuid4().hex,
+                external_req_id=f"cmpl-{self.group}-{index}",
+                sampling_params=sampling,
+                **self._render(prompt),
+            )
+            for index, prompt in list(enumerate(prompts)) * body.get("n", 1)
+        ]
+        states = {request.request_id: RequestState() for request in requests}
+        for request in reversed(requests) if self.reverses_prompts else requests:
+            self._states[request.request_id] = states[request.request_id]
             await self.client.engine_core.add_request_async(request)
-        return await asyncio.shield(asyncio.gather(*results))
+        return await asyncio.shield(asyncio.gather(*(state.result for state in states.values())))
+
+    def _render(self, prompt):
+        """A prompt is a text, `{"image": TEXT}` or `{"embeddings": TEXT}`."""
+        if isinstance(prompt, str):
+            tokens = list((self.template + prompt).encode())
+            return {"content": tokens, "prompt_token_ids": tokens}
+        [(kind, text)] = prompt.items()
+        content = list(text.encode())
+        if kind == "image":
+            return {"content": content, "prompt_token_ids": [0] * len(content), "mm_features": [text]}
+        return {"content": content, "prompt_token_ids": None, "prompt_embeds": content}
 
     async def _handle(self, request):
         """Play uvicorn."""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from yrnode.relay.rank import claims
 from yrnode.relay.rank.claims import ClaimState
 from yrnode.relay.rank.engine import RankEngine, SequencePhase, SequenceState
-from yrnode.relay.rank.exchange import Exchange, SequenceChanges, pause_since
+from yrnode.relay.rank.exchange import Exchange, PromptSource, SequenceChanges, pause_since
 from yrnode.relay.rank.handoffs import Handoff, Interruption
 from yrnode.relay.rank.stalls import Obstacle
 
@@ -47,9 +47,11 @@ class DecodeExchange(Exchange):
         claims.mark_arrived(self._handoff_id)
         return body
 
-    def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
+    def prepare_sequence(self, request_id: str, tokens: Sequence[int], source: PromptSource) -> SequenceChanges:
         prompt = self._identify_prompt(tokens)
-        handoff = next((handoff for handoff in self._unused if handoff["prompt"] == prompt), None)
+        fitting = [handoff for handoff in self._unused if handoff["prompt"] == prompt]
+        # Prompts with the same tokens may differ in their images or embeddings, and arrive in any order.
+        handoff = max(fitting, key=lambda each: each.get("index") == source.index, default=None)
         if handoff is None or self.age_s >= handoff["valid_s"]:
             self.interrupt(Interruption.EXPIRED if handoff else Interruption.NO_HANDOFF)
             raise RuntimeError("the sequence has no valid handoff from prefill")

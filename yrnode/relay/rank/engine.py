@@ -47,4 +47,4 @@ class RankEngine(Protocol):
     def read_lease(self, params: Mapping[str, Any]) -> BlockLease: ...
 
     def can_hold(self, prompts: list[tuple[str, int]]) -> bool:
-        """Return whether these prompts fit into the KV cache together. Each has its checksum and its length."""
+        """Return whether these prompts fit into the KV cache together. Each has its identity and its length."""

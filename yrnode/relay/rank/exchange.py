@@ -18,6 +18,21 @@ _TASKS: set[asyncio.Task[None]] = set()
 
 
 @dataclass(frozen=True)
+class PromptSource:
+    """What the token IDs of a sequence's prompt do not show."""
+
+    index: int | None = None
+    """Its position among the prompts of the request. With a single prompt, it may be any number."""
+    has_other_inputs: bool = False
+    """It has media or embeddings, so a prompt with the same token IDs may have other KV blocks."""
+    embeddings: int = 0
+    """The length of a prompt that is given as embeddings, and may have no token IDs."""
+
+
+_ONLY_TOKENS = PromptSource()
+
+
+@dataclass(frozen=True)
 class SequenceChanges:
     """What is changed in a sequence on its way to the engine."""
 
@@ -33,6 +48,8 @@ class SequenceOutput:
     is_preempted: bool = False
     params: dict[str, Any] | None = None
     cache_counts: dict[str, int] = field(default_factory=dict)
+    timestamp: float | None = None
+    """When the engine has made it, by the monotonic clock of the engine's machine."""
 
 
 class Exchange:
@@ -65,9 +82,11 @@ class Exchange:
     def age_s(self) -> float:
         return time.monotonic() - self._began_at
 
-    def add_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
+    def add_sequence(
+        self, request_id: str, tokens: Sequence[int], source: PromptSource = _ONLY_TOKENS
+    ) -> SequenceChanges:
         """Call this just before the engine gets the sequence. After an exception, the engine must not get it."""
-        changes = self.prepare_sequence(request_id, tokens)
+        changes = self.prepare_sequence(request_id, tokens, source)
         if self._is_closed or self.interruption:
             raise RuntimeError("the relay's attempt has ended")
         self.request_ids.append(request_id)
@@ -77,7 +96,7 @@ class Exchange:
             BY_REQUEST_ID[request_id] = self
         return changes
 
-    def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
+    def prepare_sequence(self, request_id: str, tokens: Sequence[int], source: PromptSource) -> SequenceChanges:
         return SequenceChanges()
 
     def check_prompt_scores(self) -> None:

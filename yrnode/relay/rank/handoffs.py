@@ -43,6 +43,8 @@ class Interruption(Enum):
 class Handoff(TypedDict):
     prompt: str
     """The checksum of the prompt's tokens."""
+    index: int | None
+    """Tells apart the prompts of a request that have the same tokens. A prefill rank of 0.5.0 does not send it."""
     params: dict[str, Any]
     """The connector's `kv_transfer_params`."""
     cache_counts: dict[str, int]

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import time
+from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from yrnode.relay.rank import claims
 from yrnode.relay.rank.claims import ClaimState
 from yrnode.relay.rank.engine import RankEngine
-from yrnode.relay.rank.exchange import Exchange, SequenceChanges, SequenceOutput, pause_since
+from yrnode.relay.rank.engine_clock import EngineClock
+from yrnode.relay.rank.exchange import Exchange, PromptSource, SequenceChanges, SequenceOutput, pause_since
 from yrnode.relay.rank.handoffs import Handoff
 
 USABLE_LEASE = 0.9
@@ -18,6 +21,21 @@ RENEWED_LEASE = 0.4
 """A heartbeat leaves two thirds of the lease, and comes after each sixth."""
 _NO_SCORES = "decode does not compute the prompt, and so has no logprobs for it; remove prompt_logprobs and echo"
 _TOO_LARGE = "the sequences of this request do not fit into prefill's KV cache together; send them separately"
+_CLOCKS: defaultdict[tuple[object, object], EngineClock] = defaultdict(EngineClock)
+"""By the host and the ID of each engine of this server."""
+
+
+@dataclass(frozen=True)
+class _Prompt:
+    checksum: str
+    length: int
+    source: PromptSource
+    submitted_at: float
+
+    @property
+    def content(self) -> str:
+        """It is equal only for sequences that are known to have the same KV blocks."""
+        return f"{self.checksum} {self.source.index}" if self.source.has_other_inputs else self.checksum
 
 
 class PrefillExchange(Exchange):
@@ -31,15 +49,16 @@ class PrefillExchange(Exchange):
         """The client has not asked for the logprobs of its prompt, although vLLM may compute them."""
         self._handoff_id = handoff_id
         self._decode_url = decode_url
-        self._prompts: dict[str, tuple[str, int]] = {}
-        """The checksum and the length for each sequence."""
+        self._prompts: dict[str, _Prompt] = {}
         self._handoffs: dict[str, Handoff] = {}
         self._is_handed_over = False
         claims.add_claim(handoff_id)
 
-    def prepare_sequence(self, request_id: str, tokens: Sequence[int]) -> SequenceChanges:
-        self._prompts[request_id] = self._identify_prompt(tokens), len(tokens)
-        if self.refusal or (len(self._prompts) > 1 and not self._engine.can_hold(list(self._prompts.values()))):
+    def prepare_sequence(self, request_id: str, tokens: Sequence[int], source: PromptSource) -> SequenceChanges:
+        length = max(len(tokens), source.embeddings)
+        self._prompts[request_id] = _Prompt(self._identify_prompt(tokens), length, source, time.monotonic())
+        sizes = [(prompt.content, prompt.length) for prompt in self._prompts.values()]
+        if self.refusal or (len(sizes) > 1 and not self._engine.can_hold(sizes)):
             # The last prompts would wait for the blocks of the first ones, and block the queue.
             self.refusal = _TOO_LARGE
             raise ValueError(self.refusal)
@@ -58,11 +77,18 @@ class PrefillExchange(Exchange):
         transfer = output.params or {}
         if transfer.get("do_remote_prefill") and transfer.get("remote_block_ids"):
             lease = self._engine.read_lease(transfer)
+            prompt = self._prompts[request_id]
+            # The connector's timeout also runs while this server is frozen, or cut off from its engine.
+            leased_at = time.monotonic()
+            if output.timestamp is not None:
+                clock = _CLOCKS[transfer.get("remote_host"), transfer.get("remote_engine_id")]
+                leased_at = min(leased_at, clock.convert_finish(output.timestamp, prompt.submitted_at))
             self._handoffs[request_id] = Handoff(
-                prompt=self._prompts[request_id][0],
+                prompt=prompt.checksum,
+                index=prompt.source.index,
                 params=transfer,
                 cache_counts=output.cache_counts,
-                valid_s=self.age_s + USABLE_LEASE * lease.duration_s,
+                valid_s=leased_at - self._began_at + USABLE_LEASE * lease.duration_s,
                 renewal_s=RENEWED_LEASE * lease.duration_s if lease.is_renewed else 0.0,
             )
 

@@ -7,6 +7,8 @@ import contextlib
 import copy
 import logging
 import math
+import re
+import sys
 import weakref
 from collections.abc import Mapping
 from contextvars import ContextVar
@@ -14,13 +16,15 @@ from typing import Any
 
 from yrnode.relay.rank import connectors, plugin, preemption
 from yrnode.relay.rank.engine import BlockLease, SequencePhase, SequenceState
-from yrnode.relay.rank.exchange import BY_REQUEST_ID, Exchange, SequenceChanges, SequenceOutput
+from yrnode.relay.rank.exchange import BY_REQUEST_ID, Exchange, PromptSource, SequenceChanges, SequenceOutput
 
 log = logging.getLogger("vllm.yrnode")
 
 CURRENT_EXCHANGE: ContextVar[Exchange | None] = ContextVar("exchange", default=None)
 CACHE_COUNTS = ("num_cached_tokens", "num_cache_creation_tokens")
 _PROMPT_SCORES = ("prompt_logprobs", "prompt_logprob_token_ids")
+_PROMPT_INDEX = re.compile(r"[-_]([0-9]{1,9})$")
+"""Each API with several prompts appends their index to the ID of the request."""
 
 
 class HookedEngine:
@@ -75,8 +79,7 @@ class HookedEngine:
         config = self._client.vllm_config
         cache = config.cache_config
         lengths = [length for _, length in (set(prompts) if cache.enable_prefix_caching else prompts)]
-        parallel = config.parallel_config
-        shards = parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size
+        shards = _count_cache_shards(config.parallel_config)
         # Equal prompts share their full blocks, but each sequence has a last one of its own.
         blocks = sum(length // (cache.block_size * shards) for length in lengths) + len(prompts)
         return bool(blocks < (cache.num_gpu_blocks or math.inf) / len(self._client.engine_core.core_engines))
@@ -88,7 +91,9 @@ class HookedEngine:
                 has_scores = any(getattr(request.sampling_params, name, None) is not None for name in _PROMPT_SCORES)
                 if has_scores:
                     exchange.check_prompt_scores()
-                changes = exchange.add_sequence(request.request_id, request.prompt_token_ids or ())
+                changes = exchange.add_sequence(
+                    request.request_id, request.prompt_token_ids or (), _read_source(request)
+                )
                 request = _change_request(request, changes)
                 states = self._client.output_processor.request_states
                 if changes.cache_counts:
@@ -110,14 +115,38 @@ class HookedEngine:
 
     def _process_outputs(self, outputs: list[Any], *args: Any, **kwargs: Any) -> Any:
         try:
+            timestamp = args[0] if args else kwargs.get("engine_core_timestamp")
             for output in outputs if BY_REQUEST_ID else ():
                 exchange = BY_REQUEST_ID.get(output.request_id)
                 if exchange and (exchange.awaited_ids or output.finish_reason is not None):
-                    exchange.record_output(output.request_id, _read_output(output))
+                    exchange.record_output(output.request_id, _read_output(output, timestamp))
         except Exception as e:
             # An exception here would end the server.
             log.warning("yrnode: cannot read the outputs of this vLLM: %s", type(e).__name__)
         return self._process(outputs, *args, **kwargs)
+
+
+def _count_cache_shards(parallel: Any) -> int:
+    """Prefill context parallelism shards the KV cache in vLLM 0.18 and 0.23, but not in 0.26 and 0.35.
+
+    The version of a build from source shows nothing, so this looks at the formula for the memory of a sequence.
+    """
+    try:
+        formula = sys.modules["vllm.v1.kv_cache_interface"].FullAttentionSpec.max_memory_usage_bytes
+        is_sharded = "prefill_context_parallel_size" in formula.__code__.co_names
+    except (KeyError, AttributeError):
+        is_sharded = False
+    return int(parallel.decode_context_parallel_size * (parallel.prefill_context_parallel_size if is_sharded else 1))
+
+
+def _read_source(request: Any) -> PromptSource:
+    index = _PROMPT_INDEX.search(getattr(request, "external_req_id", None) or "")
+    embeddings = getattr(request, "prompt_embeds", None)
+    return PromptSource(
+        index=int(index[1]) if index else None,
+        has_other_inputs=embeddings is not None or bool(getattr(request, "mm_features", None)),
+        embeddings=0 if embeddings is None else len(embeddings),
+    )
 
 
 def _change_request(request: Any, changes: SequenceChanges) -> Any:
@@ -167,7 +196,7 @@ def _replace_cache_counts(state: Any, counts: Mapping[str, int]) -> None:
     state.make_request_output = make_output_with_counts
 
 
-def _read_output(output: Any) -> SequenceOutput:
+def _read_output(output: Any, timestamp: float | None) -> SequenceOutput:
     # Before 0.23, the output itself has the counts.
     stats = getattr(output, "prefill_stats", output)
     return SequenceOutput(
@@ -175,4 +204,5 @@ def _read_output(output: Any) -> SequenceOutput:
         is_preempted=output.stop_reason == preemption.STOP_REASON,
         params=output.kv_transfer_params,
         cache_counts={name: getattr(stats, name) for name in CACHE_COUNTS if hasattr(stats, name)},
+        timestamp=timestamp,
     )
