@@ -157,7 +157,7 @@ DIED = Cause(Reason.START_FAILED, "did not start")
 @pytest.mark.parametrize(
     ("marker", "fault", "is_on"),
     [
-        (resumption.PROVING_FILE, DIED, False),
+        (resumption.PROVING_FILE, DIED, True),
         (resumption.PROVING_FILE, replace(DIED, signal=9), True),
         (resumption.PROVING_FILE, None, True),
         (switch.OFF_FILE, DIED, True),
@@ -174,3 +174,24 @@ def test_only_a_death_in_it_keeps_it_off_for_a_day(tmp_path, marker, fault, is_o
         os.utime(path, (0, 0))
     assert resumption.prepare_resumption(spec, None)
     assert {path.stat().st_mtime for path in tmp_path.rglob("*.py")} == {0}
+
+
+@pytest.mark.parametrize(
+    ("ends", "is_on"),
+    [
+        (["in the proof"] * 2, False),
+        (["in the proof", "after the proof", "in the proof"], True),
+        (["in the proof", "killed", "in the proof"], True),
+    ],
+)
+def test_only_two_deaths_in_a_row_during_the_proof_turn_it_off(tmp_path, ends, is_on):
+    spec = resumption.add_resumption(
+        ComponentSpec("r", "rank", Tier.ENGINE, (), {}, tmp_path, tmp_path), "m", {}, tmp_path
+    )
+    starts = []
+    for end in ends:
+        if end != "after the proof":
+            (tmp_path / resumption.PROVING_FILE).touch()
+        starts.append(resumption.prepare_resumption(spec, replace(DIED, signal=9) if end == "killed" else DIED))
+    assert all(starts[:-1])
+    assert bool(starts[-1]) == bool(resumption.prepare_resumption(spec, None)) == is_on

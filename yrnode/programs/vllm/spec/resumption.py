@@ -28,10 +28,13 @@ from yrnode.relay.rank import marks, switch
 PACKAGE = "yrnode_resumption"
 PROVING_FILE = "resumption.proving"
 """Exists from the beginning of a proof until the server has survived it."""
+DIED_FILE = "resumption.died"
+"""Has a line with the text of that file for each start in a row whose server has not survived."""
 HANDOFF_PROVING_FILE = "handoff.proving"
 """The same for the proof of the handoff. It has the hash of the rank's command."""
 HANDOFF_DIED_FILE = "handoff.died"
-"""Has that hash once for each start in a row whose server has not survived."""
+MAX_DEATHS = 2
+"""A single one may have another cause, such as a killed engine or the end of another rank of the group."""
 DIED = "a server has died in it"
 _FOLDER = "python"
 _ENDED_BY_ITSELF = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT)
@@ -55,7 +58,7 @@ def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, .
     directory = spec.working_dir
     # The handoff needs the package even then. The off file still keeps it from resuming streams.
     is_left_out = _stays_off(directory, fault) and not spec.hands_off
-    _record_death_in_handoff(directory, fault)
+    _count_deaths(directory / HANDOFF_PROVING_FILE, directory / HANDOFF_DIED_FILE, fault)
     for api in marks.APIS:
         (directory / switch.name_off_file(api)).unlink(missing_ok=True)
     files = build_package_files(rank, PACKAGE, None if is_left_out else "plugin")
@@ -69,23 +72,24 @@ def _has_died(fault: Cause | None) -> bool:
     return fault is not None and fault.reason in _ENDED_BY_ITSELF and fault.signal != SIGKILL
 
 
-def _record_death_in_handoff(directory: Path, fault: Cause | None) -> None:
-    proving = directory / HANDOFF_PROVING_FILE
-    died = directory / HANDOFF_DIED_FILE
-    if _has_died(fault) and (command := read_rank_file(proving)):
-        hashes = (read_rank_file(died) or b"") + command
-        write_rank_file(died, hashes.decode(errors="replace"))
+def _count_deaths(proving: Path, died: Path, fault: Cause | None) -> int:
+    """Record whether the previous server has died during a proof, and return how many in a row have."""
+    lines = b""
+    if _has_died(fault) and (text := read_rank_file(proving)) is not None:
+        lines = (read_rank_file(died) or b"") + text + b"\n"
+        write_rank_file(died, lines.decode(errors="replace"))
     else:
         died.unlink(missing_ok=True)
     proving.unlink(missing_ok=True)
+    return lines.count(b"\n")
 
 
 def _stays_off(directory: Path, fault: Cause | None) -> bool:
-    """After a death it stays off for the starts of a day. Every other failure is tested again."""
+    """It stays off for the starts of a day after it has ended a server. Every other failure is tested again."""
     off = directory / switch.OFF_FILE
-    if fault and (PACKAGE in fault.detail or (_has_died(fault) and find_status(directory / PROVING_FILE))):
+    deaths = _count_deaths(directory / PROVING_FILE, directory / DIED_FILE, fault)
+    if deaths >= MAX_DEATHS or (fault and PACKAGE in fault.detail):
         write_rank_file(off, DIED)
-    (directory / PROVING_FILE).unlink(missing_ok=True)
     status = find_status(off)
     if status and read_off_reason(directory) == DIED and time.time() - status.st_mtime < DAY_S:
         return True
