@@ -112,7 +112,7 @@ async def test_a_drain_of_decode_counts_the_requests_that_are_still_in_prefill(p
     ranks = pair.prefill, pair.decode
     pair.prefill.is_paused = pair.decode.is_paused = True
     servers = StagePair(*(completion.ModelServer(rank.url, "m", "") for rank in ranks))
-    request = asyncio.create_task(send_through_stages(servers, "/v1/completions", {"prompt": "text"}))
+    request = asyncio.create_task(send_through_stages(pair.http, servers, "/v1/completions", {"prompt": "text"}))
     for rank, expected in zip(ranks, (1, 0), strict=True):
         await until(lambda rank=rank: rank.submitted)
         assert await stage_calls.count_awaited_handoffs(pair.http, pair.decode.url, 60) == expected

@@ -24,6 +24,10 @@ class StageUnavailable(aiohttp.ClientError):
     """The rank of this stage has not taken the request. The message has the reason."""
 
 
+class HandoffRejected(StageUnavailable):
+    """The rank responds, but does not take part in a handoff."""
+
+
 @dataclass(frozen=True)
 class StageRank:
     url: str
@@ -31,7 +35,7 @@ class StageRank:
 
 
 class HandoffCall:
-    """One attempt. `path` is encoded, and includes the query."""
+    """One attempt. `path` is encoded, and includes the query. Use `open`, or its steps and then `close`."""
 
     def __init__(self, http: aiohttp.ClientSession, prefill: StageRank, decode: StageRank, path: str) -> None:
         self.id = secrets.token_hex(16)
@@ -41,8 +45,10 @@ class HandoffCall:
         self._prefill = prefill
         self._decode = decode
         self._path = path
+        self._calls: dict[HandoffStage, asyncio.Task[aiohttp.ClientResponse]] = {}
         self._claim: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._handoffs: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._handoffs = b""
+        self._decode_body: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._removal: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     @asynccontextmanager
@@ -50,25 +56,43 @@ class HandoffCall:
         self, body: bytes, on_handoff: Callable[[], None] = lambda: None
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Yield the response of decode, or that of prefill if it has no handoffs, such as an error."""
-        decode = asyncio.create_task(self.send(HandoffStage.DECODE, self._produce_decode_body(body)))
-        calls = [decode]
         try:
-            await self._wait_beside(decode, self._claim)
-            self.stage = HandoffStage.PREFILL
-            prefill = asyncio.create_task(self._read_prefill(body))
-            calls.append(prefill)
-            await self._wait_beside(decode, prefill)
-            response = prefill.result()
-            if response.content_type == handoffs.CONTENT_TYPE:
-                self._handoffs.set_result(await response.read())
-                self.stage = HandoffStage.DECODE
+            await self.claim_blocks()
+            response = await self.run_prefill(body)
+            if response is None:
                 on_handoff()
-                response = await decode
+                response = await self.run_decode(body)
             yield response
         finally:
-            for call in calls:
-                call.cancel()
-                call.add_done_callback(_release_response)
+            self.close()
+
+    async def claim_blocks(self) -> None:
+        """Open the request on decode, and wait until it has recorded its claim."""
+        sending = self.send(HandoffStage.DECODE, self._produce_decode_body())
+        self._calls[HandoffStage.DECODE] = asyncio.create_task(sending)
+        await self._wait_beside_decode(self._claim)
+
+    async def run_prefill(self, body: bytes) -> aiohttp.ClientResponse | None:
+        """Return the response of prefill if it has no handoffs."""
+        self.stage = HandoffStage.PREFILL
+        prefill = self._calls[HandoffStage.PREFILL] = asyncio.create_task(self._read_prefill(body))
+        await self._wait_beside_decode(prefill)
+        response = prefill.result()
+        if response.content_type != handoffs.CONTENT_TYPE:
+            return response
+        self._handoffs = await response.read()
+        self.stage = HandoffStage.DECODE
+        return None
+
+    async def run_decode(self, body: bytes) -> aiohttp.ClientResponse:
+        self._decode_body.set_result(body)
+        return await self._calls[HandoffStage.DECODE]
+
+    def close(self) -> None:
+        while self._calls:
+            _, call = self._calls.popitem()
+            call.cancel()
+            call.add_done_callback(_release_response)
 
     async def send(self, stage: HandoffStage, data: bytes | AsyncIterator[bytes]) -> aiohttp.ClientResponse:
         rank, peer = (self._prefill, self._decode) if stage is HandoffStage.PREFILL else (self._decode, self._prefill)
@@ -80,10 +104,12 @@ class HandoffCall:
             data=data,
             expect100=stage is HandoffStage.DECODE,
             allow_redirects=False,
+            # The ranks have certificates for other host names.
+            ssl=False,
         )
         if response.status == HTTPStatus.METHOD_NOT_ALLOWED:
             response.close()
-            raise StageUnavailable(f"the {stage.value} rank runs without the handoff")
+            raise HandoffRejected(f"the {stage.value} rank runs without the handoff")
         return response
 
     async def _read_prefill(self, body: bytes) -> aiohttp.ClientResponse:
@@ -95,22 +121,30 @@ class HandoffCall:
     def give_up_decode(self) -> bool:
         """Make the call fail with StageUnavailable, unless decode has the request. Return whether it does fail."""
         self._removal.cancel()
-        return not self._handoffs.done()
+        return not self._decode_body.done()
 
-    async def _produce_decode_body(self, body: bytes) -> AsyncIterator[bytes]:
+    async def _produce_decode_body(self) -> AsyncIterator[bytes]:
         """aiohttp begins to read this after 100 Continue."""
         self._claim.set_result(None)
-        yield await asyncio.shield(self._handoffs)
+        body = await asyncio.shield(self._decode_body)
+        yield self._handoffs
         yield body
 
-    async def _wait_beside(self, decode: asyncio.Task[aiohttp.ClientResponse], step: asyncio.Future[Any]) -> None:
+    async def _wait_beside_decode(self, step: asyncio.Future[Any]) -> None:
         """Wait for the step, unless decode fails first. Then no rank would fetch the blocks."""
+        decode = self._calls[HandoffStage.DECODE]
         events: list[asyncio.Future[Any]] = [decode, self._removal, step]
         await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
-        if decode.done() or self._removal.done():
-            self.stage = HandoffStage.DECODE
-            reason = (decode.exception() or f"HTTP {decode.result().status}") if decode.done() else "it was removed"
-            raise StageUnavailable(f"decode did not accept the request: {reason}")
+        if not (decode.done() or self._removal.done()):
+            return
+        self.stage = HandoffStage.DECODE
+        message = "decode did not accept the request"
+        if not decode.done():
+            raise StageUnavailable(f"{message}: it was removed")
+        error = decode.exception()
+        if error is None or isinstance(error, HandoffRejected):
+            raise HandoffRejected(f"{message}: {error or f'HTTP {decode.result().status}'}")
+        raise StageUnavailable(f"{message}: {error}") from error
 
 
 def _release_response(call: asyncio.Task[aiohttp.ClientResponse]) -> None:

@@ -22,7 +22,7 @@ from yrnode.policy.routing.ladder import CLIENT_WINDOW_S
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
 from yrnode.programs.vllm.checks.rank_check import RankContext
-from yrnode.programs.vllm.client import completion, handshake
+from yrnode.programs.vllm.client import completion, decode_tests
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, ModelServer
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, count_unfinished_requests, read_engines, read_load
 from yrnode.timing import run_with_timeout
@@ -34,7 +34,7 @@ WORK_WINDOW_S = 0.5
 MAX_WAIT_S = 60.0
 """A request that has been in a queue for this long is withdrawn."""
 DIRECT_TIMEOUT_S = 10.0
-PROBE_TIMEOUT_S = 2 * handshake.ATTEMPTS * DIRECT_TIMEOUT_S
+PROBE_TIMEOUT_S = 2 * decode_tests.ATTEMPTS * DIRECT_TIMEOUT_S
 MAX_FAILING_PERIOD_S = 30.0
 """A longer period of the cluster file must not delay the end of a failure."""
 QUEUED_FACTOR = 8
@@ -276,7 +276,7 @@ class RouterCompletionCheck(Check):
         if not servers:
             return unknown(f"{NOT_TESTED}no rank is ready")
         server = servers[0].with_default_key(self._router)
-        request = handshake.send_test_request(self.context.http, server, prefill, DIRECT_TIMEOUT_S)
+        request = decode_tests.send_test_request(self.context.http, server, prefill, DIRECT_TIMEOUT_S)
         try:
             return await run_with_timeout(request, PROBE_TIMEOUT_S - DIRECT_TIMEOUT_S)
         except asyncio.TimeoutError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -14,7 +15,6 @@ from yrnode.policy.ranks.calibration import Outcome
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, is_paraphrase_closer
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
-from yrnode.programs.vllm.client import handshake
 from yrnode.programs.vllm.client.completion import (
     ModelServer,
     Prompt,
@@ -22,8 +22,11 @@ from yrnode.programs.vllm.client.completion import (
     request_completion,
     request_embedding,
 )
+from yrnode.programs.vllm.client.decode_tests import prepare_prompt
+from yrnode.programs.vllm.client.handshake import NotTested
 from yrnode.programs.vllm.client.own_requests import Turn
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
+from yrnode.programs.vllm.client.stage_calls import StagePair
 from yrnode.timing import run_with_timeout
 
 STEP_TIMEOUT_FACTOR = 20
@@ -67,12 +70,12 @@ class ProbingCheck(PromptCheck):
             if not self.may_send(subject):
                 return Answer(Outcome.UNANSWERED)
             try:
-                prompt = await self._prefill_prompt(prompt, probe.is_chat) if server.is_decode else prompt
-            except handshake.NotTested:
+                async with self._prepare_prompt(subject, server, prompt, probe.is_chat) as prepared:
+                    if probe.is_long:
+                        await self.require_room(activity, prompt.text)
+                    answer = await self._request_answer(server, prepared, probe)
+            except NotTested:
                 return Answer(Outcome.UNANSWERED)
-            if probe.is_long:
-                await self.require_room(activity, prompt.text)
-            answer = await self._request_answer(server, prompt, probe)
         if other is None and answer.outcome in (Outcome.RIGHT, Outcome.WRONG):
             activity.record_answer(self.get_time())
         return answer
@@ -98,15 +101,16 @@ class ProbingCheck(PromptCheck):
             return Answer(Outcome.UNANSWERED)
         return Answer(Outcome.RIGHT if is_right else Outcome.WRONG, f"{sentences[0]} = {sentences[2]}")
 
-    async def _prefill_prompt(self, prompt: Prompt, is_chat: bool) -> Prompt:
+    def _prepare_prompt(
+        self, subject: CheckSubject, server: ModelServer, prompt: Prompt, is_chat: bool
+    ) -> AbstractAsyncContextManager[Prompt]:
         """Each probe has a prefill rank by chance, so that one damaged rank of several does not break a kind."""
-        servers = self.shared.list_prefill_servers(self.params["group"])
-        if not servers:
-            raise handshake.NotTested("no prefill rank is ready")
-        server = secrets.choice(servers).with_default_key(self.server)
-        return await handshake.prefill_prompt(
-            self.context.http, server, self.params["answer_s"], prompt, chat=is_chat
-        )
+        if not server.is_decode:
+            return nullcontext(prompt)
+        if not (servers := self.list_prefill_servers(subject)):
+            raise NotTested("no prefill rank is ready")
+        pair = StagePair(secrets.choice(servers).with_default_key(self.server), server)
+        return prepare_prompt(self.context.http, pair, self.params["answer_s"], prompt, chat=is_chat)
 
     async def _request_answer(self, server: ModelServer, prompt: Prompt, probe: AnswerProbe) -> Answer:
         started_at = self.get_time()

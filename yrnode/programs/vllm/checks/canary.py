@@ -21,8 +21,9 @@ from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt
+from yrnode.programs.vllm.client.decode_tests import send_through_prefill
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_engines
-from yrnode.programs.vllm.client.handshake import NotTested, send_through_prefill
+from yrnode.programs.vllm.client.handshake import NotTested
 from yrnode.programs.vllm.client.own_requests import Turn
 from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
 from yrnode.timing import run_with_timeout
@@ -45,7 +46,7 @@ LATE_ANSWER_S = 720.0
 START_RETRY_DELAY_S = 5.0
 """Long enough for `progress` to see the empty queue, which shows that the engine does not compile."""
 MAX_RETRY_DELAY_S = 30.0
-"""Each canary that decode does not answer may hold a block of prefill for minutes, so retries become rarer."""
+"""Without the handoff, an unanswered canary may hold a block of prefill for minutes, so retries become rarer."""
 
 
 class CanaryCheck(PeriodicCompletionCheck):
@@ -199,7 +200,7 @@ class CanaryCheck(PeriodicCompletionCheck):
 
 
 class DecodeCanaryCheck(CanaryCheck):
-    """The canary of a decode rank, which a prefill rank computes first (`handshake.py`).
+    """The canary of a decode rank, which a prefill rank computes first (`decode_tests.py`).
 
     measurements: those of `CanaryCheck`. A rank that is not tested counts as `refused`.
     """
@@ -215,19 +216,20 @@ class DecodeCanaryCheck(CanaryCheck):
         if self.get_time() < self._retry_at:
             return self._last
         try:
-            result = await self._send_handshake(subject, activity)
+            result = await self._send_through_prefill(subject, activity)
         except NotTested as e:
             result = self._evaluate_untested(e, activity)
         self._schedule_retry(result)
         return self.save_result(result)
 
-    async def _send_handshake(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
-        servers = self.shared.list_prefill_servers(self.params["group"])
+    async def _send_through_prefill(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
+        servers = self.list_prefill_servers(subject)
         self._turn += 1
         first = self._turn % len(servers) if servers else 0
         send = partial(self._send_prompt, subject, activity)
+        decode = self.attach_owner(activity)
         in_turn = [*servers[first:], *servers[:first]]
-        return await send_through_prefill(self.context.http, self.server, in_turn, send, self.params["answer_s"])
+        return await send_through_prefill(self.context.http, decode, in_turn, send, self.params["answer_s"])
 
     def _evaluate_untested(self, error: NotTested, activity: EngineActivity) -> CheckResult:
         now = self.get_time()

@@ -34,7 +34,7 @@ from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 from yrnode.programs.vllm.checks.resume import ResumeCheck
 from yrnode.programs.vllm.checks.sleep import SleepCheck
 from yrnode.programs.vllm.checks.speed import HURRY_FACTOR, SpeedCheck
-from yrnode.programs.vllm.client import handshake
+from yrnode.programs.vllm.client import decode_tests
 
 
 def _create_canary(spec: CheckSpec, context: CheckContext) -> Check:
@@ -45,7 +45,7 @@ def _create_canary(spec: CheckSpec, context: CheckContext) -> Check:
 def _configure_canary(check: CheckSpec, _: CheckSettings) -> CheckSpec:
     longest_s = max(check.timeout_s, FIRST_CANARY_TIMEOUT_S)
     if check.get_params(PromptParams)["is_decode"]:
-        longest_s = handshake.ATTEMPTS * (check.timeout_s + longest_s)
+        longest_s = decode_tests.ATTEMPTS * (check.timeout_s + longest_s)
     return schedule_prompts(check, longest_s)
 
 

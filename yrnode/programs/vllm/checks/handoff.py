@@ -25,7 +25,7 @@ from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.server_kinds import COMPLETION
 from yrnode.programs.vllm.client.stage_calls import StagePair, send_through_stages
 from yrnode.programs.vllm.spec.rank_packages import read_rank_file, write_rank_file
-from yrnode.programs.vllm.spec.resumption import HANDOFF_DIED_FILE, HANDOFF_PROVING_FILE
+from yrnode.programs.vllm.spec.resumption import HANDOFF_DIED_FILE, HANDOFF_PROVING_FILE, MAX_DEATHS
 from yrnode.relay.rank.handoffs import Interruption
 from yrnode.timing import compute_backoff, run_with_timeout
 
@@ -36,8 +36,6 @@ MAX_RETRY_DELAY_S = 3600.0
 """Between two rounds. A failed attempt may hold a block of prefill for minutes, or end a server."""
 _REQUESTS_PER_ROUND = 2 * ATTEMPTS + 2
 """With room for the pauses."""
-MAX_DEATHS = 2
-"""A single one may have another cause, such as the end of another rank of the group."""
 _DIED = "the previous servers have died in this test; a restart of its group repeats the test"
 
 
@@ -106,7 +104,7 @@ class HandoffCheck(PromptCheck):
     async def _hand_off(self, pair: StagePair) -> CheckResult:
         request = {"model": pair.decode.model, **COMPLETION.build_fields(completion.create_short_prompt().text)}
         try:
-            sending = send_through_stages(pair, COMPLETION.path, request)
+            sending = send_through_stages(self.context.http, pair, COMPLETION.path, request)
             response = await run_with_timeout(sending, self._request_timeout_s)
         except (aiohttp.ClientError, asyncio.TimeoutError) as e:
             return fail(f"{pair}: {describe_request_error(e)}")

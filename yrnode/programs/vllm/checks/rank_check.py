@@ -137,6 +137,16 @@ class PromptCheck(RankCheck):
         are_stuck = activity.are_requests_stuck(self.get_time())
         activity.tests.admit_long_prompt(text, reading, clients=activity.client_requests, are_stuck=are_stuck)
 
+    def list_prefill_servers(self, subject: CheckSubject) -> list[ModelServer]:
+        """Those through which this decode rank can be tested now.
+
+        Its tests use the handoff only after the proof, so that a faulty hook is neither taken for a fault of the
+        rank, nor ends it again and again.
+        """
+        is_proved = subject.is_ready and not self.get_engine_activity(subject, None).lacks_handoff
+        servers = self.shared.list_prefill_servers(self.params["group"])
+        return [replace(server, hands_off=server.hands_off and is_proved) for server in servers]
+
     def may_send_proof(self, subject: CheckSubject) -> bool:
         is_incomplete = subject.is_ready and self.shared.describe_other_unready_nodes(self.params["group"])
         return self.get_activity(subject).may_be_probed and not is_incomplete

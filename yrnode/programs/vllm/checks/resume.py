@@ -166,7 +166,8 @@ class ResumeCheck(PromptCheck):
             return await completion.send_test_request(self.context.http, server, path, request)
         if not (peers := self.shared.list_handoff_peers(self.params["group"])):
             raise handshake.NotTested("no prefill rank is ready")
-        response = await send_through_stages(StagePair(peers[0].with_default_key(server), server), path, request)
+        pair = StagePair(peers[0].with_default_key(server), server)
+        response = await send_through_stages(self.context.http, pair, path, request)
         if response.stage is HandoffStage.PREFILL or response.interruption:
             raise handshake.NotTested(response.describe_error())
         return response.status, response.body

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -48,7 +48,7 @@ _NOT_FINITE = "Out of range float values"
 @dataclass
 class ModelServer:
     """A server or router. `key`: its API key, empty for none. `rank`: selects one of several engines behind it.
-    `is_decode`: it only takes prompts that a prefill rank has computed (`handshake.py`). `is_encoder`: it only
+    `is_decode`: it only takes prompts that a prefill rank has computed (`decode_tests.py`). `is_encoder`: it only
     runs the encoder of a multimodal model."""
 
     url: str
@@ -59,6 +59,8 @@ class ModelServer:
     is_encoder: bool = False
     first_rank: int = 0
     """With hybrid balancing, a request counts the engines from the server's first one, and the metrics from 0."""
+    hands_off: bool = False
+    """A test may use the relay's handoff with this prefill rank."""
     owner: OwnRequests | None = field(default=None, compare=False, repr=False)
     """None unless this process also watches the engine."""
     kind: ServerKind | None = field(default=None, init=False, compare=False, repr=False)
@@ -95,6 +97,8 @@ class Prompt:
 
     text: str
     fields: Mapping[str, Any] = field(default_factory=dict)
+    complete_handoff: Callable[[Mapping[str, Any]], Awaitable[tuple[int, Any]]] | None = None
+    """Sends the request to decode, on the connection that has claimed the blocks of this prompt."""
 
 
 def create_server(params: ServerParams) -> ModelServer:
@@ -169,6 +173,8 @@ async def _request_kind(
 ) -> tuple[int, Any]:
     request = {"model": server.model, **kind.build_fields(prompt.text), **fields}
     request |= prompt.fields if kind.generates else {}
+    if prompt.complete_handoff:
+        return await prompt.complete_handoff(request)
     # Some models return a vector for each token.
     limit = MAX_ANSWER_BYTES if kind.generates else MAX_PAGE_BYTES
     return await send_test_request(http, server, kind.path, request, limit)

@@ -13,7 +13,7 @@ from yrnode.model.engine_recovery import EngineRecovery, EngineState, EngineStat
 from yrnode.model.json_text import parse_json
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client.completion import ModelServer
-from yrnode.programs.vllm.client.handshake import send_test_request
+from yrnode.programs.vllm.client.decode_tests import send_test_request
 
 PATH_SINCE_0_34 = "/v1/fault_tolerance"
 EARLIER_PATH = "/fault_tolerance"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,10 +15,11 @@ from yrnode.model.json_text import decode_body
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import ModelServer
+from yrnode.programs.vllm.client.request_ledger import LedgerEntry
 from yrnode.relay.handoff import HandoffCall, StageRank
 from yrnode.relay.rank.claims import AWAITED_PATH
 from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER, HandoffStage
-from yrnode.store.http_responses import MAX_ANSWER_BYTES, open_session, read_at_most
+from yrnode.store.http_responses import MAX_ANSWER_BYTES, read_at_most
 from yrnode.timing import run_with_timeout
 
 
@@ -48,27 +50,51 @@ class StageResponse:
         return f"{self.stage.value} responds with {answer}"
 
 
-async def send_through_stages(pair: StagePair, path: str, request: Mapping[str, Any]) -> StageResponse:
-    """Raises aiohttp.ClientError."""
-    # The servers are this cluster's own processes, with certificates for other host names.
-    async with open_session(aiohttp.TCPConnector(ssl=False, force_close=True)) as http:
+class StageCall:
+    """The steps of one test request, so that the time of each rank can be limited. They raise aiohttp.ClientError."""
+
+    def __init__(self, http: aiohttp.ClientSession, pair: StagePair, path: str) -> None:
+        self._pair = pair
         ranks = _describe_rank(pair.prefill), _describe_rank(pair.decode)
-        call = HandoffCall(http, *ranks, path + completion.PROBE_QUERY)
+        self._call = HandoffCall(http, *ranks, path + completion.PROBE_QUERY)
+
+    async def claim_blocks(self) -> None:
+        await self._call.claim_blocks()
+
+    async def run_prefill(self, request: Mapping[str, Any]) -> StageResponse | None:
+        """Return the response of prefill if it has no handoffs."""
         try:
-            return await _read_response(call, pair, request)
+            with self._pair.prefill.count_test({"max_tokens": 1}) as entry:
+                if (response := await self._call.run_prefill(json.dumps(request).encode())) is not None:
+                    return await self._read_response(response, entry)
+                entry.record_response(200, 1)
+                return None
         except aiohttp.ClientError as e:
-            if call.stage is HandoffStage.PREFILL:
+            if self._call.stage is HandoffStage.PREFILL:
                 raise PrefillError(describe_request_error(e)) from e
             raise
 
+    async def run_decode(self, request: Mapping[str, Any]) -> StageResponse:
+        with self._pair.decode.count_test(request) as entry:
+            return await self._read_response(await self._call.run_decode(json.dumps(request).encode()), entry)
 
-async def _read_response(call: HandoffCall, pair: StagePair, request: Mapping[str, Any]) -> StageResponse:
-    with pair.prefill.count_test({"max_tokens": 1}) as of_prefill, pair.decode.count_test(request) as of_decode:
-        async with call.open(json.dumps(request).encode(), lambda: of_prefill.record_response(200, 1)) as response:
-            body = decode_body(await read_at_most(response, MAX_ANSWER_BYTES))
-        answered = of_decode if call.stage is HandoffStage.DECODE else of_prefill
-        answered.record_response(response.status, completion.read_usage(body, "completion_tokens"))
-    return StageResponse(call.stage, response.status, body, response.headers.get(INTERRUPTION_HEADER, ""))
+    def close(self) -> None:
+        """Prefill then releases the blocks that decode has not fetched."""
+        self._call.close()
+
+    async def _read_response(self, response: aiohttp.ClientResponse, entry: LedgerEntry) -> StageResponse:
+        body = decode_body(await read_at_most(response, MAX_ANSWER_BYTES))
+        entry.record_response(response.status, completion.read_usage(body, "completion_tokens"))
+        return StageResponse(self._call.stage, response.status, body, response.headers.get(INTERRUPTION_HEADER, ""))
+
+
+async def send_through_stages(
+    http: aiohttp.ClientSession, pair: StagePair, path: str, request: Mapping[str, Any]
+) -> StageResponse:
+    """Raises aiohttp.ClientError."""
+    with closing(StageCall(http, pair, path)) as call:
+        await call.claim_blocks()
+        return await call.run_prefill(request) or await call.run_decode(request)
 
 
 async def count_awaited_handoffs(http: aiohttp.ClientSession, url: str, timeout_s: float) -> int:

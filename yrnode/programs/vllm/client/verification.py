@@ -40,9 +40,10 @@ from yrnode.programs.vllm.client.completion import (
     request_token,
 )
 from yrnode.programs.vllm.client.connector import ServerConnector
+from yrnode.programs.vllm.client.decode_tests import send_test_request
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, read_engines, read_load
 from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
-from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE, send_test_request
+from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ENCODER
 from yrnode.store.http_responses import open_session
 from yrnode.timing import run_with_timeout

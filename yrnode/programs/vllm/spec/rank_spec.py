@@ -372,7 +372,8 @@ def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
     args = merge_rank_args(group, backend.node, rank)
     env = merge_rank_env(cluster, group, backend.node, rank)
     key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
-    return ModelServer(backend.url, get_served_name(group, args), key, is_encoder=is_encoder_group(group))
+    server = ModelServer(backend.url, get_served_name(group, args), key, is_encoder=is_encoder_group(group))
+    return replace(server, hands_off=layout.hands_off(cluster, backend.group))
 
 
 def get_request_settings(host: Host, group: Group, server: Server | None = None) -> tuple[str, str]:
