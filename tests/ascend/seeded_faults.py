@@ -6,11 +6,11 @@ import random
 import signal
 import time
 
-from tests.support.block_cluster import RELAY, REPLICAS, RIGHT, WRONG, A, B, count_results, create_text
+from tests.support.block_cluster import RELAY, REPLICAS, RIGHT, TWO_WORKERS, WRONG, A, B, count_results, create_text
 
 DURATION_S = float(os.environ.get("YRNODE_TEST_FAULTS_S", "0"))
 SEED = int(os.environ.get("YRNODE_TEST_FAULTS_SEED", "1"))
-CHANGES = {"groups.b.tensor_parallel": 2, "datasystem.breaker.batch_size": "4MB"}
+CHANGES = TWO_WORKERS | {"datasystem.breaker.batch_size": "4MB"}
 SMALL_CACHES = {f"groups.{group}.args.num-gpu-blocks-override": 73 for group in "ab"}
 """One of the blocks is reserved."""
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.ascend.seeded_faults import SMALL_CACHES
 from tests.support.ascend_releases import WITH_STORE
-from tests.support.block_cluster import FAILED, RIGHT, A, B, block_cluster, count_results, create_text
+from tests.support.block_cluster import FAILED, RIGHT, TWO_WORKERS, A, B, block_cluster, count_results, create_text
 
 pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(1200)]
 
@@ -18,13 +18,12 @@ SLOW_BATCH = "sleep 0.45"
 
 @pytest.fixture(scope="module", params=["breaker", "no-breaker"])
 def cluster(request, lab):
-    """The replica a loads synchronously. The replica b has `load_async` and two workers. A batch is one block."""
+    """The replica a loads synchronously, and b has `load_async`. A batch is one block."""
     changes = {
         "datasystem.breaker": {"enabled": request.param == "breaker", "batch_size": "1MB"},
-        "groups.b.tensor_parallel": 2,
         "groups.b.kv_connector.ascend_store.extra": {"load_async": True},
     }
-    with block_cluster(lab, SMALL_CACHES | changes) as started:
+    with block_cluster(lab, SMALL_CACHES | TWO_WORKERS | changes) as started:
         yield started
 
 
@@ -81,21 +80,6 @@ def test_a_preempted_request_loads_its_blocks_again(cluster):
     assert cluster.read_counter(B, "num_preemptions") > before
 
 
-def watch_ranks(cluster, requests):
-    """Return what the ranks' checks have found until the requests have ended."""
-    findings = set()
-
-    def have_ended():
-        for node, name in RANKS.items():
-            rank = cluster.nodes[node].component(name)
-            failures = (check["detail"] for check in rank["checks"].values() if check["status"] == "fail")
-            findings.update(failures, {rank["state"]} - {"ready"})
-        return all(request.done() for request in requests)
-
-    cluster.nodes.wait("the responses", have_ended, 180)
-    return findings
-
-
 @pytest.mark.usefixtures("unharmed")
 def test_long_loads_are_healthy(cluster):
     """The second request for b finds no room beside the load, and holds up the canaries."""
@@ -104,7 +88,7 @@ def test_long_loads_are_healthy(cluster):
         requests = [pool.submit(cluster.complete, base, document + "y") for base, document in documents.items()]
         cluster.nodes.wait("the loads", lambda: all(map(cluster.is_loading, RANKS)))
         requests.append(pool.submit(cluster.complete, B, create_text(LONG_BLOCKS)))
-        assert watch_ranks(cluster, requests) == set()
+        assert cluster.watch_ranks(requests) == set()
     assert_right([request.result() for request in requests])
     assert cluster.read_progress("n0")[0].blocking_at
     assert all(slot.background_at for slot in cluster.read_progress("n1"))
@@ -112,10 +96,10 @@ def test_long_loads_are_healthy(cluster):
 
 @pytest.mark.usefixtures("unharmed")
 def test_a_long_save_is_healthy(cluster):
-    (before,) = cluster.read_progress("n0")
+    before, _ = cluster.read_progress("n0")
     with ThreadPoolExecutor() as pool, cluster.fault("copy-out", SLOW_BATCH):
         request = pool.submit(cluster.complete, A, create_text(LONG_BLOCKS + 0.2))
-        assert watch_ranks(cluster, [request]) == set()
+        assert cluster.watch_ranks([request]) == set()
     assert_right([request.result()])
     assert cluster.read_progress("n0")[0].blocking_at > before.blocking_at
 

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.releases(*WITH_
 
 @pytest.fixture(scope="module")
 def cluster(lab, tmp_path_factory):
-    """The replica b has two workers, and the policy that is not safe by itself."""
+    """Each replica has two workers, and b has the policy that is not safe by itself."""
     # The datasystem rejects a dot in a key.
     model = shutil.copytree(lab.get_model(), tmp_path_factory.mktemp("models") / "GLM-5.2")
     changes = {

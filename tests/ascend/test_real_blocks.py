@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.ascend_cluster import READY_S, print_logs
 from tests.support.ascend_releases import WITH_STORE
-from tests.support.block_cluster import FAILED, RIGHT, A, B, block_cluster, count_results, create_text
+from tests.support.block_cluster import FAILED, RIGHT, TWO_WORKERS, A, B, block_cluster, count_results, create_text
 from tests.support.revisions import change_file, read_command_line, run_command
 
 pytestmark = [pytest.mark.ascend, pytest.mark.releases(*WITH_STORE), pytest.mark.timeout(2400)]
@@ -27,16 +27,15 @@ def use_model(model):
 
 @pytest.fixture(scope="module")
 def cluster(lab, tmp_path_factory):
-    """The replica b has two workers, which end their loads in different steps."""
+    """The two workers of the replica b end their loads in different steps."""
     model = tmp_path_factory.mktemp("v1") / "glm"
     write_weights(lab, model, 1)
     changes = {
-        "groups.b.tensor_parallel": 2,
         "groups.b.kv_connector.ascend_store.extra": {"load_async": True},
         # The blocks of the earlier weights must stay in the cache, or reading them could not fail a test.
         "datasystem.shared_memory": "2GB",
     }
-    with block_cluster(lab, use_model(model) | changes) as started:
+    with block_cluster(lab, use_model(model) | TWO_WORKERS | changes) as started:
         started.wait_until_shared()
         yield started
         # The failure of a test does not reach a fixture.

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.releases(*WITH_
 
 
 def test_through_the_relay_seeded_faults_of_asynchronous_loads_cause_no_wrong_and_no_failed_response(lab):
-    """Each of the named faults waits until it has occurred in both replicas. The replica b has two workers."""
+    """Each of the named faults waits until it has occurred in both replicas."""
     changes = {f"groups.{group}.kv_connector.ascend_store.extra": {"load_async": True} for group in "ab"}
     changes["groups.a.kv_connector.extra"] = {"kv_load_failure_policy": "recompute"}
     first = [cancel_a_load_of_each_replica, fail_a_load_of_each_replica]
@@ -33,7 +33,7 @@ def test_through_the_relay_seeded_faults_of_asynchronous_loads_cause_no_wrong_an
             print(node, report, counters)
             assert all(counters.values())
             assert report.calls["load"].succeeded
-            assert any(slot.background_at for slot in cluster.read_progress(node)), "no load was slow"
-        assert len(cluster.read_progress("n1")) == 2
+            first_worker, second_worker = cluster.read_progress(node)
+            assert first_worker.background_at or second_worker.background_at, "no load was slow"
         cluster.wait_for_free_blocks()
         cluster.wait_until_shared()

@@ -33,6 +33,8 @@ A, B = (f"http://{netns.address(i)}:{RANK_PORT}" for i in range(2))
 RELAY = f"http://{netns.address(1)}:8000"
 BLOCK_TOKENS = 128
 REPLICAS = {"n0": A, "n1": B}
+TWO_WORKERS = {f"groups.{group}.tensor_parallel": 2 for group in "ab"}
+"""Replicas with different numbers of workers share no blocks."""
 RIGHT, WRONG, FAILED = "right", "wrong", "failed"
 _FILL_CACHE = """
 import contextlib, sys, time, uuid
@@ -132,6 +134,21 @@ class BlockCluster:
         """Send the prompts at once, and return their responses."""
         with ThreadPoolExecutor(len(prompts)) as pool:
             return list(pool.map(lambda prompt: self.complete(base, prompt, tokens), prompts))
+
+    def watch_ranks(self, requests):
+        """Return the failed checks of the ranks, and their other states than ready, until these futures are done."""
+        findings = set()
+
+        def have_ended():
+            for node in self.nodes.nodes.values():
+                ranks = (each for name, each in node.status()["components"].items() if name.startswith("rank/"))
+                for rank in ranks:
+                    failures = (check["detail"] for check in rank["checks"].values() if check["status"] == "fail")
+                    findings.update(failures, {rank["state"]} - {"ready"})
+            return all(request.done() for request in requests)
+
+        self.nodes.wait("the responses", have_ended, 180)
+        return findings
 
     def wait_for_free_blocks(self):
         self.nodes.wait("free blocks", lambda: not any(self.read_counter(at, "kv_cache_usage_perc") for at in (A, B)))

@@ -52,6 +52,7 @@ class Measurements(TypedDict, total=False):
     raised: float  # flag of `engine`: a worker has logged an exception, and no work was done since
     server_busy: float  # flag of `engine`: the API server computes
     works: float  # flag of `progress`: the engine has just done work
+    holds_up_group: float  # flag of `progress`: a long copy advances, for which all engines of the group wait
     clients_succeed: float  # flag of `progress`, `canary`: a request that this node did not send has just succeeded
     stalled_s: float  # `progress`: how long there has been demand without work
     requests_stalled_s: float  # `progress`: how long clients have waited while only test requests were answered

@@ -130,7 +130,8 @@ class PhaseReport:
     there, while the record needs reports. `awaits_probes`, `fails_probes`: of the checks `answers` and `handoff`,
     until the revision is the good one; a withheld restart also counts as failing.
     `is_stuck`: see `policy/ranks/stuck_starts.py`.
-    `is_working`: a starting member computes. `history`: until the node is ready, to explain a failed start."""
+    `is_working`: a starting member computes. `history`: until the node is ready, to explain a failed start.
+    `holds_up_group`: the ranks of the other nodes wait for a long load or save on this one, which advances."""
 
     generation: Count
     phase: Phase
@@ -143,6 +144,7 @@ class PhaseReport:
     is_stuck: bool = False
     is_working: bool = False
     history: StartHistory | None = None
+    holds_up_group: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "detail")

@@ -145,6 +145,18 @@ async def test_the_copy_of_one_engine_excuses_another_only_if_that_waits_for_it(
     begin_wait(worker, "load")
     assert await rank.probe(rank.copy(worker, "load")) == stalled_s
     assert rank.check.list_engines(RANK)[0].get_stalled_s(rank.clock.now) == 0
+    assert ("holds_up_group" in rank.last.measurements) is is_in_lockstep
+    await rank.probe(rank.idle, count=5)
+    assert "holds_up_group" not in rank.last.measurements
+
+
+async def test_a_rank_may_wait_for_a_copy_on_another_node_but_does_not_report_that_as_its_own(rank):
+    rank.start(is_in_lockstep=True)
+    rank.check.shared.is_held_up_by_other_node = lambda group: group == "serve"
+    assert await rank.probe(rank.idle) == 0
+    assert "holds_up_group" not in rank.last.measurements
+    rank.check.shared.is_held_up_by_other_node = lambda _: False
+    assert await rank.probe(rank.idle) == 30
 
 
 async def test_a_load_in_the_background_excuses_no_other_engine(rank):

@@ -357,12 +357,17 @@ def _create_rank_context(node: _Node, metrics: Metrics) -> RankContext:
         view = state.groups[group]
         return phase.describe_other_unready_nodes(view, state.cluster, state.cluster_synced, state.node_name)
 
+    def is_held_up_by_other_node(group: str) -> bool:
+        view = state.groups[group]
+        return phase.is_held_up_by_other_node(view, state.cluster, state.cluster_synced, state.node_name)
+
     ranks: RankContext = RankContext(
         answer_records=AnswerRecords(node.directories.state_dir / ANSWERS_FILE),
         cache_history=metrics.cache_history,
         traffic=metrics.traffic,
         find_router=lambda group: get_cluster().router if group in state.router_layout.groups else None,
         describe_other_unready_nodes=describe_unready_nodes,
+        is_held_up_by_other_node=is_held_up_by_other_node,
         get_longest_stall_s=lambda group: state.groups[group].record.longest_stall_s,
         list_group_urls=lambda group: [backend.url for backend in layout.list_group_backends(get_cluster(), group)],
         list_prefill_servers=lambda group: ranks.attach_owners(

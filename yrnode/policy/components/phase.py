@@ -29,12 +29,27 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
             map(start_limit.is_working, snapshot.list_members(group))
         )
         return replace(report, is_stuck=is_stuck_here(group, snapshot), is_working=is_working)
+    if phase is Phase.READY and _holds_up_other_nodes(group, snapshot):
+        report = replace(report, holds_up_group=True)
     if phase is not Phase.READY or not group.record.rollout.may_return:
         return report
     # A revision that runs only because of `restarts.only_exits` must not become the good one.
     is_spared = any(component.find_withheld_failure(member, snapshot) for member in snapshot.list_members(group))
     fails_probes = is_spared or wrong_answers.find_failed_trial(group, snapshot) is not None
     return replace(report, awaits_probes=wrong_answers.awaits_probes(group, snapshot), fails_probes=fails_probes)
+
+
+def _holds_up_other_nodes(group: GroupView, snapshot: Snapshot) -> bool:
+    results = (member.get_result("progress") for member in snapshot.list_members(group))
+    return len(group.record.nodes) > 1 and any("holds_up_group" in result.measurements for result in results)
+
+
+def is_held_up_by_other_node(group: GroupView, cluster: ClusterState, cluster_synced: bool, node_name: str) -> bool:
+    """Whether the group's ranks wait for a long load or save that advances on another node."""
+    others = (report for node, report in cluster.phase_reports(group.name).items() if node != node_name)
+    return cluster_synced and any(
+        each.holds_up_group and each.generation == group.record.generation for each in others
+    )
 
 
 def is_published(group: GroupView, report: PhaseReport, snapshot: Snapshot) -> bool:

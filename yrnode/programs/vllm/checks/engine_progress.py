@@ -95,6 +95,8 @@ class EngineProgressCheck(RankCheck):
         flags = Measurements()
         if any(now - a.worked_at < a.stall_threshold_s for a in activities):
             flags["works"] = 1
+        if any(map(CopyHistory.holds_up_group, self._copies, activities)):
+            flags["holds_up_group"] = 1
         if any(a.do_clients_succeed(now) for a in activities):
             flags["clients_succeed"] = 1
         if self._metrics_error and subject.is_ready and not error:
@@ -213,6 +215,9 @@ class EngineProgressCheck(RankCheck):
     async def _read_copies(self, activities: list[EngineActivity]) -> None:
         if "copies_dir" not in self.params:
             return
+        if self.shared.is_held_up_by_other_node(self.params["group"]):
+            for activity in activities:
+                activity.record_client_work(self.get_time())
         reading = self._copies_lane.submit(read_copies, Path(self.params["copies_dir"]), self._ranks)
         if await wait_until_done(reading, FILES_SHARE * self.spec.timeout_s):
             for history, copies, activity in zip(self._copies, reading.result(), activities, strict=True):

@@ -40,3 +40,7 @@ class CopyHistory:
             for each in (engine, *engine.group.values()) if copies.is_in_lockstep else (engine,):
                 each.record_client_work(now)
         self._last = copies
+
+    def holds_up_group(self, engine: EngineActivity) -> bool:
+        """Whether the other engines wait for a copy of this one that has recently advanced."""
+        return self._last.is_in_lockstep and time.monotonic() - self._last.blocking_at < engine.stall_threshold_s

@@ -46,6 +46,8 @@ class RankContext:
     describe_other_unready_nodes: Callable[[str], str] = lambda _: ""
     """Empty if its ranks are ready on all nodes. Otherwise idle ranks get no canary: after the death of one vLLM
     rank, the next request kills the others."""
+    is_held_up_by_other_node: Callable[[str], bool] = lambda _: False
+    """Its ranks wait for a long load or save that advances there."""
     get_longest_stall_s: Callable[[str], float] = lambda _: 0.0
     """From the group record."""
     list_group_urls: Callable[[str], Sequence[str]] = lambda _: ()
