@@ -1,6 +1,6 @@
 """A test that uses `lab` runs once for each release, or with the mark `one_release` only once.
 
-The mark `releases` names those that have what it tests.
+The mark `releases` names those that have what it tests. A parameter may have that mark too.
 """
 
 from pathlib import Path
@@ -31,6 +31,11 @@ def pytest_collection_modifyitems(items):
         indices = [index for name, index in item.callspec.indices.items() if name != "lab"]
         return item.path, RELEASES.index(item.callspec.params["lab"]), indices, item.location[1]
 
+    def has_release(item):
+        mark = item.get_closest_marker("releases")
+        return not (mark and "lab" in item.fixturenames) or item.callspec.params["lab"] in mark.args
+
+    items[:] = [item for item in items if item.path.parent != Path(__file__).parent or has_release(item)]
     own = [at for at, item in enumerate(items) if item.path.parent == Path(__file__).parent]
     places = [at for at in own if "lab" in items[at].fixturenames]
     for at, item in zip(places, sorted((items[at] for at in places), key=get_position), strict=True):

@@ -5,7 +5,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from yrnode.relay.rank import failed_transfers
+from yrnode.relay.rank import failed_transfers, shortened_prompts
 from yrnode.relay.rank.failed_transfers import MOONCAKE_MODULES, NIXL_MODULES, SCHEDULER_MODULE
 
 WAITING = "WAITING_FOR_REMOTE_KVS"
@@ -13,16 +13,16 @@ WAITING = "WAITING_FOR_REMOTE_KVS"
 
 @pytest.fixture
 def patch(monkeypatch):
-    """Returns a function that registers the plug-in for a module with new subclasses of the given classes."""
+    """Returns a function that registers a plug-in for a module with new subclasses of the given classes."""
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
 
-    def patch_module(name, **classes):
+    def patch_module(name, plugin=failed_transfers, **classes):
         module = ModuleType(name)
         for key, base in classes.items():
-            methods = {each: getattr(base, each) for each in dir(base) if not each.startswith("__")}
+            methods = {each: method for each, method in vars(base).items() if not each.startswith("__")}
             setattr(module, key, type(key, (base,), {**methods, "__module__": name}))
         monkeypatch.setitem(sys.modules, name, module)
-        failed_transfers.register.__wrapped__()
+        plugin.register.__wrapped__()
         return module
 
     return patch_module
@@ -31,6 +31,9 @@ def patch(monkeypatch):
 class Connector:
     def get_block_ids_with_load_errors(self):
         return set()
+
+    def on_new_request(self, request):
+        pass
 
 
 class SilentThread:
@@ -76,6 +79,14 @@ class MarkingThread:
     def _mark_failed_recv_request(self, request_id, local_block_ids):
         self.failed_requests.add(request_id)
         self.invalid_block_ids.update(local_block_ids[0])
+
+
+class ShorteningScheduler:
+    def __init__(self, need_truncate):
+        self.need_truncate = need_truncate
+
+    def _truncate_request_for_prefill(self, request):
+        request.prompt_token_ids.pop()
 
 
 class NixlWorker(Connector):
@@ -169,6 +180,25 @@ def test_vllm_still_gets_the_blocks_of_other_connectors_and_no_failed_request_ha
     assert scheduler._handle_invalid_blocks({"bad", 5, 6}, {"running": 1}) == {"bad", "loading"}
     assert scheduler.handled == ({5, 6}, {"running": 1})
     assert [each.num_cached_tokens for each in scheduler.requests.values()] == [0, 0, -1]
+
+
+@pytest.mark.parametrize("name", MOONCAKE_MODULES)
+@pytest.mark.parametrize(
+    ("is_hybrid", "params", "prompt"),
+    [
+        (True, {"do_remote_decode": True}, [1, 2]),
+        (False, {"do_remote_decode": True}, [1, 2, 3]),
+        (True, {"do_remote_prefill": True}, [1, 2, 3]),
+        (True, None, [1, 2, 3]),
+    ],
+)
+def test_prefill_shortens_the_prompt_of_a_hybrid_model_on_arrival(patch, name, is_hybrid, params, prompt):
+    classes = {"MooncakeConnector": type("Old", (Connector,), {}), "MooncakeConnectorScheduler": ShorteningScheduler}
+    connector = patch(name, shortened_prompts, **classes).MooncakeConnector()
+    connector.connector_scheduler = ShorteningScheduler(is_hybrid)
+    request = SimpleNamespace(kv_transfer_params=params, prompt_token_ids=[1, 2, 3])
+    connector.on_new_request(request)
+    assert request.prompt_token_ids == prompt
 
 
 def test_an_unknown_release_only_gets_a_warning(patch, caplog):

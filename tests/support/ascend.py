@@ -74,7 +74,7 @@ class AscendLab:
         return next(self.dir.glob("lib/*/site-packages"))
 
     def get_model(self, kind="glm5"):
-        """`kind`: glm5, mla, moe or dense."""
+        """`kind`: glm5, mla, moe, dense or hybrid."""
         return self.dir / "models" / kind
 
     def probe(self, renders: Sequence[Path], *, level=1, model="glm5", ranks: Sequence[str] = ()):

@@ -1,6 +1,7 @@
 """A node with groups of one rank, a router and its relay."""
 
 import asyncio
+import itertools
 import json
 import os
 import sys
@@ -47,10 +48,11 @@ def relayed(groups, router=None, programs=None, relay=None, **keys):
     """Without `router`, the relay chooses the ranks itself. `keys`: as for `cluster_file`."""
     first = free_everywhere(1, 7 + len(groups))
     ports = range(first + 7, first + 7 + len(groups))
-    placed = {
-        name: {**group, "ranks": {"n0": 1}, "devices": {"n0": [at]}, "port": ports[at]}
-        for at, (name, group) in enumerate(groups.items())
-    }
+    free_devices = itertools.count()
+    placed = {}
+    for port, (name, group) in zip(ports, groups.items(), strict=True):
+        devices = list(itertools.islice(free_devices, group.get("tensor_parallel", 1)))
+        placed[name] = {**group, "ranks": {"n0": 1}, "devices": {"n0": devices}, "port": port}
     router = router or {"kind": "relay"}
     if router == COMMAND:
         argv = [

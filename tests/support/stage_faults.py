@@ -8,6 +8,7 @@ import asyncio
 import math
 import os
 import random
+import re
 import signal
 import string
 from collections import Counter
@@ -40,6 +41,7 @@ class Load:
     """About how long a stream takes, and so the latest time of a cancel."""
     expect_text: Callable[[int], str]
     """Returns the response to a prompt that has counted up to this number."""
+    tokens: int = TOKENS
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,7 @@ class StageFaults:
         results = await self._send_streams(streams, kill_ranks)
         print(f"seed {SEED}, killed {list(victims)}: {dict(results)}")
         assert set(results) == {"right", "cancelled"}
-        await self._assert_recovery()
+        await self.assert_recovery()
 
     async def run_round_with_killed_relay(self):
         """Its streams are lost, but their blocks must not be."""
@@ -99,7 +101,24 @@ class StageFaults:
         assert results["lost"]
         assert not results["wrong"]
         self._node.wait("a new relay", lambda: self._node.pids()["router"] != pid)
-        await self._assert_recovery()
+        await self.assert_recovery()
+
+    async def send_streams_during(self, faults):
+        """Return how many streams had each result until the coroutine has ended, or until the first bad one."""
+        results = Counter()
+        injecting = asyncio.create_task(faults)
+
+        async def run_client():
+            while not injecting.done():
+                result = await self._send_stream(self._plan_stream())
+                results[result] += 1
+                if result in ("wrong", "lost"):
+                    injecting.cancel()
+
+        await asyncio.gather(*(run_client() for _ in range(self._load.clients)))
+        if not injecting.cancelled():
+            injecting.result()
+        return results
 
     async def assert_that_misuse_is_detected(self, prefill, decode):
         """Bypass the relay, leave blocks without an owner, and then read them again after their release."""
@@ -108,7 +127,7 @@ class StageFaults:
             body["kv_transfer_params"] = (await response.json())["kv_transfer_params"]
         assert await self._count_held_blocks() >= len(body["kv_transfer_params"]["remote_block_ids"][0]) > 0
         await self.connect(decode).send(TEXT, body)
-        await self._assert_recovery()
+        await self.assert_recovery()
         await self.connect(decode).send(TEXT, body)
         await until(lambda: self._find_log_lines(EARLY_RELEASE))
 
@@ -117,11 +136,20 @@ class StageFaults:
 
     def _plan_stream(self):
         last = self._random.randrange(110, 900)
-        prompt = f"{self._random.choice(self._documents)} {self._create_text(20)} {last - 2}, {last - 1}, {last},"
+        question = self._create_text(self._random.randint(10, 40))
+        prompt = f"{self._random.choice(self._documents)} {question} {last - 2}, {last - 1}, {last},"
         # Prefill and the handoff are short, so a uniform distribution would rarely hit them.
         delay_s = math.exp(self._random.uniform(math.log(EARLIEST_CANCEL_S), math.log(self._load.stream_s)))
         cancel_after_s = delay_s if self._random.random() < CANCELLED_SHARE else None
         return Stream(self._random.choice(APIS), prompt, self._load.expect_text(last), cancel_after_s)
+
+    async def _send_stream(self, stream):
+        body = build_body(stream.path, stream.prompt, self._load.tokens, stream=True)
+        reply = await self._relay.send(stream.path, body, stream.cancel_after_s)
+        result = stream.classify(reply)
+        if result in ("wrong", "lost"):
+            print(f"{result}: {stream.path} {reply.texts[0]!r} {reply.error[:300]}")
+        return result
 
     async def _send_streams(self, count, inject_fault):
         """Return how many had each result. The fault comes when there are streams in every phase."""
@@ -133,13 +161,8 @@ class StageFaults:
         async def run_client(number):
             await asyncio.sleep(load.stream_s * number / load.clients)
             while planned:
-                stream = planned.pop()
-                body = build_body(stream.path, stream.prompt, TOKENS, stream=True)
-                reply = await self._relay.send(stream.path, body, stream.cancel_after_s)
-                result = stream.classify(reply)
+                result = await self._send_stream(planned.pop())
                 results[result] += 1
-                if result in ("wrong", "lost"):
-                    print(f"{result}: {stream.path} {reply.texts[0]!r} {reply.error[:300]}")
                 if result == "right" and results["right"] == right_before_fault:
                     await asyncio.to_thread(inject_fault)
 
@@ -147,7 +170,7 @@ class StageFaults:
         assert results["right"] >= right_before_fault, results
         return results
 
-    async def _assert_recovery(self):
+    async def assert_recovery(self):
         counts = []
 
         async def are_blocks_free():
@@ -170,15 +193,16 @@ class StageFaults:
     async def _count_held_blocks(self):
         count = 0
         for name, group in self._groups.items():
+            rank = self.connect(name)
             if group["role"] == "producer":
-                rank = self.connect(name)
                 # vLLM updates the metric only after a step.
                 assert (await rank.send(TEXT, build_body(TEXT, "x", 1))).is_complete
-                count += round(
-                    await rank.read_metric("kv_cache_usage_perc") * group["args"]["num-gpu-blocks-override"]
-                )
+            count += round(await rank.read_metric("kv_cache_usage_perc") * group["args"]["num-gpu-blocks-override"])
         return count
 
-    def _find_log_lines(self, text):
-        logs = self._node.dir.glob("n0/log/rank-*")
-        return [line for log in logs for line in log.read_text(errors="replace").splitlines() if text in line]
+    def count_log_lines(self, pattern):
+        return len(self._find_log_lines(pattern))
+
+    def _find_log_lines(self, pattern):
+        logs = (log.read_text(errors="replace") for log in self._node.dir.glob("n0/log/rank-*"))
+        return list(filter(re.compile(pattern).search, "\n".join(logs).splitlines()))

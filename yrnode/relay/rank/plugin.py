@@ -8,7 +8,7 @@ import threading
 from concurrent.futures import Future
 from typing import Any
 
-from yrnode.relay.rank import failed_transfers, grammar, switch
+from yrnode.relay.rank import failed_transfers, grammar, shortened_prompts, switch
 from yrnode.relay.rank.engine import SequencePhase
 
 DESCRIBE_METHOD = "yrnode_describe_sequences"
@@ -20,6 +20,7 @@ def register() -> None:
     # The API server loads plug-ins before it imports the engine, and a forked engine does not load them again.
     os.register_at_fork(after_in_child=_add_method)
     failed_transfers.register()
+    shortened_prompts.register()
     _REGISTERED.set()
     if not switch.is_off():
         grammar.register()

@@ -6,6 +6,7 @@ worker really holds for them. So whatever is computed from a wrong block is wron
 
 import os
 import zlib
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,21 +20,40 @@ MEMORY_BYTES = 96 << 20
 
 
 def has_content(config: Any) -> bool:
-    """Blocks move only with the stand-in for the device, through the store and Mooncake beside it."""
-    transfer = config.kv_transfer_config
-    has_device = "libascendcl" in os.environ.get("LD_PRELOAD", "")
-    return has_device and transfer is not None and transfer.kv_connector in ("AscendStoreConnector", "MultiConnector")
+    """Blocks move only with the stand-in for the device, through the store and Mooncake."""
+    return "libascendcl" in os.environ.get("LD_PRELOAD", "") and config.kv_transfer_config is not None
+
+
+@dataclass(frozen=True)
+class LayerEntries:
+    """The keys or the values of one layer."""
+
+    entries: np.ndarray
+    """By block, token and word."""
+    group: int
+    window: int | None
+
+
+def list_layers(caches: dict[str, Any], plan: Any, windows: dict[str, int | None]) -> list[LayerEntries]:
+    """`plan`: the engine's `KVCacheConfig`."""
+    groups = {layer: at for at, group in enumerate(plan.kv_cache_groups) for layer in group.layer_names}
+    return [
+        LayerEntries(tensor.view(torch.int64)[:, :, 0].numpy(), groups[layer], windows[layer])
+        for layer, pair in caches.items()
+        for tensor in pair
+    ]
 
 
 class BlockContent:
-    def __init__(self, config: Any, caches: dict[str, Any], answer_token: int, *, can_rewind: bool) -> None:
+    def __init__(self, config: Any, layers: list[LayerEntries], answer_token: int, *, can_rewind: bool) -> None:
         """`can_rewind`: vLLM's second model runner cannot move a running request backwards."""
         self._weights = zlib.crc32(Path(config.model_config.model, "model.safetensors").read_bytes())
         self._block_size = config.cache_config.block_size
-        self._layers = [tensor.view(torch.int64).flatten(0, 2).numpy() for pair in caches.values() for tensor in pair]
+        self._layers = layers
         self._answer_token = answer_token
         self._can_rewind = can_rewind
-        self._block_ids: dict[str, list[int]] = {}
+        self._block_ids: dict[str, list[list[int]]] = {}
+        """Of each request, by group."""
         self._positions: dict[str, int] = {}
 
     def run_step(self, step: Any, prompts: dict[str, list[int]], computed: dict[str, int]) -> list[bool]:
@@ -49,27 +69,31 @@ class BlockContent:
         cached = step.scheduled_cached_reqs
         for request, more in zip(cached.req_ids, cached.new_block_ids, strict=True):
             if request in getattr(cached, "resumed_req_ids", ()):
-                self._block_ids[request], self._positions[request] = [], 0
-            self._block_ids[request] += more[0] if more else []
+                self._block_ids[request], self._positions[request] = [[] for _ in more], 0
+            for group, block_ids in enumerate(more or ()):
+                self._block_ids[request][group] += block_ids
         for new in step.scheduled_new_reqs:
-            self._block_ids[new.req_id], self._positions[new.req_id] = list(new.block_ids[0]), 0
+            self._block_ids[new.req_id], self._positions[new.req_id] = list(map(list, new.block_ids)), 0
 
     def _compute(self, request: str, prompt: list[int], start: int, count: int) -> bool:
         size = self._block_size
         places = np.arange(start + count)
         tokens = np.array((prompt + [self._answer_token] * len(places))[: len(places)])
         values = np.cumsum((tokens + 1) * (places + 7) ** 5) + self._weights
-        slots = np.array(self._block_ids[request])[places // size] * size + places % size
-        # Reading both ends of an entry is enough to find a short or shifted copy.
-        is_intact = all(
-            (entries[slots[:start], end] == values[:start] + layer).all()
-            for layer, entries in enumerate(self._layers)
-            for end in (0, -1)
-        )
+        blocks = [np.array(block_ids)[places // size] for block_ids in self._block_ids[request]]
+        is_intact = True
+        for number, layer in enumerate(self._layers):
+            read = places[max(start - layer.window + 1, 0) if layer.window else 0 : start]
+            # Reading both ends of an entry is enough to find a short or shifted copy.
+            for end in (0, -1):
+                is_intact &= (
+                    layer.entries[blocks[layer.group][read], read % size, end] == values[read] + number
+                ).all()
         is_right = _holds_in_all_workers(is_intact and (self._can_rewind or start >= self._positions[request]))
         self._positions[request] = start + count
-        for layer, entries in enumerate(self._layers):
-            entries[slots[start:]] = (values[start:, None] + layer) if is_right else -1
+        for number, layer in enumerate(self._layers):
+            written = (values[start:, None] + number) if is_right else -1
+            layer.entries[blocks[layer.group][start:], places[start:] % size] = written
         return is_right
 
 

@@ -26,9 +26,9 @@ class TransferEngine:
             return 0
         if not _copy_from_worker(int(peer.rpartition(":")[2]), targets, sources, sizes):
             return -1
-        # MooncakeConnectorV1 gives its engine only addresses.
-        request = sys._getframe(1).f_locals["remote_request_id"]
-        if _get_release_file(request).exists():
+        # The connectors give their engine only addresses. MooncakeConnectorV2 may read several requests at once.
+        request = sys._getframe(1).f_locals.get("remote_request_id")
+        if request and _get_release_file(request).exists():
             print(f"The blocks of {request} were freed during their transfer", flush=True)
         return 0
 
@@ -36,10 +36,13 @@ class TransferEngine:
         return lambda *args, **kwargs: 0
 
 
-def record_releases(requests: Iterable[str]) -> None:
-    """Record the requests whose blocks a connector returns to the scheduler."""
+def record_releases(requests: Iterable[str], worker: int, workers: int) -> None:
+    """Record the requests whose blocks a worker's connector returns. The scheduler frees them after the last one."""
     for request in requests:
-        _get_release_file(request).touch()
+        reports = [_get_release_file(f"{request}.{each}") for each in range(workers)]
+        reports[worker].touch()
+        if all(report.exists() for report in reports):
+            _get_release_file(request).touch()
 
 
 def _get_release_file(request: str) -> Path:

@@ -1,0 +1,81 @@
+"""A real prefill and a real decode rank behind the relay. Their blocks have a content."""
+
+import contextlib
+
+from tests.support.ascend import RANK_ENV
+from tests.support.ascend_cluster import build_group
+from tests.support.cluster_file import STORE
+from tests.support.ports import allocate_ports
+from tests.support.relayed_node import STAGES, relayed
+from tests.support.stage_faults import CHECKS
+from tests.support.streams import TEXT
+from tests.support.text_client import build_body
+
+V1, V2, HYBRID = "MooncakeConnectorV1", "MooncakeConnectorV2", "MooncakeHybridConnector"
+FAILED_TRANSFER = "Mooncake (KV )?transfer failed for"
+"""The connectors log this in the worker that has failed."""
+
+
+@contextlib.contextmanager
+def running_stages(
+    lab, faults, connector=V1, *, model="glm5", workers=1, has_store=False, policy="fail", step_s=0.01, decode=None
+):
+    """`faults`: the directory for the lab's faults. `decode`: further flags of that rank."""
+    env = RANK_ENV | lab.quick_env | lab.device_env
+    env |= {"ASCEND_LAB_FAULTS": faults, "ASCEND_LAB_STEP_SECONDS": str(step_s), "OMP_NUM_THREADS": "1"}
+
+    def build_stage(role, args):
+        connectors = {
+            "mooncake": {"connector": connector, "kv_port": allocate_ports(4)},
+            "extra": {"kv_load_failure_policy": policy},
+            **(STORE if has_store else {}),
+        }
+        args = {"num-gpu-blocks-override": 150, **args}
+        return build_group(
+            lab, {}, model=model, role=role, args=args, env=env, kv_connector=connectors, tensor_parallel=workers
+        )
+
+    groups = {
+        "prefill": build_stage("producer", {}),
+        "decode": build_stage(
+            "consumer", {"additional-config": {"recompute_scheduler_enable": True}} | (decode or {})
+        ),
+    }
+    # The starting ranks take the CPU from the cache worker.
+    cache = {"datasystem.node_timeout": "30s", "datasystem.node_dead_timeout": "60s"} if has_store else {}
+    programs = {"vllm": lab.vllm, "python": lab.python}
+    with relayed(groups, STAGES, programs, cache=has_store, checks=CHECKS, **cache) as node:
+        try:
+            node.wait("serving", lambda: _is_serving(node), 600)
+            yield node
+        except BaseException:
+            for log in node.dir.glob("n0/log/rank-*"):
+                lines = [line for line in log.read_text(errors="replace").splitlines() if ") INFO" not in line]
+                print(f"--- {log}", *lines[-80:], sep="\n")
+            raise
+
+
+def _is_serving(node):
+    status = node.status()
+    assert all((group.get("generation") or 1) == 1 for group in status.get("groups", {}).values()), (
+        "a start has failed"
+    )
+    return status.get("service", {}).get("state") == "serving"
+
+
+@contextlib.contextmanager
+def injected(fault, content):
+    """`fault`: the path of one of the lab's fault files."""
+    fault.write_text(content)
+    try:
+        yield
+    finally:
+        fault.unlink()
+
+
+async def assert_that_foreign_blocks_give_a_wrong_response(prefill, decode):
+    body = build_body(TEXT, "b" * 200, 1, kv_transfer_params={"do_remote_decode": True})
+    async with prefill.post(TEXT, body) as response:
+        blocks = (await response.json())["kv_transfer_params"]
+    reply = await decode.send(TEXT, build_body(TEXT, "c" * 200, 1, kv_transfer_params=blocks))
+    assert reply.texts[0] == "X"
