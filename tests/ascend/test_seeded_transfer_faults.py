@@ -44,9 +44,20 @@ async def wait_for_log_lines(stages, pattern, count):
     await until(lambda: asyncio.to_thread(lambda: stages.count_log_lines(pattern) >= count), report=lambda: pattern)
 
 
+async def count_prefix_hits(stages):
+    return {
+        group: await stages.connect(group).read_metric("prefix_cache_hits_total") for group in ("prefill", "decode")
+    }
+
+
 async def inject_faults(stages, directory, injections):
-    """Each fault lasts for a seeded time, and then until it has hit a transfer."""
+    """Each fault lasts for a seeded time, and then until it has hit a transfer. The clients cause the rest."""
     source = random.Random(SEED)
+    earlier_hits = await count_prefix_hits(stages)
+
+    async def have_shared_prefixes():
+        return all(hits > earlier_hits[group] for group, hits in (await count_prefix_hits(stages)).items())
+
     for name, content in plan_faults(source):
         await asyncio.sleep(source.uniform(1, 4))
         before = stages.count_log_lines(EFFECTS[content])
@@ -55,6 +66,7 @@ async def inject_faults(stages, directory, injections):
             await wait_for_log_lines(stages, EFFECTS[content], before + 1)
         injections[f"{name}: {content}"] += 1
     await wait_for_log_lines(stages, PREEMPTION, 1)
+    await until(have_shared_prefixes, 180)
 
 
 async def test_seeded_faults_of_transfers_cause_no_wrong_and_no_lost_response(lab, tmp_path):
@@ -65,9 +77,7 @@ async def test_seeded_faults_of_transfers_cause_no_wrong_and_no_lost_response(la
             injections = Counter()
             results = await stages.send_streams_during(inject_faults(stages, tmp_path, injections))
             events = {each: stages.count_log_lines(each) for each in (*EFFECTS.values(), PREEMPTION)}
-            for group in ("prefill", "decode"):
-                events[f"cached in {group}"] = await stages.connect(group).read_metric("prefix_cache_hits_total")
+            events |= await count_prefix_hits(stages)
             print(f"seed {SEED}: {dict(results)}", dict(injections), events, node.read_counts(), sep="\n")
             assert set(results) == {"right", "cancelled"}
-            assert all(events.values())
             await stages.assert_recovery()
