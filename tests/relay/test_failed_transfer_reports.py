@@ -93,6 +93,9 @@ class NixlWorker(Connector):
     def _log_failure(self, failure_type, req_id, msg=""):
         self.logged = failure_type, req_id, msg
 
+    def _handle_failed_transfer(self, req_id, handle):
+        self.released = handle
+
 
 class Scheduler:
     def __init__(self, *, groups=1, recomputes=False, **statuses):
@@ -155,7 +158,9 @@ def test_nixl_reports_each_failure_of_a_read(patch, name, class_name):
         worker._log_failure(failure_type=failure, req_id=failure)
     worker._log_failure(failure_type="handshake_setup_failed", req_id=None, msg="why")
     assert worker.logged == ("handshake_setup_failed", None, "why")
-    assert worker.get_block_ids_with_load_errors() == failures
+    worker._handle_failed_transfer("expired", 7)
+    assert worker.released == 7
+    assert worker.get_block_ids_with_load_errors() == {*failures, "expired"}
 
 
 @pytest.mark.parametrize("groups", [1, 2])

@@ -83,12 +83,13 @@ def _queue_transfer(add: Callable[..., None], thread: Any, request_id: str, *arg
 
 
 def _patch_nixl(module: ModuleType) -> None:
-    """With several KV cache groups, the log is the only place that each of its failures passes."""
+    """With several KV cache groups it reports no failure. Some pass only its log, and others only its handler."""
     for name in ("NixlConnectorWorker", "NixlBaseConnectorWorker"):
         worker = getattr(module, name, object)
         if worker.__module__ == module.__name__ and "_log_failure" in vars(worker) and not _reports_requests(worker):
             wrap_method(worker, _REPORT_METHOD, _report_failures)
             wrap_method(worker, "_log_failure", _log_nixl_failure)
+            wrap_method(worker, "_handle_failed_transfer", _handle_nixl_failure)
 
 
 def _log_nixl_failure(
@@ -98,6 +99,11 @@ def _log_nixl_failure(
     if req_id is not None and failure_type != "notification_failed":
         _FAILED_REQUESTS.put(req_id)
     write_log(worker, failure_type, req_id, *args, **kwargs)
+
+
+def _handle_nixl_failure(handle: Callable[..., None], worker: Any, req_id: str, *args: Any, **kwargs: Any) -> None:
+    _FAILED_REQUESTS.put(req_id)
+    handle(worker, req_id, *args, **kwargs)
 
 
 def _report_failures(report: Callable[[Any], set[int]], connector: Any) -> set[int | str]:

@@ -1,5 +1,6 @@
 """The KV cache of a tiny model: how its layers are described to the engine, and their tensors in the worker."""
 
+import math
 from typing import Any
 
 import torch
@@ -8,6 +9,8 @@ from vllm.v1 import kv_cache_interface
 from ascend_lab import block_content
 
 HEAD_SIZE = 8
+ALIGNMENT_BYTES = 2 << 20
+"""MooncakeConnectorV1 demands it of the memory that several groups share."""
 # vLLM 0.35 describes the KV cache by layer, and has only its second model runner.
 IS_NEW = hasattr(kv_cache_interface, "KVCacheLayerConfig")
 if IS_NEW:
@@ -67,5 +70,9 @@ def allocate_caches(config: Any, plan: Any) -> dict[str, tuple[torch.Tensor, ...
         return {layer: tuple(torch.zeros((2, plan.num_blocks, *block), dtype=torch.bfloat16)) for layer in layers}
     # The groups overlay each other, and the connectors copy a block's keys and values as one page.
     assert all(len(group.layer_names) == 1 for group in plan.kv_cache_groups)
-    pages = torch.zeros((plan.num_blocks, 2, *block), dtype=torch.bfloat16)
+    shape = (plan.num_blocks, 2, *block)
+    size = math.prod(shape) * torch.bfloat16.itemsize
+    memory = torch.zeros(size + ALIGNMENT_BYTES, dtype=torch.uint8)
+    start = -memory.data_ptr() % ALIGNMENT_BYTES
+    pages = memory[start : start + size].view(torch.bfloat16).view(shape)
     return dict.fromkeys(layers, pages.unbind(1))
