@@ -8,6 +8,7 @@ from tests.explain.test_feature_evidence import Node
 from tests.policy.snapshots import view
 from tests.programs.cache_plugin.test_key_space import FILE, STAGES
 from tests.programs.conftest import by_name, create_host  # noqa: F401  a fixture
+from tests.support.cluster_file import REMOVED
 from yrnode.explain.incidents.key_collisions import detect_key_collisions
 from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.node.incidents.feature_watch import FeatureWatch
@@ -18,6 +19,8 @@ from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 
 RANK = "rank/a/0"
 OTHER_MODEL = {"groups.b.model": "/models/dpo/final"}
+OWN_ROUTER = {key: value for key, value in STAGES.items() if not key.endswith(("peer", "mooncake"))}
+OWN_ROUTER["groups.b.kv_connector.mooncake"] = REMOVED
 MOONCAKE = {f"groups.{name}.kv_connector.ascend_store.backend": "mooncake" for name in "ab"}
 
 
@@ -49,7 +52,10 @@ def examine(create_host, tmp_path):  # noqa: F811
     [
         (OTHER_MODEL, "model"),
         ({"groups.b.args.hf-overrides": {"rope_theta": 1}}, "hf-overrides.rope_theta"),
-        ({"groups.b.model": "/models/dpo/"}, "model"),
+        ({"groups.a.model": "/models/sft/", "groups.b.model": "/models/dpo/"}, "model"),
+        (STAGES | {"groups.b.args.mamba-cache-dtype": "float32"}, "mamba-cache-dtype"),
+        ({"groups.b.model": "/models/dpo/"}, ""),
+        (OWN_ROUTER, ""),
         (OTHER_MODEL | {"env.PYTHONHASHSEED": "7"}, "model"),
         (STAGES | OTHER_MODEL, "model"),
         ({}, ""),
@@ -68,8 +74,17 @@ async def test_groups_of_another_pool(examine, changes, setting):
     for text in await examine(changes | backends):
         assert bool(text) is bool(setting)
         if setting:
-            assert f"blocks of b, which were computed with another {setting}" in text
+            assert (
+                setting in text.partition("blocks of b, which were computed with another ")[2].split("give each")[0]
+            )
             assert "symbolic link" in text
+
+
+async def test_a_store_without_a_backend_is_mooncake(examine):
+    store = {"kv_connector": "AscendStoreConnector", "kv_role": "kv_both"}
+    changes = OTHER_MODEL | {"groups.a.kv_connector": {}, "groups.a.args.kv-transfer-config": store}
+    assert await examine(changes) == ("", "")
+    assert all(await examine(changes | {"groups.b.kv_connector.ascend_store.backend": "mooncake"}))
 
 
 async def test_groups_in_different_stores_do_not_collide(examine):

@@ -81,6 +81,8 @@ class GroupLayout:
     """The part of `transfer_format` that both roles need alike, above all their weights."""
     hands_off: bool = False
     """Its ranks are started as prefill or decode for `kind: relay`."""
+    key_format: BlockFormat = field(default_factory=dict)
+    """`block_format` without what differs by design between groups that share blocks, as prefill and decode do."""
 
     @cached_property
     def block_kind(self) -> BlockKind:

@@ -1,6 +1,7 @@
 """Which ranks get the same first hash, in processes with a small stand-in for vLLM's engine."""
 
 import itertools
+import json
 import subprocess
 import sys
 from dataclasses import replace
@@ -12,6 +13,7 @@ from tests.support.cluster_file import STORE, ClusterFile
 from tests.support.waiting import scale
 from yrnode.programs.base.spec.environment import PASSED_NAMES_VARIABLE
 from yrnode.programs.vllm.cache_plugin.key_space import ENGINE_MODULE, EXECUTOR_MODULE, HASH_MODULE
+from yrnode.programs.vllm.cache_plugin.settings import SETTINGS_FILE
 from yrnode.programs.vllm.spec.cache_breaker import has_own_keys, prepare_cache_plugin
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
 
@@ -44,6 +46,7 @@ hf = Of()
 model = Of(model="model", hf_config_path=None, hf_config=hf, hf_text_config=hf, hf_overrides={{}}, dtype="bfloat16")
 model.quantization, model.max_model_len = None, 4096
 config = Of(model_config=model, cache_config=Of(cache_dtype="auto"), additional_config={{}}, speculative_config=None)
+model.use_mla, model.is_hybrid, config.parallel_config = True, False, Of(tensor_parallel_size=1)
 config.loading = ""
 exec(sys.argv[1])
 core.start(Executor, config)
@@ -63,10 +66,16 @@ STAGES = {
     "groups.b.role": "consumer",
     "groups.b.kv_connector": WRITES,
     "groups.b.tensor_parallel": 4,
+    "groups.a.args.speculative-config": {"method": "mtp", "num_speculative_tokens": 1},
+    "groups.a.args.additional-config": {"enable_dsa_cp": True},
     "groups.b.args.speculative-config": {"method": "mtp", "num_speculative_tokens": 3},
     "groups.a.peer": "b",
     "groups.b.peer": "a",
 }
+
+
+MORE_WORKERS = "config.parallel_config.tensor_parallel_size = 4"
+PIPELINE = {"groups.a.args.pipeline-parallel-size": 2}
 
 
 def write_file(path, text="other"):
@@ -100,6 +109,7 @@ def start_engine(create_host, tmp_path):
         ("model.max_model_len = 8192", {"groups.a.args.max-model-len": 8192}),
         ("config.additional_config = {'enable_kv_nz': False, 'enable_cpu_binding': True}", {}),
         ("config.speculative_config = Of(draft_model_config=model)", {}),
+        (MORE_WORKERS, {}),
         ("config.loading = 'vllm_config.model_config.dtype = None'", {}),
     ],
 )
@@ -127,6 +137,8 @@ LONG_ROPE = "hf.rope_parameters = {'rope_type': 'longrope'}"
         ("", "config.cache_config.cache_dtype = 'int8'", {}),
         ("", "config.additional_config = {'enable_kv_nz': True}", {}),
         ("model.model = 'org/name'", "hf._commit_hash = 'abc'", {}),
+        ("model.use_mla = False", MORE_WORKERS, {}),
+        ("model.is_hybrid = True", MORE_WORKERS, {}),
         (LONG_ROPE, "model.max_model_len = 8192", {}),
         ("", "importlib.metadata.version = lambda name: '0.99'", {}),
     ],
@@ -137,6 +149,25 @@ def test_what_only_the_engine_sees_separates_its_keys(start_engine, common, caus
 
 def test_the_settings_of_the_cluster_file_separate_the_keys(start_engine):
     assert start_engine()[0] != start_engine(changes={"groups.a.model": "/models/dpo/final"})[0]
+
+
+@pytest.mark.parametrize("has_workers", [True, False])
+def test_the_file_of_vllm_counts_as_it_is_at_the_start(create_host, tmp_path, has_workers):
+    path = tmp_path / "vllm.yaml"
+    store = {"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": {"backend": "yuanrong"}}
+    path.write_text(json.dumps({"kv-transfer-config": store}))
+    changes = {f"groups.{name}.kv_connector": {} for name in "ab"} | {"groups.a.args.config": str(path)}
+    file = FILE.changed(changes if has_workers else changes | {"datasystem": False})
+    spec = replace(by_name(create_host(str(file), "n0"))["rank/a/0"], working_dir=tmp_path)
+
+    def read_digests(flags):
+        path.write_text(json.dumps({"kv-transfer-config": store, **flags}))
+        prepare_cache_plugin(spec)
+        settings = json.loads(next(tmp_path.rglob(SETTINGS_FILE)).read_text())
+        return settings["block_digest"], settings["file_digest"]
+
+    assert all(read_digests({}))
+    assert read_digests({}) == read_digests({"max-num-seqs": 8}) != read_digests({"mamba-cache-dtype": "float32"})
 
 
 def test_an_engine_whose_weights_change_while_it_loads_them_shares_with_none(start_engine):
@@ -177,7 +208,13 @@ def list_digests(create_host):
         ({"groups.b.tensor_parallel": 2}, False),
         ({"groups.b.env.VLLM_MLA_DISABLE": "1"}, False),
         ({"groups.b.nodes.n1.args.kv-cache-dtype": "int8"}, False),
+        ({"groups.b.args": {"dtype": "bfloat16", "model-loader-extra-config": {"num_threads": 16}}}, True),
         (STAGES, True),
+        (STAGES | {"groups.b.args.attention-config": {"indexer_kv_dtype": "int8"}}, False),
+        (STAGES | {"groups.b.args.decode-context-parallel-size": 2}, False),
+        (STAGES | {"groups.b.env.VLLM_MLA_DISABLE": "1"}, False),
+        (STAGES | PIPELINE, False),
+        (STAGES | PIPELINE | {"groups.b.kv_connector.ascend_store.extra.prefill_pp_size": 2}, True),
         (STAGES | {"groups.b.args.kv-cache-dtype": "int8"}, False),
         (STAGES | {"groups.a.args.hf-overrides": {"rope_theta": 1}}, False),
         (STAGES | {"groups.b.model": "/models/dpo/final"}, False),

@@ -27,11 +27,12 @@ def write_weights(path, changed=()):
 @pytest.fixture
 def model(tmp_path):
     directory = tmp_path / "model"
-    (directory / "optional").mkdir(parents=True)
+    (directory / "extra").mkdir(parents=True)
+    (directory / "optional").mkdir()
     write_weights(directory / "model.safetensors")
     (directory / "config.json").write_text("{}")
-    (directory / "optional/rot.safetensors").write_text("1")
-    index = {"weight_map": {"rot": "optional/rot.safetensors", "gone": "missing.safetensors"}}
+    (directory / "extra/rot.safetensors").write_text("1")
+    index = {"weight_map": {"rot": "extra/rot.safetensors", "gone": "missing.safetensors"}}
     (directory / "model.safetensors.index.json").write_text(json.dumps(index))
     return directory
 
@@ -64,8 +65,11 @@ def test_a_change_of_the_experts_of_one_layer_is_seen(model):
         ("modeling_glm.py", True),
         ("mtp.safetensors", True),
         ("pytorch_model.bin", True),
-        ("optional/rot.safetensors", True),
-        ("optional/checkpoint.safetensors", False),
+        ("extra/rot.safetensors", True),
+        ("optional/quarot.safetensors", True),
+        ("extra/checkpoint.safetensors", False),
+        ("training_args.bin", False),
+        ("configuration.json", False),
         ("generation_config.json", False),
         ("tokenizer_config.json", False),
         ("chat_template.jinja", False),

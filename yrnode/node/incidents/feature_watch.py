@@ -20,14 +20,9 @@ from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
+from yrnode.programs.vllm.cache_plugin.settings import PLUGIN
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
-from yrnode.programs.vllm.spec.cache_breaker import (
-    ADD_PLUGIN,
-    PLUGIN,
-    allows_cache_plugin,
-    has_own_keys,
-    read_breaker_report,
-)
+from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin, has_own_keys, read_breaker_report
 from yrnode.programs.vllm.spec.cache_use import list_features
 from yrnode.threads import Lane
 

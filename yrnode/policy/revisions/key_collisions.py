@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from yrnode.model.blocks import HASH_SEED_VARIABLE
-from yrnode.model.layout import STORE_BACKEND, GroupLayout
+from yrnode.model.layout import STORE_BACKEND, BlockFormat, GroupLayout
 from yrnode.model.text import shorten_names
 
 RENAME_MODEL = "give each model a path with a last part of its own, as with a symbolic link, and empty the cache"
+_UNKNOWN = ""
+_DEFAULT_BACKEND = '"mooncake"'
 
 
 def may_share_keys(one: GroupLayout, other: GroupLayout) -> bool:
@@ -23,15 +25,14 @@ def list_block_changes(old: GroupLayout | None, new: GroupLayout | None) -> list
     """Return the settings in which the blocks of two layouts differ."""
     if not (old and new and old.block_format and new.block_format):
         return []
-    names = old.block_format.keys() | new.block_format.keys()
-    return sorted(name for name in names if old.block_format.get(name) != new.block_format.get(name))
+    return _list_differences(old.block_format, new.block_format)
 
 
 def find_key_collisions(name: str, layouts: Mapping[str, GroupLayout]) -> dict[str, list[str]]:
     """Return the groups whose blocks this one may take for its own, each with the settings in which they differ."""
     own = layouts[name]
     sharing = {other: theirs for other, theirs in layouts.items() if _may_find_blocks(own, theirs)}
-    changes = {other: _list_differences(own, theirs, other in own.peers) for other, theirs in sharing.items()}
+    changes = {other: _list_differences(own.key_format, theirs.key_format) for other, theirs in sharing.items()}
     return {other: settings for other, settings in changes.items() if settings}
 
 
@@ -42,19 +43,23 @@ def describe_key_collisions(collisions: Mapping[str, list[str]]) -> str:
 
 
 def _may_find_blocks(one: GroupLayout, other: GroupLayout) -> bool:
-    are_equal = (_may_be_equal(one, other, setting) for setting in (STORE_BACKEND, HASH_SEED_VARIABLE))
-    return may_share_keys(one, other) and all(are_equal)
+    if not may_share_keys(one, other):
+        return False
+    parts = zip(_list_key_parts(one.block_format), _list_key_parts(other.block_format), strict=True)
+    return all(_UNKNOWN in own | theirs or own & theirs for own, theirs in parts)
 
 
-def _may_be_equal(one: GroupLayout, other: GroupLayout, setting: str) -> bool:
-    """A setting that the cluster file does not show may have any value."""
-    own, theirs = (layout.block_format.get(setting, frozenset({""})) for layout in (one, other))
-    return "" in own | theirs or not own.isdisjoint(theirs)
+def _list_key_parts(blocks: BlockFormat) -> list[set[str]]:
+    """Return the possible values of what keeps blocks apart: the store, the seed, and the model's name."""
+    backends = blocks.get(STORE_BACKEND) or {_UNKNOWN if "config" in blocks else _DEFAULT_BACKEND}
+    names = {model.rstrip("/").rpartition("/")[2].partition("@")[0] for model in blocks["model"]}
+    if any(model.endswith("/") for model in blocks["model"]):
+        # Some keys then have no name, like those of any other such model.
+        names.add("/")
+    if "VLLM_MODEL_REDIRECT_PATH" in blocks:
+        names.add(_UNKNOWN)
+    return [set(map(str.lower, backends)), set(blocks.get(HASH_SEED_VARIABLE) or {_UNKNOWN}), names]
 
 
-def _list_differences(one: GroupLayout, other: GroupLayout, are_peers: bool) -> list[str]:
-    """Prefill and decode differ by design, except in what both roles need alike."""
-    settings = list_block_changes(one, other)
-    if len({model.rstrip("/") for layout in (one, other) for model in layout.block_format["model"]}) == 1:
-        settings = [name for name in settings if name != "model"]
-    return [name for name in settings if name in one.pairing or name in other.pairing] if are_peers else settings
+def _list_differences(one: BlockFormat, other: BlockFormat) -> list[str]:
+    return sorted(name for name in one.keys() | other.keys() if one.get(name) != other.get(name))

@@ -60,13 +60,14 @@ def _initialize_executor(
 
 def _prepare_identity(settings: Settings, vllm_config: Any) -> Callable[[], str]:
     """Return a function that hashes the present files with the settings, which loading a model may change."""
-    fixed = json.dumps([settings.block_digest, _describe_engine(vllm_config)], sort_keys=True, default=str)
+    parts = [settings.block_digest, settings.file_digest, _describe_engine(vllm_config)]
+    fixed = json.dumps(parts, sort_keys=True, default=str)
     paths = _list_model_paths(vllm_config, settings)
     return lambda: sha256(" ".join((fixed, *map(hash_model, paths))).encode()).hexdigest()
 
 
 def _describe_engine(vllm_config: Any) -> dict[str, Any]:
-    """Return what the cluster file may not show, as when vLLM's own file or a wrapper sets it.
+    """Return what the cluster file may not show, as when a wrapper sets it.
 
     Prefill and decode share blocks, so this has nothing in which they differ by design.
     """
@@ -80,6 +81,10 @@ def _describe_engine(vllm_config: Any) -> dict[str, Any]:
         "quantization": model.quantization,
         "cache dtype": vllm_config.cache_config.cache_dtype,
         "layout": {key: value for key, value in additional.items() if key.startswith(_LAYOUT_KEYS) and value},
+        # With latent attention alone, each worker has the whole block. Otherwise it has only its share of the heads.
+        "workers": None
+        if model.use_mla and not model.is_hybrid
+        else vllm_config.parallel_config.tensor_parallel_size,
         # This kind of RoPE chooses its factors by the length.
         "length": model.max_model_len if _has_long_rope(model.hf_text_config) else None,
     }

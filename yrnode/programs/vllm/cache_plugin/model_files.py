@@ -14,10 +14,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import BinaryIO
 
-_WEIGHT_FILE = re.compile(r".*\.(safetensors|bin|pt|pth|gguf)")
-_CONFIG_FILE = re.compile(r"(?!tokenizer|generation)(.*config.*\.json|quant.*\.json|params\.json|.*\.py)")
+_WEIGHT_FILE = re.compile(r"(?!training_args|optimizer|scheduler|scaler|rng_state).*\.(safetensors|bin|pt|pth|gguf)")
+"""The state of a training may be copied to some machines only."""
+_CONFIG_FILE = re.compile(r"(?!tokenizer|generation)(.*config\.json|quant.*\.json|params\.json|.*\.py)")
 """A tokenizer only chooses the token IDs, which a block's hash has already. Sampling comes after the blocks."""
 _INDEX_FILES = "*.index.json"
+_OPTIONAL_WEIGHTS = "optional/*.safetensors"
+"""vllm-ascend reads them without an index."""
 _EXPERT = re.compile(r"experts\.\d+")
 _SAMPLE_BYTES = 4096
 _EVEN_SAMPLES = 16
@@ -37,10 +40,11 @@ def hash_model(path: Path) -> str:
 
 
 def _list_files(path: Path) -> dict[str, Path]:
-    """By their names in the directory. Other subdirectories than an index names may hold further checkpoints."""
+    """By their names in the directory. Other subdirectories may hold further checkpoints of a training."""
     if path.is_file():
         return {"": path}
     names = [each.name for each in path.glob("*") if _is_weights(each) or _CONFIG_FILE.fullmatch(each.name)]
+    names += [str(each.relative_to(path)) for each in path.glob(_OPTIONAL_WEIGHTS)]
     for index in path.glob(_INDEX_FILES):
         names += [index.name, *_list_indexed_files(index)]
     return {name: path / name for name in names if (path / name).is_file()}

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+PLUGIN = "yrnode_cache"
 SETTINGS_FILE = "settings.json"
 
 
@@ -21,6 +22,8 @@ class Settings:
     directory: str
     block_digest: str = ""
     """Of the settings that determine the rank's blocks. Empty if it neither reads nor writes any."""
+    file_digest: str = ""
+    """The same for vLLM's own configuration file, as it is at the rank's start."""
     adapters: Sequence[str] = ()
     """The paths of its LoRA adapters."""
 

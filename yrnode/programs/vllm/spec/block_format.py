@@ -13,18 +13,16 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import LEASE_KEY, ConnectorKind, describe_lease, list_connectors
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.blocks import HASH_SEED_VARIABLE
-from yrnode.model.layout import STORE_BACKEND, BlockFormat, hash_block_format
+from yrnode.model.layout import STORE_BACKEND, BlockFormat
 from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.programs.base.spec.environment import expand_variables
+from yrnode.programs.vllm.cache_plugin.settings import PLUGIN
 from yrnode.programs.vllm.spec import block_settings
-from yrnode.programs.vllm.spec.cache_breaker import PLUGIN
-from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, is_prefill_group
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 
-_STORE = "ascend_store"
+STORE = "ascend_store"
 _CONSUMER_WRITES = ("consumer_is_to_put", "save_decode_cache")
 _FAKE_VLLM_PREFIX = "fake-"
 _PAIRING_SETTINGS = (
@@ -42,61 +40,35 @@ _PAIRING_SETTINGS = (
 
 def compute_block_format(cluster: Cluster, group: Group) -> BlockFormat:
     """Empty if no rank reads or writes blocks. Nodes with equal settings count once, so their number is harmless."""
-    servers = layout.list_distinct_servers(group)
-    nodes = [found for server in servers if (found := _select_settings(cluster, group, server, {}))]
-    return _merge_nodes(nodes)
+    servers = (server for server in layout.list_distinct_servers(group) if _may_use_store(cluster, group, server))
+    return _merge_nodes([_select_settings(cluster, group, server, {}) for server in servers])
+
+
+def compute_rank_format(cluster: Cluster, server: layout.Server, inherited: Mapping[str, str]) -> BlockFormat:
+    """Return the settings of one rank. `inherited`: its node's environment."""
+    return _merge_nodes([_select_settings(cluster, cluster.groups[server.group], server, inherited)])
+
+
+def compute_flag_format(flags: Mapping[str, Any]) -> BlockFormat:
+    return _merge_nodes([_select_flags(flags)])
 
 
 def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
     """The same for the blocks that go from prefill to decode. Another vLLM may also have another protocol."""
     nodes = []
     for server in layout.list_distinct_servers(group):
-        flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
-        transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(group, None, 0)
+        flags, transfer = _read_flags(group, server)
         names = " ".join(connector.name for connector in list_connectors(transfer))
         lease = describe_lease(list_connectors(transfer))
         own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": names, LEASE_KEY: lease}
-        nodes.append(own | _select_harmful_flags(group, flags, ()) | _select_variables(cluster, group, server, {}))
+        own |= _select_group_keys(group)
+        nodes.append(own | _select_flags(flags) | _select_variables(cluster, group, server, {}))
     return _merge_nodes(nodes)
 
 
 def select_pairing(transfer_format: BlockFormat) -> BlockFormat:
     """Prefill and decode differ in most other settings by design."""
-    return {name: values for name, values in transfer_format.items() if _is_for_pairing(name)}
-
-
-def hash_rank_blocks(cluster: Cluster, server: layout.Server, inherited: Mapping[str, str]) -> str:
-    """Return a digest of the settings that determine a rank's blocks, or an empty string if it has no store for them.
-
-    `inherited`: the node's environment, before the variables of the cluster file.
-    """
-    group = cluster.groups[server.group]
-    if not (settings := _select_settings(cluster, group, server, inherited)):
-        return ""
-    if prefill := _find_prefill_settings(cluster, server.group, inherited):
-        # Decode stores its blocks for prefill, from which it differs by design.
-        own = {name: value for name, value in settings.items() if _is_for_pairing(name)}
-        settings = {name: value for name, value in prefill.items() if not _is_for_pairing(name)} | own
-    return hash_block_format(_merge_nodes([settings | {"model": group.model.rstrip("/")}]))
-
-
-def _find_prefill_settings(cluster: Cluster, name: str, inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return those of the first prefill group with a store, if this is a decode group."""
-    decode = cluster.groups[name]
-    if not is_decode_group(decode):
-        return {}
-    # Behind a router of the user's own, only the roles show which groups work together.
-    peers = [cluster.groups[peer] for peer in list_peers(cluster, name)]
-    peers = peers or [group for group in cluster.groups.values() if is_prefill_group(group)]
-    for peer in peers:
-        settings = _select_settings(cluster, peer, layout.list_distinct_servers(peer)[0], inherited)
-        if settings and peer.model.rstrip("/") == decode.model.rstrip("/"):
-            return settings
-    return {}
-
-
-def _is_for_pairing(setting: str) -> bool:
-    return setting.partition(".")[0] in _PAIRING_SETTINGS
+    return {name: values for name, values in transfer_format.items() if name.partition(".")[0] in _PAIRING_SETTINGS}
 
 
 def _merge_nodes(nodes: Sequence[Mapping[str, str]]) -> BlockFormat:
@@ -125,25 +97,41 @@ def stores_in_workers(cluster: Cluster, block_format: BlockFormat) -> bool:
     return cluster.datasystem.enabled and block_format.get(STORE_BACKEND) == frozenset({json.dumps("yuanrong")})
 
 
+def has_blocks_in_store(transfer: object) -> bool:
+    """Whether a rank with this `--kv-transfer-config` reads or writes blocks in an external cache."""
+    return bool(list(_list_store_settings(transfer)))
+
+
+def _may_use_store(cluster: Cluster, group: Group, server: layout.Server) -> bool:
+    flags, transfer = _read_flags(group, server)
+    may_have_store_in_file = "config" in flags and not transfer and cluster.datasystem.enabled
+    return may_have_store_in_file or has_blocks_in_store(transfer)
+
+
+def _read_flags(group: Group, server: layout.Server) -> tuple[dict[str, Any], Any]:
+    """Return the rank's flags, and its `--kv-transfer-config`."""
+    flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
+    return flags, flags.get(KV_TRANSFER_KEY) or build_transfer_config(group, None, 0)
+
+
 def _select_settings(
     cluster: Cluster, group: Group, server: layout.Server, inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
-    transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(group, None, 0)
-    stores = list(_list_store_settings(transfer))
-    may_have_store_in_file = "config" in flags and not transfer and cluster.datasystem.enabled
-    if not stores and not may_have_store_in_file:
-        return {}
-    return _select_harmful_flags(group, flags, stores) | _select_variables(cluster, group, server, inherited)
+    flags, transfer = _read_flags(group, server)
+    settings = _select_group_keys(group) | _select_flags(flags)
+    for store in _list_store_settings(transfer):
+        settings.update(_list_harmful_values(STORE, store))
+    return settings | _select_variables(cluster, group, server, inherited)
 
 
-def _select_harmful_flags(group: Group, flags: dict[str, Any], stores: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-    # The cluster file rejects any value but that of `tensor_parallel`.
-    flags.pop("tensor-parallel-size", None)
-    settings = {"model": group.model, "tensor_parallel": str(group.tensor_parallel)}
-    for name, value in (*flags.items(), *((_STORE, store) for store in stores)):
-        settings.update(_list_harmful_values(name, value))
-    return settings
+def _select_group_keys(group: Group) -> dict[str, str]:
+    return {"model": group.model, "tensor_parallel": str(group.tensor_parallel)}
+
+
+def _select_flags(flags: Mapping[str, Any]) -> dict[str, str]:
+    # The cluster file rejects any tensor-parallel size but that of `tensor_parallel`.
+    names = flags.keys() - {KV_TRANSFER_KEY, "tensor-parallel-size"}
+    return dict(setting for name in sorted(names) for setting in _list_harmful_values(name, flags[name]))
 
 
 def _list_store_settings(transfer: object) -> Iterator[Mapping[str, Any]]:

@@ -126,3 +126,18 @@ DEFAULTS = {
     "prefix-caching-hash-algo": "sha256",
 }
 """Writing one of these values changes nothing. They are the same in all releases."""
+
+ROLE_SETTINGS = _list_names(
+    """tensor_parallel config speculative-config.num_speculative_tokens additional-config.enable_dsa_cp
+    additional-config.combine_quant_mode additional-config.enable_force_eplb enable-batch-sharded-sampling
+    no-enable-batch-sharded-sampling VLLM_ASCEND_ENABLE_PREFETCH_MLP VLLM_ASCEND_DP_ALLREDUCE_ON_NPU"""
+)
+"""Prefill and decode may differ in them, and still share blocks. The engine knows whether the number of its workers
+changes a block."""
+PIPELINE_SETTINGS = _list_names("pipeline-parallel-size VLLM_PP_LAYER_PARTITION")
+NOT_IN_KEYS = _list_names(
+    # The engine adds the values that it has resolved, which are the same for `auto` and its result.
+    "dtype quantization",
+    # They change no block. In `HARMLESS_KEYS`, they would change the digests that running clusters have stored.
+    "model-loader-extra-config.num_threads model-loader-extra-config.enable_multithread_load",
+)

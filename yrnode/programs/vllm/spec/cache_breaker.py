@@ -15,8 +15,9 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm import cache_plugin
 from yrnode.programs.vllm.cache_plugin.key_space import IDENTITY_FILE
-from yrnode.programs.vllm.cache_plugin.settings import SETTINGS_FILE, Settings
+from yrnode.programs.vllm.cache_plugin.settings import PLUGIN, SETTINGS_FILE, Settings
 from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, Slot, SlotCounts, parse_slots
+from yrnode.programs.vllm.spec.key_format import hash_file_settings
 from yrnode.programs.vllm.spec.rank_packages import (
     allows_plugin,
     build_package_files,
@@ -25,7 +26,6 @@ from yrnode.programs.vllm.spec.rank_packages import (
 )
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
 
-PLUGIN = "yrnode_cache"
 ADD_PLUGIN = f"add {PLUGIN} to VLLM_PLUGINS"
 _FOLDER = "cache-plugin"
 _MAX_STATE_BYTES = 1 << 20
@@ -57,7 +57,7 @@ def prepare_cache_plugin(spec: ComponentSpec) -> dict[str, str]:
     if not spec.cache_plugin:
         return {}
     directory = spec.working_dir / _FOLDER
-    files = build_plugin_files(spec.cache_plugin)
+    files = build_plugin_files({**spec.cache_plugin, "file_digest": hash_file_settings(spec.argv)})
     with use_rights_of(spec.account):
         write_package_files(directory, files)
     return {"PYTHONPATH": os.pathsep.join(filter(None, (str(directory), spec.env.get("PYTHONPATH"))))}

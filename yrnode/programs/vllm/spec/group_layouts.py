@@ -19,6 +19,7 @@ from yrnode.programs.vllm.spec.block_format import (
     stores_in_workers,
 )
 from yrnode.programs.vllm.spec.hash_seeds import list_fixed_seed_groups
+from yrnode.programs.vllm.spec.key_format import compute_key_format
 
 
 def build_group_layouts(cluster: Cluster) -> dict[str, GroupLayout]:
@@ -36,6 +37,7 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
         rank_count=layout.get_data_parallel_size(group),
         resources={node: _list_resources(cluster, name, node) for node in nodes},
         block_format=blocks,
+        key_format=compute_key_format(cluster, name, blocks),
         peers=peers,
         transfer_format=transfer,
         pairing=select_pairing(transfer),
