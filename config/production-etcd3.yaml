@@ -22,6 +22,7 @@ datasystem:
   shared_memory: 64GB                 # change: memory of each machine for the KV cache; leave enough for vLLM
   node_timeout: 30s                   # a worker without a heartbeat for 30 s counts as lost
   node_dead_timeout: 60s              # after 60 s, the other workers remove it; must be more than node_timeout
+env: {DS_H2D_MEMCPY_POLICY: direct, DS_D2H_MEMCPY_POLICY: direct}   # as in the datasystem's guide
 
 groups:
   serve:                              # a group of vLLM ranks, which restart together
@@ -31,7 +32,7 @@ groups:
     model: /models/example            # change: directory of the weights, the same on all machines
     args: {served-model-name: example}
     kv_connector:
-      ascend_store: {backend: yuanrong}
+      ascend_store: {backend: yuanrong, extra: {load_async: true}}   # other requests do not wait behind a load
       extra: {kv_load_failure_policy: fail}
     start_timeout: 30m                # increase it if loading the weights takes longer
 

@@ -15,22 +15,24 @@ etcd:
   tls: /etc/yrnode/certs              # directory of the certificates; create them with `yrnode certs --shared`
 
 datasystem:
-  shared_memory: 20GB                 # change: memory of each machine for the KV cache; for more, add huge_pages: true
+  shared_memory: 64GB                 # change: memory of each machine for the KV cache; leave enough for vLLM
   node_timeout: 55s                   # so that the worker of a lost machine stalls the other replicas only briefly
+env: {DS_H2D_MEMCPY_POLICY: direct, DS_D2H_MEMCPY_POLICY: direct}   # as in the datasystem's guide
 
+# With load_async, other requests do not wait while a long prefix loads from the cache.
 groups:                               # change: model, the directory of the weights
   red:
     ranks: {n0: 1}
     model: /models/example
-    kv_connector: {ascend_store: {backend: yuanrong}, extra: {kv_load_failure_policy: fail}}
+    kv_connector: {ascend_store: {backend: yuanrong, extra: {load_async: true}}, extra: {kv_load_failure_policy: fail}}
   green:
     ranks: {n1: 1}
     model: /models/example
-    kv_connector: {ascend_store: {backend: yuanrong}, extra: {kv_load_failure_policy: fail}}
+    kv_connector: {ascend_store: {backend: yuanrong, extra: {load_async: true}}, extra: {kv_load_failure_policy: fail}}
   blue:
     ranks: {n2: 1}
     model: /models/example
-    kv_connector: {ascend_store: {backend: yuanrong}, extra: {kv_load_failure_policy: fail}}
+    kv_connector: {ascend_store: {backend: yuanrong, extra: {load_async: true}}, extra: {kv_load_failure_policy: fail}}
 
 router:
   nodes: [n0, n1, n2]                 # each needs keepalived and nft

@@ -22,6 +22,7 @@ from yrnode.cli.help import EXAMPLES
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.compat.deprecated import names as deprecated
 from yrnode.config.load import parse_cluster_file
+from yrnode.config.tested_combinations import TABLE
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import BreakerState, CacheUse
@@ -293,6 +294,20 @@ def format_intended_differences() -> str:
     return format_table(("process", "setting", "difference"), rows)
 
 
+def format_tested_combinations() -> str:
+    rows = (
+        (
+            f"`{row.connector}`",
+            f"`{row.store}`" if row.store else "",
+            " and ".join(trait.value for trait in row.traits) or "basic",
+            ", ".join(row.releases),
+            f"`{row.test.partition('::')[0]}`",
+        )
+        for row in TABLE
+    )
+    return format_table(("connector", "store", "model and settings", "vllm-ascend", "test in `tests/ascend/`"), rows)
+
+
 def format_errors(language: int) -> str:
     """`language`: 0 for English, 1 for Chinese."""
     columns, roles, yes = ERROR_WORDS[language]
@@ -376,6 +391,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "protective-blockers": lambda: format_blockers(blockers.PROTECTIVE),
     "restarts": format_restarts,
     "intended-differences": format_intended_differences,
+    "tested-combinations": format_tested_combinations,
     "errors": lambda: format_errors(0),
     "errors-zh": lambda: format_errors(1),
     **api_reference.PARTS,

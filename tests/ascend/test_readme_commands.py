@@ -92,6 +92,9 @@ def test_replicas_share_blocks_and_answer_a_request_with_tools(lab, tmp_path):
         output = site.run(init[0], *(f"--container-option={option}" for option in LIMITS), *init[1:])
         assert "to fix first" not in output
         assert "no external KV cache" not in output
+        assert "the external KV cache holds about" in output
+        assert "not tested" not in output
+        assert site.read_file()["groups"]["replica1"]["kv_connector"]["ascend_store"]["extra"] == {"load_async": True}
         assert output.endswith(f"next: yrnode {shlex.join(deploy)}\n")
         assert site.read_file()["groups"]["replica1"]["args"]["max-model-len"] == "auto"
 

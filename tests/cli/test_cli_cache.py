@@ -12,7 +12,9 @@ import pytest
 
 from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import run_command
+from tests.interface.described_json import list_violations
 from tests.support.etcd import free_ports
+from tests.support.model_configs import GLM5
 from yrnode.api.server import ApiServer
 from yrnode.explain.status.cache_stats import COLD_S, CacheCounts
 from yrnode.model.cache_breaker import BreakerReport, CallCounts
@@ -101,6 +103,24 @@ async def test_hit_rates_of_this_node(lab: ThreeApis) -> None:
         code, out, _ = await lab.cache("-o", "json", "--window", "2m")
         found = json.loads(out)
         assert (code, found["window_s"], found["ranks"][R0]["eff_win"]) == (0, 120.0, 0.75)
+
+
+@pytest.mark.parametrize("words", [(), ("--all",)])
+async def test_the_capacity_in_tokens(lab: ThreeApis, words: tuple[str, ...]) -> None:
+    group = f"model: {lab.where}, kv_connector: {{ascend_store: {{}}}}"
+    lab.file.write_text(lab.file.read_text().replace("model: m", group) + "datasystem: {shared_memory: 20GB}\n")
+    async with lab.daemon("n0", *SMALL), lab.daemon("n1"), lab.daemon("n2"):
+        code, out, _ = await lab.cache(*words)
+        assert (code, "tokens" in out) == (0, False)
+        assert json.loads((await lab.cache(*words, "-o", "json"))[1])["capacity"] == {}
+        (lab.where / "config.json").write_text(json.dumps(GLM5))
+        _, out, _ = await lab.cache(*words)
+        print(out)
+        assert "holds about 160,000 tokens on each node, and up to 470,000 in all" in out
+        found = json.loads((await lab.cache(*words, "-o", "json"))[1])
+    capacity = {"bytes_per_token": 109_824, "tokens_per_node": 156_430, "tokens": 469_290}
+    assert found["capacity"] == {"serve": capacity}
+    assert not list_violations(" ".join(("cache", *words)), [found])
 
 
 @pytest.mark.parametrize("window", ["5s", "1h", "60", "soon"])

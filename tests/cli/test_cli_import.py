@@ -49,6 +49,18 @@ def test_an_incomplete_import_exits_with_1(run_main, tmp_path: Path) -> None:
     assert f"unresolved: {script}:2: nodes.n0.address: " in err
 
 
+def test_an_untested_connector_gives_one_warning_and_no_other_exit_code(run_main, tmp_path: Path) -> None:
+    for script in map(Path, ONE_NODE):
+        (tmp_path / script.name).write_text(
+            script.read_text().replace('"backend"', '"use_layerwise": true, "backend"')
+        )
+    scripts = sorted(tmp_path.glob("*.sh"))
+    code, _, err = run_main("import", *scripts)
+    warning = "not tested, so responses may be wrong: the yuanrong store with use_layerwise; remove use_layerwise"
+    assert (code, [line for line in err.splitlines() if "not tested" in line]) == (0, [f"warning: {warning}"])
+    assert json.loads(run_main("import", *scripts, "-o", "json")[1])["warnings"] == [warning]
+
+
 def test_json_output(run_main, tmp_path: Path) -> None:
     script = tmp_path / "x.sh"
     script.write_text("sleep 1\nsource ./more.sh\nvllm serve /m --port 1\n")
@@ -56,7 +68,7 @@ def test_json_output(run_main, tmp_path: Path) -> None:
     found = json.loads(out)
     assert (code, found.keys()) == (
         1,
-        {"file", "not_read", "dropped", "unresolved", "open", "read", "next", "compared", "intended"},
+        {"file", "not_read", "dropped", "unresolved", "open", "read", "warnings", "next", "compared", "intended"},
     )
     assert (found["compared"], found["read"]) == (1, [])
     assert "vLLM: --shutdown-timeout" in [difference["text"] for difference in found["intended"]]

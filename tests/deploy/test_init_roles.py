@@ -19,7 +19,7 @@ from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
 from yrnode.config.load import load_cluster
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.extras.deploy import draft
-from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.extras.deploy.on_host.inspection import Inspection, parse_for_host
 
 EXAMPLE = "glm5-w8a8-a2-pd-8node"
 SIZES = {"prefill": {"dp_size": 1, "tp_size": 8}, "decode": {"dp_size": 2, "tp_size": 4}}
@@ -54,6 +54,8 @@ EIGHT = f"--hosts h[1-8] --model /m --example {EXAMPLE}"
 
 @pytest.fixture
 def call_init(tmp_path, monkeypatch):
+    healthy = Inspection([], {}, {}, {}, [], "", None)
+
     def draft_on_hosts(_args, nodes, choices, example):
         connection = SimpleNamespace(address="")
         machines = [
@@ -68,7 +70,7 @@ def call_init(tmp_path, monkeypatch):
 
     monkeypatch.setattr("yrnode.cli.init._draft_on_hosts", draft_on_hosts)
     monkeypatch.setattr(draft, "_survey_machine", survey)
-    monkeypatch.setattr(draft, "_find_blockers", lambda *_: [])
+    monkeypatch.setattr(draft, "_inspect_hosts", lambda machines, _: {machine.name: healthy for machine in machines})
     return lambda words: call_yrnode("init", "--config", tmp_path / "c.yaml", *shlex.split(words))
 
 

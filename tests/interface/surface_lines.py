@@ -20,7 +20,7 @@ BY_NAME = {
     *("intents", "joined", "lost", "node_checks", "nodes", "operator_requests", "parts", "paused", "peers", "phases"),
     *("ranks", "receivers", "rejected", "remote_commands", "routers", "series", "successors", "values"),
     *("card", "cards", "gaps", "images", "labels", "left_out", "logged_errors", "max_model_len", "missing_nodes"),
-    *("calls", "relays", "startup_settings", "steps", "unready"),
+    *("calls", "capacity", "relays", "startup_settings", "steps", "unready"),
 }
 """Keys whose objects have names of nodes, components and the like as their keys."""
 _ANY_VALUE = {"old_value", "new_value", "old", "new"}

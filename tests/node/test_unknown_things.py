@@ -89,7 +89,8 @@ def test_verify_has_real_hits_and_names_what_it_has_not_tested(quiet_node):
 
 def test_check_and_status_name_the_unknown_connector(node):
     found = [c for c in json.loads(node.cli("check", "-o", "json").stdout)["checks"] if c["name"] == "connectors"]
-    assert [(c["severity"], c["message"]) for c in found] == [("warning", f"group {g}: {UNKNOWN}") for g in "pd"]
+    message = "not tested, so responses may be wrong: MooncakeConnectorV9 (groups p, d)"
+    assert [(c["severity"], c["message"]) for c in found] == [("warning", message)]
     status = node.cli("status")
     assert (status.returncode, status.stdout.count(UNKNOWN)) == (0, 2)
     assert node.component(DECODE)["not_tested"] == UNKNOWN

@@ -1,16 +1,20 @@
-"""`yrnode cache`: hit rates of the ranks' prefix caches, on this node or on all."""
+"""`yrnode cache`: the ranks' hit rates, on this node or on all, and the capacity of the external cache."""
 
 from __future__ import annotations
 
 import argparse
 import http.client
 import json
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, cast
 
+from yrnode import threads
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon, read_response
 from yrnode.cli.peer_client import PeerError
+from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import format_table, print_result
 from yrnode.explain.status.cache_stats import (
     CACHE_PROBLEMS,
@@ -24,10 +28,11 @@ from yrnode.model.cache_breaker import OPERATIONS
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
+from yrnode.programs.vllm.preflight.cache_capacity import CacheCapacity, compute_capacities, describe_capacities
 
 if TYPE_CHECKING:
     from yrnode.interface.cache import BreakerJson, CacheCallsJson
-    from yrnode.interface.commands import ClusterCacheJson
+    from yrnode.interface.commands import CacheCapacityJson, ClusterCacheJson
 
 TIMEOUT_S = 5.0
 MAX_PARALLEL_QUERIES = 16
@@ -48,16 +53,33 @@ def run(args: argparse.Namespace) -> int:
     client = DaemonClient(locate_daemon(args))
     path = f"/cache?window={args.window:.0f}"
     answer = client.get_json(path)
+    capacities = _read_capacities(args)
+    capacity_json = {group: cast("CacheCapacityJson", asdict(each)) for group, each in capacities.items()}
     if args.all:
-        answer = _add_other_nodes(answer, client, args, path)
-    print_result(args, answer, format_text(answer))
+        answer = _add_other_nodes(answer, capacity_json, client, args, path)
+    else:
+        answer["capacity"] = capacity_json
+    print_result(args, answer, format_text(answer, describe_capacities(capacities)))
     nodes = answer.get("nodes", {"": answer}).values()
     has_problem = any(rank["use"] in CACHE_PROBLEMS for node in nodes for rank in node.get("ranks", {}).values())
     return 1 if has_problem or any("error" in node for node in nodes) else 0
 
 
+def _read_capacities(args: argparse.Namespace) -> dict[str, CacheCapacity]:
+    """The hit rates are shown even if the cluster file or the mount of a model cannot be read."""
+    try:
+        found = threads.call_with_timeout(lambda: compute_capacities(find_running_config(args).cluster), TIMEOUT_S)
+    except (OSError, UsageError):
+        return {}
+    return found or {}
+
+
 def _add_other_nodes(
-    own: dict[str, Any], client: DaemonClient, args: argparse.Namespace, path: str
+    own: dict[str, Any],
+    capacity: dict[str, CacheCapacityJson],
+    client: DaemonClient,
+    args: argparse.Namespace,
+    path: str,
 ) -> ClusterCacheJson:
     from yrnode.api.cache_stats import format_hit_rates
 
@@ -69,11 +91,12 @@ def _add_other_nodes(
         "window_s": own["window_s"],
         "nodes": dict(sorted(nodes.items())),
         "all": format_hit_rates(*sums),
+        "capacity": capacity,
     }
 
 
-def format_text(answer: dict[str, Any]) -> list[str]:
-    """A row for each rank, one for all together, the nodes that did not answer, and the circuit breakers."""
+def format_text(answer: dict[str, Any], notes: Sequence[str] = ()) -> list[str]:
+    """A row for each rank and for all together, the nodes that did not answer, notes, and the circuit breakers."""
     nodes = answer.get("nodes") or {answer["node"]: answer}
     ranks = [(node, name, rank) for node, one in nodes.items() for name, rank in one.get("ranks", {}).items()]
     rows = [
@@ -84,7 +107,7 @@ def format_text(answer: dict[str, Any]) -> list[str]:
     period = f"win: the last {format_time_span(answer['window_s'])}; total: since the start of each rank"
     explanation = f"{period}; ext: share of the local misses; eff: local and external together"
     breakers = _format_breakers([(node, name, rank["breaker"]) for node, name, rank in ranks if rank.get("breaker")])
-    return [*format_table(("node", "rank", *_RATES, "meaning"), rows), "", *errors, explanation, *breakers]
+    return [*format_table(("node", "rank", *_RATES, "meaning"), rows), "", *errors, explanation, *notes, *breakers]
 
 
 def _format_breakers(breakers: list[tuple[str, str, BreakerJson]]) -> list[str]:
@@ -110,7 +133,6 @@ def _format_failures(calls: CacheCallsJson | None) -> str:
 def _query_other_nodes(client: DaemonClient, args: argparse.Namespace, path: str) -> dict[str, Any]:
     """The JSON of each other node, or `{"error": why there is none}`."""
     from yrnode.cli.peer_client import PeerClient
-    from yrnode.cli.running_config import find_running_config
     from yrnode.config.layout import is_loopback
 
     status = client.get_json("/status")

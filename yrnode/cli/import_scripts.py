@@ -9,7 +9,7 @@ from yrnode.extras.importer.cluster_file import import_scripts
 from yrnode.extras.importer.model.import_notes import format_notes
 from yrnode.extras.importer.next_steps import list_copy_steps
 from yrnode.extras.importer.proof.comparison import prove_import
-from yrnode.model.text import sanitize_text
+from yrnode.model.text import WARNING_MARK, sanitize_text
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -28,6 +28,7 @@ def run(args: argparse.Namespace) -> int:
     answer = {
         "file": result.text,
         **{kind: list(map(asdict, dict.fromkeys(found))) for kind, found in vars(notes).items()},
+        "warnings": proof.warnings,
         "next": steps,
         "compared": proof.compared,
         "intended": [{"text": text, "reason": reason} for text, reason in proof.intended.items()],
@@ -36,6 +37,7 @@ def run(args: argparse.Namespace) -> int:
     lines = [
         *format_notes("unresolved", notes.unresolved),
         *format_notes("not read", notes.not_read, is_complete=True),
+        *(f"{WARNING_MARK}{warning}" for warning in proof.warnings),
         *(f"next: {step}" for step in steps),
         *format_notes("dropped", notes.dropped),
         *format_notes("read", notes.read),

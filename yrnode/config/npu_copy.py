@@ -57,6 +57,8 @@ def _list_settings(direction: str) -> dict[str, CopySetting]:
 
 COPY_SETTINGS = {direction: _list_settings(direction) for direction in DIRECTIONS}
 _POLICY_NAMES = tuple(f"DS_{direction}_MEMCPY_POLICY" for direction in DIRECTIONS)
+DIRECT_COPIES = dict.fromkeys(_POLICY_NAMES, "direct")
+"""What the datasystem's own guide and the Ascend lab use. The client's default is `ffts`."""
 _NUMBERS = {
     **COPY_SETTINGS["H2D"],
     **COPY_SETTINGS["D2H"],

@@ -119,6 +119,7 @@ class ImportJson(TypedDict):
         list[ImportNoteJson], Doc("items that need your decision, including all unintended differences")
     ]
     read: Annotated[list[ImportNoteJson], Doc("files that were read in addition to the given scripts")]
+    warnings: Annotated[list[str], Doc("risks that the file shares with the scripts, such as an untested connector")]
     next: Annotated[list[str], Doc("the steps before the first start")]
     compared: Annotated[int, Doc("how many processes of the scripts were compared with those of the file")]
     intended: Annotated[list[IntendedDifferenceJson], Doc("the intended differences that occurred")]
@@ -230,11 +231,28 @@ class LiveProbeJson(TypedDict):
     reasons: Annotated[list[str], Doc("why the probe fails")]
 
 
+class CacheCapacityJson(TypedDict):
+    bytes_per_token: Annotated[int, Doc("the size of one token in the external cache")]
+    tokens_per_node: Annotated[int, Doc("an estimate of the tokens of this size that one node's worker keeps")]
+    tokens: Annotated[int, Doc("the same for all nodes, if no block is on several of them")]
+
+
+CapacitiesJson = Annotated[
+    dict[str, CacheCapacityJson],
+    Doc("the capacity of the external cache, keyed by group; it lacks a group whose size of a token is not known"),
+]
+
+
+class NodeCacheJson(CacheJson):
+    capacity: CapacitiesJson
+
+
 class ClusterCacheJson(TypedDict):
     cluster: Annotated[str, Doc("the name of the cluster")]
     window_s: Annotated[float, Doc("the length of the window")]
     nodes: Annotated[dict[str, CacheJson | ErrorJson], Doc("the response of each node, or why there is none")]
     all: Annotated[HitRatesJson, Doc("the combined hit rates of all ranks")]
+    capacity: CapacitiesJson
 
 
 class LatenciesJson(TypedDict):

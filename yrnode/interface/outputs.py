@@ -4,7 +4,6 @@ from typing import Any
 
 from yrnode.interface import commands, incidents
 from yrnode.interface.availability import AvailabilityJson
-from yrnode.interface.cache import CacheJson
 from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson
 from yrnode.interface.etcd_recovery import EtcdRecoveryJson
 from yrnode.interface.notify import NotifyJson
@@ -74,7 +73,7 @@ COMMAND_OUTPUTS: dict[str, Any] = {
     "probe live": commands.LiveProbeJson,
     "probe ready": ReadinessJson,
     "probe router": RouterProbeJson,
-    "cache": CacheJson,
+    "cache": commands.NodeCacheJson,
     "cache --all": commands.ClusterCacheJson,
     "kv-check": commands.KvCheckJson,
     "verify": commands.VerificationJson,

@@ -11,9 +11,11 @@ import pytest
 from tests.programs.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
 from yrnode.programs import host_checks
 from yrnode.programs.base.preflight import query
+from yrnode.programs.base.preflight.finding import Stage
 from yrnode.programs.datasystem.preflight_client import check_datasystem_client
 from yrnode.programs.router.preflight_router import check_router_flags, check_router_imports
 from yrnode.programs.vllm.preflight import backend_source
+from yrnode.programs.vllm.preflight.untested_connectors import check_connectors
 from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
 
 STORE = "vllm_ascend/distributed/store"
@@ -74,9 +76,8 @@ def test_what_the_plugin_bridges_is_no_problem(tmp_path, env):
     [
         (BACKEND, CALLER, "ascend", "blocker", "unexpected keyword argument 'lazy_init'"),
         (NEWER_BACKEND, "", "ascend, yrnode_cache", "blocker", "batch_is_exist"),
-        (BACKEND, "", "", "warning", "no circuit breaker"),
     ],
-    ids=["keyword", "methods", "no difference"],
+    ids=["keyword", "methods"],
 )
 def test_a_rank_that_does_not_load_the_plugin(tmp_path, backend, caller, plugins, severity, words):
     (problem,) = list_problems(install_ascend(tmp_path, backend, caller, VLLM_PLUGINS=plugins))
@@ -84,9 +85,23 @@ def test_a_rank_that_does_not_load_the_plugin(tmp_path, backend, caller, plugins
     assert words in problem.message
 
 
-def test_a_breaker_that_is_switched_off_is_not_missed(tmp_path):
-    context = install_ascend(tmp_path, caller="", datasystem=", breaker: {enabled: false}", VLLM_PLUGINS="ascend")
-    assert list_problems(context) == []
+@pytest.mark.parametrize(
+    ("changes", "name", "words"),
+    [
+        ({"version": "0.22.1rc1"}, "failed cache loads", "on vllm-ascend 0.22.1rc1"),
+        ({"version": "0.23.0", "caller": "", "VLLM_PLUGINS": ""}, "circuit breaker", "add yrnode_cache"),
+    ],
+)
+def test_the_checks_together_give_one_warning_for_what_is_not_tested(tmp_path, changes, name, words):
+    context = install_ascend(tmp_path, **changes)
+    for stage in (Stage.LAUNCH, Stage.QUERY):
+        found = [finding for _, check in host_checks.list_checks(stage) for finding in check(context)]
+        assert [(f.name, words in f.line) for f in found if f.severity == "warning"] == [(name, True)]
+
+
+@pytest.mark.parametrize(("version", "severity"), [("0.23.0.post1", "good"), ("0.1.dev1+g1234567", "not here")])
+def test_a_tested_combination_is_confirmed_only_for_a_known_release(tmp_path, version, severity):
+    assert [finding.severity for finding in check_connectors(install_ascend(tmp_path, version=version))] == [severity]
 
 
 @pytest.mark.parametrize(
@@ -94,7 +109,6 @@ def test_a_breaker_that_is_switched_off_is_not_missed(tmp_path):
     [
         ({"backend": ""}, "vllm-ascend", "blocker", "1.2: no yuanrong backend"),
         ({"caller": CALLER.replace("lazy_init", "other")}, "vllm-ascend", "blocker", "argument 'other'"),
-        ({"version": "0.22.1rc1"}, "failed cache loads", "warning", "in release 0.22.1rc1"),
         ({"caller": "def ("}, "vllm-ascend", "warning", "could not be checked"),
     ],
 )

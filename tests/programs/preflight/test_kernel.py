@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.config.ports import PortUsage
-from yrnode.model.memory import MemoryRequirement, MemoryStatus
+from yrnode.model.memory import MemoryStatus
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.base.preflight import clock_sync, file_systems, network, ports
 from yrnode.programs.datasystem import preflight_memory as memory
@@ -79,13 +79,6 @@ def test_plain_memory(free: int, total: int, verdict: str, cure: str) -> None:
     found = memory.evaluate_plain_memory(100 * MIB, MemoryStatus(free * MIB, total * MIB, "MemAvailable"))
     assert found.severity == verdict
     assert cure in found.advice
-
-
-def test_large_shared_memory_should_use_huge_pages() -> None:
-    assert memory.recommend_huge_pages(MemoryRequirement(21 * GIB)) == []
-    assert memory.recommend_huge_pages(MemoryRequirement(500 * GIB, huge_pages=True)) == []
-    (found,) = memory.recommend_huge_pages(MemoryRequirement(21 * GIB + 1))
-    assert (found.severity, "huge_pages: true" in found.advice) == ("warning", True)
 
 
 def test_the_memory_of_vllms_queues() -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.layout import get_data_parallel_size
+from yrnode.config.tested_combinations import parse_series
 from yrnode.config.validation import RESERVED_NAMES
 from yrnode.extras.deploy.datasystem import stage_datasystem
 from yrnode.extras.deploy.example_file import fill_example
@@ -29,8 +30,13 @@ from yrnode.extras.deploy.recommendation import (
     write_recommendation,
 )
 from yrnode.model.errors import UsageError
-from yrnode.model.text import sanitize_text
+from yrnode.model.text import WARNING_MARK, sanitize_text
 from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.programs.vllm.preflight.cache_capacity import compute_capacities, describe_capacities
+from yrnode.programs.vllm.preflight.model_description import ModelDescription, ModelReader
+from yrnode.programs.vllm.preflight.rank_setup import list_cluster_setups
+from yrnode.programs.vllm.preflight.untested_connectors import warn_of_untested
+from yrnode.programs.vllm.preflight.yuanrong_backend import ASCEND
 
 _FLAGS_OF_GUIDE = {
     ("enable-auto-tool-choice", "tool-call-parser"): "requests with tools get status 400",
@@ -63,10 +69,11 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
         if machine.target not in ("", addresses[machine.name]):
             nodes[machine.name]["ssh"] = machine.target
     line_notes = [note for line in choices.lines for note in line.notes]
+    model = surveys[machines[0].name].model
     if example:
         text = fill_example(example, nodes, surveys[machines[0].name], choices)
         notes = [*line_notes, 'review the values that are marked "change"']
-        return Draft(text, notes, _find_blockers(machines, text))
+        return _review_draft(machines, text, notes, model)
     active = {name: survey for name, survey in surveys.items() if name not in choices.spares}
     needs_estimate = not all(line.tensor_parallel for line in choices.lines)
     if needs_estimate and all(survey.missing_weights for survey in active.values()):
@@ -86,8 +93,8 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
         notes += advise_flags(groups[pools[0].first_group].args)
     if connectors := "".join(map(describe_own_connector, choices.lines)):
         text = write("" if "yuanrong" in connectors else "the connector of --kv-transfer-config")
-        return Draft(text, notes, _find_blockers(machines, text))
-    return _choose_cache(machines, write, notes)
+        return _review_draft(machines, text, notes, model)
+    return _choose_cache(machines, write, notes, model)
 
 
 def _describe_sizes(pool: Pool, group: Group) -> str:
@@ -101,7 +108,9 @@ def _advise_variables(pools: Sequence[Pool]) -> Iterator[str]:
         yield f"no variables for {' and '.join(bare)}: add those that the guide exports to the group's env"
 
 
-def _choose_cache(machines: Sequence[StagedMachine], write: Callable[[str], str], notes: list[str]) -> Draft:
+def _choose_cache(
+    machines: Sequence[StagedMachine], write: Callable[..., str], notes: list[str], model: ModelDescription
+) -> Draft:
     """Leave out the cache if that removes a blocker, or if a check advises it. `write` takes the reason, or ""."""
     with_cache = _inspect_hosts(machines, write(""))
     blockers = _merge_blockers(machines, with_cache)
@@ -112,9 +121,46 @@ def _choose_cache(machines: Sequence[StagedMachine], write: Callable[[str], str]
     causes = [finding.message for finding in blockers if finding.name in removed and finding not in remaining]
     causes += (f.message for f in _merge_findings(machines, with_cache) if f.advises_against_cache)
     if not causes:
-        return Draft(write(""), notes, blockers)
+        release = _find_release(with_cache)
+        text = write("", loads_async=_is_tested(write("", loads_async=True), release, model))
+        return Draft(text, [*notes, *_describe_cache(text, release, model)], blockers)
     text = write(sanitize_text(causes[0].partition(";")[0]))
     return Draft(text, [*notes, *(f"no external KV cache: {cause}" for cause in causes)], remaining)
+
+
+def _review_draft(machines: Sequence[StagedMachine], text: str, notes: list[str], model: ModelDescription) -> Draft:
+    """Check a file whose connectors the operator has chosen."""
+    inspections = _inspect_hosts(machines, text)
+    notes = [*notes, *_describe_cache(text, _find_release(inspections), model)]
+    return Draft(text, notes, _merge_blockers(machines, inspections))
+
+
+def _find_release(inspections: Mapping[str, Inspection]) -> str:
+    """Return the release of vllm-ascend, or an empty string if it is not known or the hosts differ."""
+    releases = {inspection.facts[ASCEND] for inspection in inspections.values() if ASCEND in inspection.facts}
+    return releases.pop() if len(releases) == 1 else ""
+
+
+def _is_tested(text: str, release: str, model: ModelDescription) -> bool:
+    return bool(parse_series(release)) and _warn_of_untested(_parse_draft(text), release, model) is None
+
+
+def _warn_of_untested(cluster: Cluster, release: str, model: ModelDescription) -> Finding | None:
+    return warn_of_untested(cluster, list_cluster_setups(cluster, release), _create_reader(cluster, model))
+
+
+def _create_reader(cluster: Cluster, model: ModelDescription) -> ModelReader:
+    """Only the groups' model was surveyed, and no other directory that a flag may name."""
+    directories = {group.model for group in cluster.groups.values()}
+    return lambda directory: model if directory in directories else ModelDescription()
+
+
+def _describe_cache(text: str, release: str, model: ModelDescription) -> Iterator[str]:
+    """Describe how many tokens the cache holds, and what is not tested."""
+    cluster = _parse_draft(text)
+    yield from describe_capacities(compute_capacities(cluster, _create_reader(cluster, model)))
+    if warning := _warn_of_untested(cluster, release, model):
+        yield f"{WARNING_MARK}{warning.message}; {warning.advice}"
 
 
 def advise_flags(args: Mapping[str, object]) -> Iterator[str]:
@@ -156,10 +202,6 @@ def _parse_draft(text: str) -> Cluster:
     except UsageError as e:
         problem = re.sub(r"^draft:\d+: ", "", e.lines[0])
         raise UsageError(f"the options and flags produce an invalid file: {problem}") from None
-
-
-def _find_blockers(machines: Sequence[StagedMachine], text: str) -> list[Finding]:
-    return _merge_blockers(machines, _inspect_hosts(machines, text))
 
 
 def _inspect_hosts(machines: Sequence[StagedMachine], text: str) -> dict[str, Inspection]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
+from yrnode.config.npu_copy import DIRECT_COPIES
 from yrnode.config.router import Router
 from yrnode.config.yaml import KeyPath
 from yrnode.extras.deploy.on_host.survey import Survey
@@ -20,9 +22,10 @@ from yrnode.extras.deploy.shape import Shape
 from yrnode.extras.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
 
-MAX_CACHE_GB = 20
-"""More needs huge pages."""
+CACHE_SHARE = 1 / 8
+"""Of a host's memory. The rest is for the ranks, and for the weights in the page cache."""
 HEADER = "# Written by yrnode init. After an edit, run yrnode deploy again.\n"
+_COPY_VARIABLE = re.compile(r"DS_(H2D|D2H|HOST_ACL|DEVICE_ACL)_\w+")
 
 
 @dataclass(frozen=True)
@@ -83,12 +86,16 @@ def write_recommendation(
     choices: Choices,
     pools: Sequence[Pool],
     no_cache: str,
+    *,
+    loads_async: bool = False,
 ) -> str:
-    """`no_cache`: the reason to leave the cache out."""
+    """`no_cache`: the reason to leave the cache out. `loads_async`: for groups without a connector of their own."""
     used = {host for pool in pools for hosts in pool.groups.values() for host in hosts}
     active = [name for name in nodes if name in used]
     first = surveys[active[0]]
-    cache_gb = max(1, min(MAX_CACHE_GB, *(survey.memory_bytes // 8 >> 30 for survey in surveys.values())))
+    cache_gb = max(1, int(min(survey.memory_bytes for survey in surveys.values()) * CACHE_SHARE) >> 30)
+    store = {} if no_cache else _build_store(loads_async)
+    copy_env = {} if no_cache else _choose_copy_variables(pools)
     data = {
         "cluster": choices.name,
         "nodes": nodes,
@@ -96,14 +103,12 @@ def write_recommendation(
         "deploy": choices.deploy,
         "bin": first.programs,
         "env_from": first.scripts,
-        "env": first.env,
+        "env": first.env | copy_env,
         "etcd": {"nodes": active[: 3 if len(active) >= 3 else 1], "tls": str(CERTS_DIR)} if len(nodes) > 1 else {},
         "datasystem": False if no_cache else {"shared_memory": f"{cache_gb}GB", "node_timeout": "55s"},
         "notify": build_notify(choices.receivers),
         "router": _build_router(active[:3], choices.address, pools),
-        "groups": {
-            pool.first_group: _build_group(pool, first, choices.model, has_cache=not no_cache) for pool in pools
-        },
+        "groups": {pool.first_group: _build_group(pool, first, choices.model, store) for pool in pools},
     }
     comments: dict[KeyPath, str] = {
         ("deploy", "image"): "after a change, yrnode deploy performs a rolling update",
@@ -111,8 +116,9 @@ def write_recommendation(
         ("etcd", "nodes"): "one of three may fail" if len(active) >= 3 else "with three machines, name three",
         ("etcd", "tls"): "yrnode deploy creates the certificates",
         ("datasystem",): no_cache and f"no external KV cache, because of: {no_cache}",
-        ("datasystem", "shared_memory"): "KV cache on each machine; above 20GB, add huge_pages: true",
+        ("datasystem", "shared_memory"): "KV cache on each machine; leave enough memory for the ranks",
         ("datasystem", "node_timeout"): "a lost machine then stalls the cache only briefly",
+        **{("env", name): "as in the datasystem's guide" for name in copy_env},
         ("router", "address"): "virtual IP for all clients, with failover between the routers",
         ("router", "kind"): "requests wait through a fault, and streams continue",
         **{("groups", pool.first_group, "tensor_parallel"): pool.shape.note for pool in pools},
@@ -125,6 +131,17 @@ def write_recommendation(
 
 def build_notify(receivers: Mapping[str, str]) -> dict[str, Any]:
     return _drop_empty({"receivers": {kind: {"kind": kind, "url_file": file} for kind, file in receivers.items()}})
+
+
+def _build_store(loads_async: bool) -> dict[str, Any]:
+    store = {"backend": "yuanrong", "extra": {"load_async": True} if loads_async else {}}
+    return {"ascend_store": _drop_empty(store), "extra": {FAILURE_POLICY: "fail"}}
+
+
+def _choose_copy_variables(pools: Sequence[Pool]) -> dict[str, str]:
+    """A guide that tunes the copies between host and NPU may rely on the default policy."""
+    names = (name for pool in pools for name in (*pool.line.env, *pool.line.unset))
+    return {} if any(map(_COPY_VARIABLE.fullmatch, names)) else DIRECT_COPIES
 
 
 def _build_router(nodes: Sequence[str], address: str, pools: Sequence[Pool]) -> dict[str, Any]:
@@ -154,14 +171,12 @@ def _append_copies(text: str, pool: Pool) -> str:
     return text
 
 
-def _build_group(pool: Pool, survey: Survey, model: str, *, has_cache: bool) -> dict[str, Any]:
+def _build_group(pool: Pool, survey: Survey, model: str, store: Mapping[str, Any]) -> dict[str, Any]:
     line, shape = pool.line, pool.shape
     hosts = pool.groups[pool.first_group]
     has_several_ranks = shape.hosts * shape.ranks > shape.nodes_per_rank
     # Only the model's guide can tell what prefill and decode need.
     added_flags = {} if line.has_role else _recommend_flags(pool, survey, model)
-    needs_store = has_cache and not describe_own_connector(line)
-    store = {"ascend_store": {"backend": "yuanrong"}, "extra": {FAILURE_POLICY: "fail"}}
     group = {
         "ranks": dict.fromkeys(hosts, shape.ranks),
         "tensor_parallel": shape.tensor_parallel,
@@ -176,7 +191,7 @@ def _build_group(pool: Pool, survey: Survey, model: str, *, has_cache: bool) -> 
         "args": {**added_flags, **line.args},
         "env": line.env,
         "unset": list(line.unset),
-        "kv_connector": store if needs_store else line.kv_connector,
+        "kv_connector": line.kv_connector if describe_own_connector(line) else store,
     }
     return _drop_empty(group)
 

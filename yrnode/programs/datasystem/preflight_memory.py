@@ -10,8 +10,6 @@ from yrnode.programs.base.spec import memory
 
 HUGE = "huge pages"
 PLAIN = "memory"
-HUGE_PAGES_THRESHOLD = 21 * 1024**3
-"""The deployment guide recommends huge pages for more shared memory than this."""
 _MIB = 1024**2
 _SIZE_KEY = "datasystem.shared_memory"
 
@@ -35,7 +33,7 @@ def check_memory(context: PreflightContext) -> list[Finding]:
 def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> list[Finding]:
     name = HUGE if need.huge_pages else PLAIN
     if context.node_running:
-        return [Finding.not_applicable(name, "used by the running worker"), *recommend_huge_pages(need)]
+        return [Finding.not_applicable(name, "used by the running worker")]
     plain = memory.read_available_memory(False, context.root)
     page_size = read_numbers(context.root / "proc/meminfo").get("Hugepagesize", 0) * 1024
     if plain is None or (need.huge_pages and not page_size):
@@ -48,7 +46,7 @@ def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> 
     # A warning means that the host has enough, but that it is in use.
     if context.is_trial and finding.severity is Severity.WARNING:
         finding = Finding.expected(name, finding.message, finding.needed)
-    return [finding, *recommend_huge_pages(need)]
+    return [finding]
 
 
 def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, available: int) -> Finding:
@@ -79,11 +77,3 @@ def evaluate_plain_memory(size: int, status: MemoryStatus) -> Finding:
         # It may be free again when the worker needs it.
         return Finding.warning(PLAIN, message, needed, f"{advice}, or stop the processes that use the memory")
     return Finding.start_blocker(PLAIN, message, needed, f"{advice}, or give this host or container more")
-
-
-def recommend_huge_pages(need: MemoryRequirement) -> list[Finding]:
-    if need.huge_pages or need.size_bytes <= HUGE_PAGES_THRESHOLD:
-        return []
-    message = f"{need.size_bytes // _MIB} MiB of shared memory without huge pages"
-    advice = "reserve huge pages, and set huge_pages: true under datasystem"
-    return [Finding.warning(HUGE, message, f"huge pages above {HUGE_PAGES_THRESHOLD // _MIB} MiB", advice)]

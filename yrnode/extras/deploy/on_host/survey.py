@@ -8,7 +8,7 @@ import os
 import shutil
 import socket
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
@@ -22,8 +22,10 @@ from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.base.preflight.finding import DriverReadings
 from yrnode.programs.base.spec.inherited_variables import IMAGE_VARIABLES
+from yrnode.programs.base.spec.memory import read_available_memory
 from yrnode.programs.vllm.preflight import model_files, npus
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
+from yrnode.programs.vllm.preflight.model_description import ModelDescription, read_model
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
 from yrnode.programs.vllm.spec.vllm_python import read_installed_sources
 
@@ -59,6 +61,7 @@ class Survey:
     """Why the size of the weights is not known."""
     has_auto_length: bool = False
     """Whether its vLLM takes `--max-model-len auto`."""
+    model: ModelDescription = field(default_factory=ModelDescription)
 
 
 def survey_host(request: SurveyRequest) -> Survey:
@@ -73,9 +76,10 @@ def survey_host(request: SurveyRequest) -> Survey:
     programs = {} if request.is_in_image else _find_login_programs(request.user, env["PATH"])
     # An image that sets CANN up itself may have the scripts elsewhere in its next release.
     has_cann = request.is_in_image and env.keys() >= {"ASCEND_HOME_PATH", "ATB_HOME_PATH"}
+    memory = read_available_memory(huge=False)
     return Survey(
         interfaces=_list_interfaces(),
-        memory_bytes=psutil.virtual_memory().total,
+        memory_bytes=memory.total_bytes if memory else psutil.virtual_memory().total,
         npus=len(devices) or len(driver.list_devices()),
         npu_bytes=min((device.total_mb << 20 for device in devices.values()), default=0),
         programs=programs,
@@ -86,6 +90,7 @@ def survey_host(request: SurveyRequest) -> Survey:
         is_quantized=(model / "quant_model_description.json").exists(),
         missing_weights=model_files.describe_missing_weights(model),
         has_auto_length=_has_auto_length(programs.get("vllm", "vllm"), env),
+        model=read_model(str(model)),
     )
 
 

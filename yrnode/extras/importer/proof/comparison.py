@@ -48,6 +48,8 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec.environment import filter_environment
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.specs import build_specs
+from yrnode.programs.vllm.preflight.rank_setup import list_cluster_setups
+from yrnode.programs.vllm.preflight.untested_connectors import warn_of_untested
 
 MAX_VALUE_LENGTH = 200
 _OWN_INSTALLATION = re.compile(r"(?!/usr/local/Ascend/|(/usr(/local)?)?/bin$).*/bin/?")
@@ -74,6 +76,8 @@ class ImportProof:
     """Scripts of proxies that must be beside the cluster file."""
     unintended: int = 0
     """How many other differences there are, also those that had a note already."""
+    warnings: list[str] = field(default_factory=list)
+    """Risks that the file shares with the scripts. They need no decision."""
 
     def describe(self) -> str:
         if not self.compared:
@@ -102,7 +106,10 @@ def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNote
         return ImportProof()
     for path, problem in find_broken_rules(cluster):
         notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will warn of {format_key_path(path)}: {problem}")
-    return _Comparison(started, rendered, notes, cluster.router).run()
+    proof = _Comparison(started, rendered, notes, cluster.router).run()
+    if warning := warn_of_untested(cluster, list_cluster_setups(cluster)):
+        proof.warnings.append(f"{warning.message}; {warning.advice}")
+    return proof
 
 
 def _list_rendered_processes(cluster: Cluster, started: Sequence[StartedProcess]) -> list[StartedProcess]:

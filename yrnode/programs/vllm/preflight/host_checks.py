@@ -11,7 +11,6 @@ from yrnode.programs.vllm.preflight import (
     ascend_versions,
     block_keys,
     config_files,
-    failed_loads,
     fast_recovery,
     kv_settings,
     model_files,
@@ -44,20 +43,21 @@ def list_checks(stage: Stage) -> Checks:
                 rank_servers.METRICS: rank_servers.check_metrics,
                 "network": rank_network.check_network_variables,
                 network.TIMEOUT: rank_network.check_stall_timeout,
-                kv_settings.CONNECTORS: kv_settings.check_connectors,
                 kv_settings.CLIENT: kv_settings.check_cache_clients,
                 "hash seed": kv_settings.check_hash_seed,
                 block_keys.NAME: block_keys.check_block_keys,
-                failed_loads.NAME: failed_loads.check_load_settings,
                 "copying": kv_settings.check_npu_copy,
                 "models": model_files.check_model_files,
                 "CANN and driver": ascend_versions.check_ascend_versions,
                 ascend_versions.CANN_ENVIRONMENT: ascend_versions.check_cann_environment,
             }
         case Stage.LAUNCH:
-            from yrnode.programs.vllm.preflight import yuanrong_backend
+            from yrnode.programs.vllm.preflight import untested_connectors, yuanrong_backend
 
-            return {"vllm-ascend": yuanrong_backend.check_backend_before_start}
+            return {
+                "vllm-ascend": yuanrong_backend.check_backend_before_start,
+                untested_connectors.NAME: untested_connectors.check_connectors,
+            }
         case Stage.REVISION:
             from yrnode.programs.vllm.preflight import handoff_hook
 
@@ -76,12 +76,18 @@ def list_checks(stage: Stage) -> Checks:
                 "NPU links": npus.check_npu_links,
             }
         case Stage.QUERY:
-            from yrnode.programs.vllm.preflight import device_plugin, python_packages, yuanrong_backend
+            from yrnode.programs.vllm.preflight import (
+                device_plugin,
+                python_packages,
+                untested_connectors,
+                yuanrong_backend,
+            )
 
             return {
                 "packages": python_packages.check_python_packages,
                 yuanrong_backend.ASCEND: yuanrong_backend.check_yuanrong_backend,
                 device_plugin.NAME: device_plugin.check_device_plugin,
+                untested_connectors.NAME: untested_connectors.check_connectors,
             }
 
 

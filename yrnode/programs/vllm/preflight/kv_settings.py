@@ -1,4 +1,4 @@
-"""Check the settings with which ranks store and exchange KV blocks: connectors, hash seeds, and copying."""
+"""Check the settings with which ranks store and exchange KV blocks: the store's client, hash seeds, and copying."""
 
 from __future__ import annotations
 
@@ -21,16 +21,8 @@ from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
 from yrnode.programs.vllm.spec.hash_seeds import overrides_hash_seed
 
 SEED = "hash seed"
-CONNECTORS = "connectors"
 CLIENT = "client of the store"
 COPYING = "copying"
-
-
-def check_connectors(context: PreflightContext) -> list[Finding]:
-    """Name those that yrnode does not know. vLLM may know them, so that is no reason to reject them."""
-    notes = dict.fromkeys((spec.group, spec.not_tested) for spec in context.select_specs("rank") if spec.not_tested)
-    advice = "check its spelling; if it is right, send a request through the router to test it"
-    return [Finding.warning(CONNECTORS, f"group {group}: {note}", advice=advice) for group, note in notes]
 
 
 def check_cache_clients(context: PreflightContext) -> list[Finding]:

@@ -129,6 +129,12 @@ def is_hybrid(config: Mapping[str, Any]) -> bool:
     return config.get("model_type") in _HYBRID_TYPES or any(config.get(key) for key in _HYBRID_KEYS)
 
 
+def get_text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the part that describes the language model. A model with one part has it at the top."""
+    part = next((part for part in map(config.get, _TEXT_PARTS) if isinstance(part, Mapping)), None)
+    return config if part is None else get_text_config(part)
+
+
 def is_glm5(config: Mapping[str, Any]) -> bool:
     return config.get("model_type") == GLM5
 

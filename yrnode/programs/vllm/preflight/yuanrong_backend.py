@@ -17,7 +17,7 @@ from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.cache_plugin import bridge
-from yrnode.programs.vllm.preflight import backend_source, failed_loads, npus
+from yrnode.programs.vllm.preflight import backend_source, npus
 from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
@@ -27,7 +27,6 @@ ASCEND = "vllm-ascend"
 SDK = "yr.datasystem"
 PAIR = "vllm-ascend with datasystem"
 SDK_DISTRIBUTION = "openyuanrong-datasystem"
-BREAKER = "circuit breaker"
 _BRIDGED_METHODS = {
     bridge.batch_is_exist.__name__: "exist",
     bridge.mget_h2d_from_multi_buffers.__name__: "mget_h2d",
@@ -72,27 +71,16 @@ def check_backend_before_start(context: PreflightContext) -> list[Finding]:
 
 def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:
     has_plugin = allows_cache_plugin(ranks[0].env)
-    found = _check_packages(context, ranks, has_plugin)
-    if has_plugin or not ranks[0].expects_breaker or any(finding.advice == ADD_PLUGIN for finding in found):
-        return found
-    groups = ", ".join(dict.fromkeys(rank.group or "" for rank in ranks))
-    message = f"the ranks of {groups} have no circuit breaker: a cache fault can stall them or cause wrong responses"
-    return [*found, Finding.warning(BREAKER, message, advice=ADD_PLUGIN)]
-
-
-def _check_packages(context: PreflightContext, ranks: Sequence[ComponentSpec], has_plugin: bool) -> list[Finding]:
     python = find_python_command(ranks[0].program, ranks[0].env)
     if not python:
         return [Finding.not_applicable(ASCEND, "the Python of bin.vllm is not known")]
     remote_h2d = any(rank.env.get(REMOTE_H2D) == "1" for rank in ranks)
     try:
         installed = InstalledBackend(**run_query(QUERY, python, ranks[0]))
-        version = installed.versions.get(ASCEND) if installed.file else None
         return [
             _evaluate_ascend(installed, npus.has_npus(context), has_plugin),
             _evaluate_sdk(installed),
             *_evaluate_pair(installed, remote_h2d, has_plugin),
-            *failed_loads.check_release(context, ranks, version),
         ]
     except (NoResult, SyntaxError) as e:
         advice = f"run yourself: {shlex.join(python)} -c 'import {SDK}'"

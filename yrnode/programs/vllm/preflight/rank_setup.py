@@ -1,0 +1,53 @@
+"""The flags and variables with which ranks start, as far as they decide how KV blocks are stored and moved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from yrnode.config.arguments import merge_rank_args, merge_rank_env
+from yrnode.config.cluster import Cluster
+from yrnode.config.connector_kinds import Connector, list_connectors
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.layout import list_distinct_servers
+from yrnode.config.vllm_arguments import parse_command_line, parse_flags
+from yrnode.model.spec import ComponentSpec
+from yrnode.programs.vllm.spec.config_file import find_file_args
+from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
+
+
+@dataclass(frozen=True)
+class RankSetup:
+    """`flags`: with those of vLLM's config file, if this host has it. `release`: of vllm-ascend, or empty."""
+
+    group: str
+    flags: Mapping[str, Any]
+    env: Mapping[str, str]
+    release: str = ""
+
+    @property
+    def connectors(self) -> list[Connector]:
+        config = self.flags.get(KV_TRANSFER_KEY)
+        # vLLM reports what is wrong with a value that is no JSON object.
+        found = list_connectors(config) if isinstance(config, dict) else ()
+        return [connector for connector in found if connector.name]
+
+
+def read_rank_setup(rank: ComponentSpec) -> RankSetup:
+    return RankSetup(rank.group or "", _add_file_flags(parse_command_line(rank.argv)), rank.env)
+
+
+def list_cluster_setups(cluster: Cluster, release: str = "") -> Iterator[RankSetup]:
+    """Those of all nodes, without the variables that only a host knows."""
+    for name, group in cluster.groups.items():
+        derived = {KV_TRANSFER_KEY: build_transfer_config(group, None, 0) or False}
+        for server in list_distinct_servers(group):
+            flags = parse_flags(derived | merge_rank_args(group, server.node, server.first_rank))
+            env = merge_rank_env(cluster, group, server.node, server.first_rank)
+            known_env = {variable: value for variable, value in env.items() if "${" not in value}
+            yield RankSetup(name, _add_file_flags(flags), known_env, release)
+
+
+def _add_file_flags(written: dict[str, Any]) -> dict[str, Any]:
+    return parse_flags(find_file_args(written) or {}) | written

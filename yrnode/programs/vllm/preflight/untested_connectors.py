@@ -1,0 +1,180 @@
+"""Give one warning for all ranks that move KV blocks in a way that `config/tested_combinations.py` does not list."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.connector_kinds import CPU_STORE, KINDS, Connector, ConnectorKind
+from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
+from yrnode.config.layout import resumes_streams
+from yrnode.config.tested_combinations import STORE_CONNECTOR, Combination, Gap, Trait, find_gap, parse_series
+from yrnode.config.vllm_arguments import parse_number
+from yrnode.model.grouping import group_pairs
+from yrnode.model.spec import ComponentSpec
+from yrnode.model.text import shorten_names
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.query import NoResult, Query, run_query
+from yrnode.programs.base.spec.python_programs import find_python_command
+from yrnode.programs.vllm.preflight import model_description
+from yrnode.programs.vllm.preflight.model_description import ModelReader, read_model
+from yrnode.programs.vllm.preflight.rank_setup import RankSetup, read_rank_setup
+from yrnode.programs.vllm.preflight.yuanrong_backend import ASCEND
+from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin
+from yrnode.programs.vllm.spec.rank_packages import allows_plugin
+from yrnode.programs.vllm.spec.resumption import PACKAGE
+from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE
+
+# The warning has the name that earlier releases gave to its first cause.
+NAME = "connectors"
+STORE_NAME = "failed cache loads"
+BREAKER_NAME = "circuit breaker"
+QUERY = Query(Path(__file__).with_name("packages_query.py"), "get_package_version")
+_DEFAULT_STORE = "mooncake"
+_SEE_TABLE = "docs/reference/connectors.md lists the tested combinations"
+_CURES = {
+    Trait.ASYNC: "remove load_async",
+    Trait.ASYNC_IN_STAGE: "remove load_async",
+    Trait.LAYERWISE: "remove use_layerwise",
+    Trait.RECOMPUTE: f"set {FAILURE_POLICY}: fail",
+    Trait.NO_BREAKER: "set datasystem.breaker.enabled: true",
+    Trait.NO_CACHE_PLUGIN: ADD_PLUGIN,
+    Trait.NO_RELAY_PLUGIN: f"the plug-in needs a relay, no Ray, and {PACKAGE} in any VLLM_PLUGINS",
+}
+"""For the traits that a setting removes. The others belong to the model, or to how it fits the NPUs."""
+
+
+def check_connectors(context: PreflightContext) -> list[Finding]:
+    ranks = [(rank, setup) for rank in context.select_specs("rank") if (setup := read_rank_setup(rank)).connectors]
+    one_of_each_group = {rank.group: rank for rank, _ in ranks}
+    releases = {group: _read_release(rank) for group, rank in one_of_each_group.items()}
+    setups = [replace(setup, release=releases[rank.group]) for rank, setup in ranks]
+    if warning := warn_of_untested(context.host.cluster, setups):
+        return [warning]
+    if not all(map(parse_series, releases.values())):
+        return [Finding.not_applicable(NAME, f"the release of {ASCEND} is not known; {_SEE_TABLE}")]
+    return [Finding.ok(NAME, "ranks receive KV blocks only in tested ways")] if setups else []
+
+
+def _read_release(rank: ComponentSpec) -> str:
+    python = None if FAKE_MODULE in rank.program else find_python_command(rank.program, rank.env)
+    if not python:
+        return ""
+    try:
+        return str(run_query(QUERY, python, rank, name=ASCEND) or "")
+    except NoResult:
+        # The check of the ranks' Python reports the reason.
+        return ""
+
+
+def warn_of_untested(cluster: Cluster, setups: Iterable[RankSetup], read: ModelReader = read_model) -> Finding | None:
+    """Return None if all are tested. Equal nodes give equal warnings, so it names groups only if they differ."""
+    read = cache(read)
+    found = [
+        (setup.group, find_gap(combination))
+        for setup in setups
+        for combination in _list_combinations(cluster, setup, read)
+    ]
+    gaps = [gap for _, gap in found if gap]
+    if not gaps:
+        return None
+    all_groups = {group for group, _ in found}
+    subjects = []
+    for subject, groups in group_pairs((_describe_gap(gap), group) for group, gap in found if gap).items():
+        names = list(dict.fromkeys(groups))
+        noun = "group" if len(names) == 1 else "groups"
+        subjects.append(subject if set(names) == all_groups else f"{subject} ({noun} {shorten_names(names)})")
+    message = f"not tested, so responses may be wrong: {', and '.join(subjects)}"
+    advice = "; ".join(dict.fromkeys(cure for gap in gaps for cure in _list_cures(gap)))
+    warning = Finding.warning(_name_check(gaps[0]), message, advice=advice)
+    return replace(warning, advises_against_cache=any(map(_advises_against_cache, gaps)))
+
+
+def _list_combinations(cluster: Cluster, setup: RankSetup, read: ModelReader) -> Iterator[Combination]:
+    for connector in setup.connectors:
+        is_store = connector.kind is ConnectorKind.STORE
+        # A rank that only saves blocks computes on none of them. The demo's store runs without vllm-ascend.
+        if (is_store and not connector.reads_cache) or connector.name == CPU_STORE:
+            continue
+        store = (
+            str(connector.extra.get("backend", _DEFAULT_STORE)).lower() if connector.name == STORE_CONNECTOR else ""
+        )
+        traits = _find_rank_traits(cluster, setup, connector, read)
+        traits |= _find_store_traits(cluster, setup, connector) if is_store else _find_transfer_traits(cluster, setup)
+        present = frozenset(trait for trait, is_present in traits.items() if is_present)
+        yield Combination(connector.name, store, present, setup.release)
+
+
+def _find_rank_traits(
+    cluster: Cluster, setup: RankSetup, connector: Connector, read: ModelReader
+) -> dict[Trait, bool]:
+    flags = setup.flags
+    model = model_description.describe_served_model(cluster.groups[setup.group].model, flags, read)
+    receives_blocks = not connector.only_transfers or connector.role != "kv_producer"
+    return {
+        Trait.HYBRID_MODEL: model_description.has_hybrid_cache(model, flags),
+        Trait.POOLING_MODEL: model_description.is_pooling(model, flags),
+        # With `kv_both`, the last stage of 0.23 does not pass its sampled tokens to the earlier ones.
+        Trait.PIPELINE: parse_number(flags.get("pipeline-parallel-size"), 1) > 1,
+        Trait.LAYERWISE: bool(connector.extra.get("use_layerwise")),
+        # vLLM's scheduler ignores the policy of a nested connector.
+        Trait.RECOMPUTE: receives_blocks and flags[KV_TRANSFER_KEY].get(FAILURE_POLICY) == "recompute",
+    }
+
+
+def _find_store_traits(cluster: Cluster, setup: RankSetup, store: Connector) -> dict[Trait, bool]:
+    is_async = bool(store.extra.get("load_async")) and not store.extra.get("use_layerwise")
+    is_stage = store.role != "kv_both" or any(connector.only_transfers for connector in setup.connectors)
+    return {
+        Trait.ASYNC: is_async and not is_stage,
+        Trait.ASYNC_IN_STAGE: is_async and is_stage,
+        Trait.NO_BREAKER: not cluster.datasystem.breaker.enabled,
+        Trait.NO_CACHE_PLUGIN: not allows_cache_plugin(setup.env),
+    }
+
+
+def _find_transfer_traits(cluster: Cluster, setup: RankSetup) -> dict[Trait, bool]:
+    # Ray starts engines without the plug-in.
+    is_loaded = allows_plugin(PACKAGE, setup.env) and setup.flags.get("data-parallel-backend") != "ray"
+    return {Trait.NO_RELAY_PLUGIN: not (resumes_streams(cluster, setup.group) and is_loaded)}
+
+
+def _is_store(gap: Gap) -> bool:
+    return KINDS.get(gap.combination.connector) is ConnectorKind.STORE
+
+
+def _describe_gap(gap: Gap) -> str:
+    combination = gap.combination
+    words = [f"the {combination.store} store" if combination.store else combination.connector]
+    if gap.traits:
+        words.append(" and ".join(trait.value for trait in gap.traits))
+    if gap.releases:
+        words.append(f"on {ASCEND} {combination.release}")
+    return " ".join(words)
+
+
+def _list_cures(gap: Gap) -> Sequence[str]:
+    if gap.combination.connector not in KINDS:
+        return [f"yrnode does not know {gap.combination.connector}, so check its spelling"]
+    if not all(trait in _CURES for trait in gap.traits):
+        return ["run without the external cache" if _is_store(gap) else _SEE_TABLE]
+    cures = [_CURES[trait] for trait in gap.traits]
+    if gap.releases:
+        cures.append(f"the tested releases are {', '.join(gap.releases)}")
+    return cures or [_SEE_TABLE]
+
+
+def _name_check(gap: Gap) -> str:
+    if Trait.NO_CACHE_PLUGIN in gap.traits:
+        return BREAKER_NAME
+    return STORE_NAME if _is_store(gap) else NAME
+
+
+def _advises_against_cache(gap: Gap) -> bool:
+    """The cache stays if a setting cures the gap, or if the release is merely later than a tested one."""
+    if not _is_store(gap) or gap.is_only_later_release:
+        return False
+    return bool(gap.releases) or not gap.traits or not all(trait in _CURES for trait in gap.traits)
