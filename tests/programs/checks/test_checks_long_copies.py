@@ -159,6 +159,31 @@ async def test_a_rank_may_wait_for_a_copy_on_another_node_but_does_not_report_th
     assert await rank.probe(rank.idle) == 30
 
 
+async def test_a_copy_on_another_node_does_not_excuse_an_older_stall(rank):
+    rank.start(is_in_lockstep=True)
+    assert await rank.probe(rank.idle) == 30
+    rank.check.shared.is_held_up_by_other_node = lambda _: True
+    assert await rank.probe(rank.idle) == 60
+
+
+def test_the_copies_of_others_do_not_hide_stuck_requests():
+    engine = EngineActivity()
+    for now in range(0, 601, PERIOD_S):
+        engine.record_demand(5, 5, now)
+        engine.record_answer(now)
+        if now % 60 == 30:
+            engine.record_wait(now)
+    assert engine.get_requests_stalled_s(600) == 600
+
+
+def test_the_copies_of_others_do_not_hide_a_silent_server():
+    engine = EngineActivity(is_silent=True)
+    for now in range(0, 601, PERIOD_S):
+        engine.record_demand(0, 0, now, is_known=False)
+        engine.record_wait(now)
+    assert engine.get_stalled_s(600) == 600
+
+
 async def test_a_load_in_the_background_excuses_no_other_engine(rank):
     worker, _ = rank.start((0, 1), is_in_lockstep=True)
     load = rank.copy(worker, "load")

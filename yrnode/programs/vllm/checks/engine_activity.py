@@ -16,6 +16,8 @@ SUCCESS_FACTOR = 2
 """For so many stall thresholds after the success of a client's request, clients count as served."""
 STEP_FACTOR = 2
 """The next step of a running request may take so many times as long as its last one."""
+WAIT_FACTOR = 1.5
+"""Within so many stall thresholds, the first batch of a copy has ended, and the other nodes have learned of it."""
 
 
 @dataclass
@@ -156,6 +158,18 @@ class EngineActivity:
         self.record_client_work(now)
         self.loaded_at = now
         self.overtaken.forget_wait()
+
+    def record_wait(self, now: float) -> None:
+        """Its step waits for the long copy of another engine, which explains only a stall that has just begun.
+
+        Otherwise the copies of a busy group would hide a hung API server or stuck requests again and again.
+        """
+        recent_s = WAIT_FACTOR * self.stall_threshold_s
+        if self.is_silent or self.process_stopped or self.get_stalled_s(now) >= recent_s:
+            return
+        self.record_answer(now)
+        if self.get_requests_stalled_s(now) < recent_s:
+            self.worked_for_clients_at = now
 
     def is_loading(self, now: float) -> bool:
         """Whether a long load advances in the background. Later loads wait behind it."""

@@ -169,7 +169,7 @@ class EngineProgressCheck(RankCheck):
         starved = [activity for activity in activities if _may_wait_for_full_rank(activity, now)]
         if starved and await self._full_ranks.is_any_working():
             for activity in starved:
-                activity.record_client_work(self.get_time())
+                activity.record_wait(self.get_time())
 
     async def _read_load(self) -> int | None:
         try:

@@ -36,9 +36,9 @@ class CopyHistory:
         if copies.background_at > max(self._last.background_at, recent):
             engine.record_background_load(now)
         if copies.blocking_at > max(self._last.blocking_at, recent):
-            # In lockstep, the hang of one engine also ends the steps of the others, and with them their copies.
-            for each in (engine, *engine.group.values()) if copies.is_in_lockstep else (engine,):
-                each.record_client_work(now)
+            engine.record_client_work(now)
+            for waiting in engine.group.values() if copies.is_in_lockstep else ():
+                waiting.record_wait(now)
         self._last = copies
 
     def holds_up_group(self, engine: EngineActivity) -> bool:
