@@ -169,7 +169,7 @@ class EngineProgressCheck(RankCheck):
         starved = [activity for activity in activities if _may_wait_for_full_rank(activity, now)]
         if starved and await self._full_ranks.is_any_working():
             for activity in starved:
-                activity.record_wait(self.get_time())
+                activity.record_client_work(self.get_time())
 
     async def _read_load(self) -> int | None:
         try:
@@ -217,7 +217,7 @@ class EngineProgressCheck(RankCheck):
             return
         if self.shared.is_held_up_by_other_node(self.params["group"]):
             for activity in activities:
-                activity.record_client_work(self.get_time())
+                activity.record_wait(self.get_time())
         reading = self._copies_lane.submit(read_copies, Path(self.params["copies_dir"]), self._ranks)
         if await wait_until_done(reading, FILES_SHARE * self.spec.timeout_s):
             for history, copies, activity in zip(self._copies, reading.result(), activities, strict=True):
