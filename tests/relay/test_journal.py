@@ -182,6 +182,7 @@ def test_only_a_death_in_it_keeps_it_off_for_a_day(tmp_path, marker, fault, is_o
         (["in the proof"] * 2, False),
         (["in the proof", "after the proof", "in the proof"], True),
         (["in the proof", "killed", "in the proof"], True),
+        (["in the proof", "stopped with its group", "in the proof"], False),
     ],
 )
 def test_only_two_deaths_in_a_row_during_the_proof_turn_it_off(tmp_path, ends, is_on):
@@ -192,6 +193,7 @@ def test_only_two_deaths_in_a_row_during_the_proof_turn_it_off(tmp_path, ends, i
     for end in ends:
         if end != "after the proof":
             (tmp_path / resumption.PROVING_FILE).touch()
-        starts.append(resumption.prepare_resumption(spec, replace(DIED, signal=9) if end == "killed" else DIED))
+        fault = {"killed": replace(DIED, signal=9), "stopped with its group": None}.get(end, DIED)
+        starts.append(resumption.prepare_resumption(spec, fault))
     assert all(starts[:-1])
     assert bool(starts[-1]) == bool(resumption.prepare_resumption(spec, None)) == is_on

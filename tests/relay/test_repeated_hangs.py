@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 import pytest
 from aiohttp import web
 
-from tests.relay.test_relay import count_up
-from tests.relay.test_retries import get_group, relay_before_ranks
+from tests.relay.test_relay import SERVING, count_up
+from tests.relay.test_retries import get_group, post, relay_before_ranks
+from tests.support.relay import relay_before
 from tests.support.waiting import until
 
 both_forms = pytest.mark.parametrize("is_stream", [False, True])
@@ -96,3 +97,25 @@ async def test_a_stream_that_gets_tokens_is_moved_for_each_hang():
             await until(lambda attempt=attempt: ranks.received.count(b"data:") == 2 * attempt)
             await ranks.remove(attempt, "hung")
         await ranks.finish(attempts=3)
+
+
+async def test_behind_a_router_the_restart_for_the_first_hang_is_no_second_one():
+    seen = []
+    may_fail = asyncio.Event()
+
+    async def route(request):
+        seen.append(request)
+        await may_fail.wait()
+        return web.json_response({}) if len(seen) > 2 else web.Response(status=500, text="a rank has ended")
+
+    hung = {"hung": {"group": "blue", "cause": "hung", "incident": ""}}
+    restart = {"group": "blue", "cause": "other", "incident": "blue/2", "restarts_for_hang": True}
+    async with relay_before(route) as relay:
+        await relay.publish(**SERVING)
+        reply = asyncio.create_task(post(relay, "a"))
+        await until(lambda: seen)
+        await relay.publish(departures=hung)
+        await until(lambda: len(seen) == 2)
+        may_fail.set()
+        await relay.publish(departures=hung | {"restart": restart})
+        assert (await reply).status == 200

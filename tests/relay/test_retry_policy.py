@@ -138,6 +138,7 @@ def test_a_request_of_a_batch_survives_one_more_crash(crashes, decision):
     [
         ([("FAILED_TRANSFER", 0)] * 99, 29, "RETRY"),
         ([("FAILED_TRANSFER", 0)] * 4, 30, "REFUSE"),
+        ([("FAILED_TRANSFER", 0)] * 9 + [("OVERLOAD", 20)], 30, "REFUSE"),
         ([("FAILED_TRANSFER", 0)] * 3, 999, "RETRY"),
         ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1)], 999, "RETRY"),
         ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1), ("FAILED_TRANSFER", 300)], 329, "RETRY"),

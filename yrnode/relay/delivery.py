@@ -133,13 +133,15 @@ class RelayDelivery:
             self._history.refusing_groups.add(attempt.group)
             self._require_another_group(attempt.stream.refusal)
         diagnosis = await self._diagnose(attempt, outcome)
-        cause = find_failure_cause(diagnosis.describe_failure())
+        cause = find_failure_cause(diagnosis.describe_failure(self._history.hung_groups))
         # The error of a resumed request may quote its ticket.
         has_error = attempt.error is not None and not client.writes
         decision = decide_retry(
             cause, self._history, failed_at, can_continue=client.can_continue, has_error=has_error
         )
         self._record_failure(cause, attempt, failed_at)
+        if cause is FailureCause.HANG:
+            self._history.hung_groups.update(removal["group"] for removal in diagnosis.list_removals())
 
         if decision is RetryDecision.PASS_ON:
             return attempt.error

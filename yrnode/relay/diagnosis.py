@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Collection
 
 from yrnode.relay.attempt import RelayAttempt
 from yrnode.relay.client import RelayClient
@@ -74,8 +75,12 @@ class AttemptDiagnosis:
         if is_retry and self._outcome is AttemptOutcome.RANK_ERROR:
             await self._await_sign(RANK_TEST_S)
 
-    def describe_failure(self) -> AttemptFailure:
-        """Return what is known by now."""
+    def describe_failure(self, hung_groups: Collection[str]) -> AttemptFailure:
+        """Return what is known by now. `hung_groups`: those whose hang has ended an earlier attempt."""
+        # A router hides the attempt's group, so the restart for that earlier hang is no sign of a second one.
+        may_be_new_hang = self._attempt.group or any(
+            each["group"] not in hung_groups for each in self.list_removals()
+        )
         return AttemptFailure(
             self._outcome,
             ClusterHealth.DOWN if self._began_in_outage else self._health,
@@ -84,7 +89,7 @@ class AttemptDiagnosis:
             has_progressed=self._attempt.stream.events > 0,
             rank_answers=self._rank_answers(),
             lacks_replica=self._context.updates.lacks_replica(self._client.demand.model),
-            was_moved_for_hang=self._attempt.was_moved_for_hang,
+            was_moved_for_hang=self._attempt.was_moved_for_hang and bool(may_be_new_hang),
             may_be_failed_load=self._may_be_failed_load,
             may_be_failed_transfer=self._may_be_failed_transfer,
         )

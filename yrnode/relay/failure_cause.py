@@ -25,9 +25,7 @@ class FailureCause(Enum):
     OVERLOAD = auto()  # the rank works, but has no room
     CRASH = auto()  # the engine has raised an exception, perhaps because of this request
     HANG = auto()  # the group has ceased to deliver, perhaps because of this request
-    SECOND_HANG = (
-        auto()
-    )  # the same for two attempts, each before its first token, so this request is the likely cause
+    SECOND_HANG = auto()  # the same for two attempts before their first token, so this request is the likely cause
     INTERRUPTION = auto()  # the rank or the router has ended for another reason
     STUCK = auto()  # the engine works, but this request has not moved for its limit
     TIMEOUT = auto()  # the answer takes longer than it may

@@ -68,15 +68,18 @@ class RetryHistory:
     """It was sent together with other suspects."""
     was_moved_for_hang: bool = False
     """An attempt has ended with a hang before its first token."""
+    hung_groups: set[str] = field(default_factory=set)
+    """Their hangs have ended its attempts."""
     refusing_groups: set[str] = field(default_factory=set)
     """These have refused to continue its stream."""
     last_cause: FailureCause | None = None
     last_cause_since: float = 0.0
-    """The time of the first of the failures in a row that had `last_cause`."""
+    """The time of the first of the failures in a row that had `last_cause`. Overload does not count."""
 
     def record_failure(self, cause: FailureCause, failed_at: float) -> None:
         self.failures[cause] += 1
-        if cause is not self.last_cause:
+        # A busy rank between two failures does not show that their cause has ended.
+        if cause not in (self.last_cause, FailureCause.OVERLOAD):
             self.last_cause = cause
             self.last_cause_since = failed_at
 

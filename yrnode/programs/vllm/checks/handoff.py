@@ -49,6 +49,9 @@ class HandoffCheck(PromptCheck):
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         directory = Path(self.params["working_dir"])
+        activity = self.get_activity(subject)
+        # An adopted rank is ready during its first round.
+        activity.lacks_handoff = not self._is_proved
         if self._due_at is None:
             self._due_at = await self._schedule_first_round(directory)
         if self.get_time() >= self._due_at and self.may_send_proof(subject) and (pairs := self._list_pairs(subject)):
@@ -59,7 +62,7 @@ class HandoffCheck(PromptCheck):
             self._due_at = math.inf if self._is_proved else self.get_time() + delay_s
             if self._is_proved or await self.is_alive():
                 await self.lane.run((directory / HANDOFF_PROVING_FILE).unlink, True)
-        self.get_activity(subject).lacks_handoff = not self._is_proved
+        activity.lacks_handoff = not self._is_proved
         if self._result.status is CheckStatus.FAIL and not subject.is_ready:
             # Another start would fail in the same way.
             return replace(self._result, status=CheckStatus.UNKNOWN, passes_gate=True)

@@ -74,13 +74,16 @@ def _has_died(fault: Cause | None) -> bool:
 
 def _count_deaths(proving: Path, died: Path, fault: Cause | None) -> int:
     """Record whether the previous server has died during a proof, and return how many in a row have."""
-    lines = b""
-    if _has_died(fault) and (text := read_rank_file(proving)) is not None:
-        lines = (read_rank_file(died) or b"") + text + b"\n"
-        write_rank_file(died, lines.decode(errors="replace"))
-    else:
-        died.unlink(missing_ok=True)
+    text = read_rank_file(proving)
     proving.unlink(missing_ok=True)
+    if text is None or (fault and not _has_died(fault)):
+        died.unlink(missing_ok=True)
+        return 0
+    # The count outlasts a proof that ended with another rank's fault, or the ranks could take turns for ever.
+    lines = read_rank_file(died) or b""
+    if fault:
+        lines += text + b"\n"
+        write_rank_file(died, lines.decode(errors="replace"))
     return lines.count(b"\n")
 
 
