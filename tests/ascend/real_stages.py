@@ -18,10 +18,20 @@ FAILED_TRANSFER = "Mooncake (KV )?transfer failed for"
 
 @contextlib.contextmanager
 def running_stages(
-    lab, faults, connector=V1, *, model="glm5", workers=1, has_store=False, policy="fail", step_s=0.01, decode=None
+    lab,
+    faults,
+    connector=V1,
+    *,
+    model="glm5",
+    workers=1,
+    has_store=False,
+    policy="fail",
+    step_s=0.01,
+    decode=None,
+    env=None,
 ):
-    """`faults`: the directory for the lab's faults. `decode`: further flags of that rank."""
-    env = RANK_ENV | lab.quick_env | lab.device_env
+    """`faults`: the directory for the lab's faults. `decode`: further flags of that rank. `env`: for both."""
+    env = RANK_ENV | lab.quick_env | lab.device_env | (env or {})
     env |= {"ASCEND_LAB_FAULTS": faults, "ASCEND_LAB_STEP_SECONDS": str(step_s), "OMP_NUM_THREADS": "1"}
 
     def build_stage(role, args):

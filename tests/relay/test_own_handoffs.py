@@ -11,6 +11,7 @@ import pytest
 from tests.node.revisions.test_relayed_stages import PROXY, STAGES
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.programs.checks.conftest import Clock, create_context
+from tests.support.releases import VERSION_0_5_0
 from tests.support.stage_ranks import running_ranks
 from tests.support.waiting import until
 from yrnode.model.check_result import fail, ok
@@ -28,6 +29,7 @@ from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
 from yrnode.programs.vllm.spec.rank_spec import create_model_server
 
 READY = CheckSubject("rank/d/0", "1", 1, is_ready=True)
+all_versions = pytest.mark.parametrize("pair", [(), ("p",), ("d",), ("p", "d")], indirect=True, ids=str)
 
 
 class OneProbe(ProbingCheck):
@@ -36,7 +38,9 @@ class OneProbe(ProbingCheck):
 
 
 @pytest.fixture
-async def pair(tmp_path, monkeypatch):
+async def pair(request, tmp_path, monkeypatch):
+    """Its optional parameter names the groups that 0.5.0 has started."""
+
     def evaluate(status, body, **_):
         """The answers of these ranks are no complete completions."""
         return ok("") if status == 200 else fail(f"HTTP {status}: {body}")
@@ -53,7 +57,9 @@ async def pair(tmp_path, monkeypatch):
         return canary
 
     monkeypatch.setattr(completion, "evaluate_completion", evaluate)
-    async with running_ranks(tmp_path, "p", "d") as (prefill, decode), aiohttp.ClientSession() as http:
+    releases = dict.fromkeys(getattr(request, "param", ()), VERSION_0_5_0)
+    async with running_ranks(tmp_path, "p", "d", releases=releases) as ranks, aiohttp.ClientSession() as http:
+        prefill, decode = ranks
         servers = StagePair(
             ModelServer(prefill.url, "m", "", hands_off=True), ModelServer(decode.url, "m", "", is_decode=True)
         )
@@ -83,6 +89,7 @@ async def test_an_abandoned_test_leaves_no_blocks(pair, sender):
     await assert_all_released(pair.prefill)
 
 
+@all_versions
 async def test_decode_fetches_the_blocks_of_the_canary(pair):
     canary = pair.create_canary()
     assert (await canary.probe(READY)).status == "ok"
@@ -91,6 +98,7 @@ async def test_decode_fetches_the_blocks_of_the_canary(pair):
     assert canary.get_activity(READY).tests.ledger.most_at_server == 1
 
 
+@all_versions
 async def test_a_missed_canary_is_the_fault_of_decode_and_leaves_no_blocks(pair):
     pair.decode.is_paused = True
     assert (await pair.create_canary(answer_s=1.0).probe(READY)).measurements == {"missed": 1}

@@ -5,9 +5,10 @@ import ssl
 import pytest
 
 from tests.support.certs import make_certs
+from tests.support.cluster_file import NO_PROBES
 from tests.support.relay import open_client
 from tests.support.relayed_node import build_fake_stage, relayed
-from tests.support.stage_faults import API_SERVER, CHECKS, ENGINE, TOKENS, Load, StageFaults
+from tests.support.stage_faults import API_SERVER, ENGINE, TOKENS, Load, StageFaults
 from tests.support.text_client import TextClient
 
 ROLES = {"p": "producer", "q": "producer", "d": "consumer", "e": "consumer"}
@@ -29,7 +30,7 @@ def build_stage(role, faults):
 
 
 def wait_for_proofs(node):
-    """Proofs may still run when the cluster serves, and a rank that dies during one restarts without resumption."""
+    """Proofs may still run when the cluster serves, and only afterwards do the canaries use the handoff."""
 
     def is_proved(group):
         handoff = node.component(f"rank/{group}/0")["checks"]["handoff"]["detail"]
@@ -55,7 +56,7 @@ async def test_cancels_and_kills_lose_no_stream_and_no_block(tmp_path):
         "ssl": ssl.create_default_context(cafile=certs.ca),
         "headers": {"Authorization": f"Bearer {KEYS['consumer']}"},
     }
-    with relayed(groups, ROUTER, relay={"tls": tls}, checks=CHECKS) as node:
+    with relayed(groups, ROUTER, relay={"tls": tls}, checks=NO_PROBES) as node:
         node.wait_for_state(seconds=90)
         async with open_client() as http:
             load = Load(clients=20, stream_s=TRANSFER_S + 1, expect_text=count_on)

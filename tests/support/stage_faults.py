@@ -29,7 +29,7 @@ RELEASE_DEADLINE_S = 30
 """Far below the connector's timeout of 480 s."""
 API_SERVER, ENGINE = "", "EngineCor"
 CHECKS = RARE_TESTS
-"""Test requests bypass the handoff, so one that is in flight at a kill of decode leaves its blocks to the timeout."""
+"""With these, no canary meets an injected fault or counts among the held blocks."""
 EARLY_RELEASE = "were freed during their transfer"
 EXPIRY = "Force freed expired request"
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 from aiohttp import web
 
+from tests.support.releases import build_release
 from yrnode.programs.vllm.spec.rank_packages import build_package_files, write_package_files
 from yrnode.relay import rank as rank_package
 
@@ -41,7 +42,7 @@ class RequestState:
 class StageRank:
     """Prefill's blocks are the text of the prompt, and decode answers with the blocks that it was given."""
 
-    def __init__(self, directory, group):
+    def __init__(self, directory, group, source=rank_package):
         self.group = group
         self.directory = directory
         self.is_paused = False
@@ -61,7 +62,7 @@ class StageRank:
         self.released = []
         self.requests = {}
         self._states = {}
-        self.package = _import_copy(directory)
+        self.package = _import_copy(directory, source)
         self.package.exchange.MIN_POLL_PERIOD_S = 0.02
         self.package.stall_watch.PERIOD_S = 0.02
         self.package.stall_watch.MAX_ROUND_S = 0.02
@@ -240,9 +241,9 @@ class StageRank:
         await self._runner.cleanup()
 
 
-def _import_copy(directory):
+def _import_copy(directory, source):
     name = f"rank_{uuid.uuid4().hex}"
-    write_package_files(directory / "python", build_package_files(rank_package, name, None))
+    write_package_files(directory / "python", build_package_files(source, name, None))
     settings = {"group": "", "model": "m", "revision": "", "run_dir": str(directory)}
     (directory / "resumption.json").write_text(json.dumps(settings))
     sys.path.append(str(directory / "python"))
@@ -254,9 +255,14 @@ def _import_copy(directory):
 
 
 @contextlib.asynccontextmanager
-async def running_ranks(directory, *groups):
+async def running_ranks(directory, *groups, releases=None):
+    """`releases`: by group, the commit of an earlier yrnode that has started its rank."""
+    sources = dict.fromkeys(groups, rank_package)
+    for group, commit in (releases or {}).items():
+        folder = build_release(commit).parent / "source/yrnode/relay/rank"
+        sources[group] = SimpleNamespace(__name__=rank_package.__name__, __path__=[folder])
     async with contextlib.AsyncExitStack() as stack:
-        ranks = [StageRank(directory / group, group) for group in groups]
+        ranks = [StageRank(directory / group, group, sources[group]) for group in groups]
         for rank in ranks:
             await rank.start()
             stack.push_async_callback(rank.stop)
