@@ -1,5 +1,6 @@
 """Seeded faults of the cache, while clients use a `BlockCluster` through its relay."""
 
+import functools
 import itertools
 import os
 import random
@@ -62,42 +63,49 @@ def freeze_worker(cluster, source):
     cluster.wait_for_new_worker(node, cluster.signal_worker(node, signal.SIGSTOP))
 
 
-def cancel_a_load_of_each_replica(cluster, source):
-    """The clients that cancel all the time seldom do so during a load, because that is short."""
-
-    def cancel_load(node, writer):
+def cancel_loads(cluster, source):
+    """Return the nodes on which a client has left during a load. The other clients seldom do, as loads are short."""
+    nodes = set()
+    for node, writer in (("n0", B), ("n1", A)):
         document = cluster.store(writer, blocks=16)
         with cluster.fault(source.choice(["copy-in", "copy-in.0"]), "sleep 0.8"):
             response = cluster.complete(REPLICAS[node], document + "y", seconds=source.uniform(0.5, 1.5))
             assert response.result != WRONG
-            return "Timeout" in response.detail and cluster.is_loading(node)
+            if "Timeout" in response.detail and cluster.is_loading(node):
+                nodes.add(node)
+    return nodes
 
-    cluster.nodes.wait("a cancelled load of a", lambda: cancel_load("n0", B), 120)
-    cluster.nodes.wait("a cancelled load of b", lambda: cancel_load("n1", A), 120)
+
+def preempt_requests(cluster, source):
+    """Return the nodes that have preempted one. Each response needs one more of the blocks of `SMALL_CACHES`."""
+    before = {node: cluster.read_counter(base, "num_preemptions") for node, base in REPLICAS.items()}
+    responses = cluster.complete_all(RELAY, [create_text(8.9, source) for _ in range(18)], tokens=24)
+    assert [each for each in responses if each.result != RIGHT] == []
+    return {node for node, base in REPLICAS.items() if cluster.read_counter(base, "num_preemptions") > before[node]}
 
 
-def preempt_requests_of_each_replica(cluster, source):
-    """The KV caches must be those of `SMALL_CACHES`. Each response needs one more block than its prompt."""
+def in_each_replica(fault):
+    """Return a fault that repeats this one until it has occurred on both nodes."""
 
-    def count_preemptions():
-        return [cluster.read_counter(base, "num_preemptions") for base in (A, B)]
+    @functools.wraps(fault)
+    def repeat(cluster, source):
+        remaining = set(REPLICAS)
 
-    def fill_caches():
-        responses = cluster.complete_all(RELAY, [create_text(8.9, source) for _ in range(18)], tokens=24)
-        assert [each for each in responses if each.result != RIGHT] == []
-        return all(new > old for old, new in zip(before, count_preemptions(), strict=True))
+        def has_occurred():
+            remaining.difference_update(fault(cluster, source))
+            return not remaining
 
-    before = count_preemptions()
-    cluster.nodes.wait("preemptions", fill_caches, 180)
+        cluster.nodes.wait(fault.__name__, has_occurred, 180)
+
+    return repeat
 
 
 COPY_FAULTS = [fail_loads, fail_loads, fail_saves, delay_copies, copy_after_failing, evict_during_loads]
 WORKER_FAULTS = [kill_worker, freeze_worker]
 
 
-def plan_faults(source, duration_s, further):
-    """Yield each fault once, and then further ones until the time is over."""
-    end = time.monotonic() + duration_s
+def plan_faults(source, end, further):
+    """Yield each fault once, and then further ones until the monotonic time `end`."""
     faults = [*COPY_FAULTS, *WORKER_FAULTS, *further]
     yield from source.sample(faults, len(faults))
     while time.monotonic() < end:
@@ -119,11 +127,12 @@ def run_faults(cluster, duration_s=DURATION_S, first=(), further=()):
         cluster.under_load(documents, clients=6, tokens=4, seed=SEED) as responses,
         cluster.under_load(documents, clients=2, tokens=4, seed=SEED, seconds=0.4) as impatient,
     ):
-        for fault in itertools.chain(first, plan_faults(source, duration_s, further)):
+        for fault in itertools.chain(first, plan_faults(source, time.monotonic() + duration_s, further)):
             time.sleep(5)
             if WRONG in count_results(responses + impatient) or cluster.nodes.pids("rank") != ranks:
                 break
             print(time.strftime("%T"), count_results(responses), fault.__name__)
-            fault(cluster, source)
+            if nodes := fault(cluster, source):
+                print("it has occurred on", *sorted(nodes))
     print(f"responses: {count_results(responses)}; of clients that cancel: {count_results(impatient)}")
     return [each for each in responses if each.result != RIGHT] + [each for each in impatient if each.result == WRONG]

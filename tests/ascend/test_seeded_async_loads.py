@@ -5,9 +5,10 @@ import pytest
 from tests.ascend.seeded_faults import (
     CHANGES,
     SMALL_CACHES,
-    cancel_a_load_of_each_replica,
+    cancel_loads,
     fail_a_load_of_each_replica,
-    preempt_requests_of_each_replica,
+    in_each_replica,
+    preempt_requests,
     run_faults,
 )
 from tests.support.ascend_releases import WITH_STORE
@@ -17,11 +18,13 @@ pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.releases(*WITH_
 
 
 def test_through_the_relay_seeded_faults_of_asynchronous_loads_cause_no_wrong_and_no_failed_response(lab):
-    """Each of the named faults waits until it has occurred in both replicas."""
+    """Each of the first faults lasts until it has occurred in both replicas."""
     changes = {f"groups.{group}.kv_connector.ascend_store.extra": {"load_async": True} for group in "ab"}
     changes["groups.a.kv_connector.extra"] = {"kv_load_failure_policy": "recompute"}
-    first = [cancel_a_load_of_each_replica, fail_a_load_of_each_replica]
-    further = [cancel_a_load_of_each_replica, preempt_requests_of_each_replica]
+    # The saves of a small, full cache block the steps for seconds, so that few requests would meet a fault.
+    changes["datasystem.shared_memory"] = "2GB"
+    further = [cancel_loads, preempt_requests]
+    first = [*map(in_each_replica, further), fail_a_load_of_each_replica]
     with block_cluster(lab, CHANGES | SMALL_CACHES | changes) as cluster:
         ranks = cluster.nodes.pids("rank")
         assert run_faults(cluster, first=first, further=further) == []
