@@ -50,6 +50,7 @@ def test_a_long_conversation_of_glm5_has_13_gb():
     [
         ({}, {}),
         (QWEN3_32B | {"num_hidden_layers": "64"}, {}),
+        (QWEN3_32B | {"num_hidden_layers": 10**400}, {}),
         (QWEN3_32B | {"num_key_value_heads": 0}, {}),
         (QWEN3_32B | {"num_key_value_heads": [8, 4]}, {}),
         (QWEN3_32B | {"head_dim": None, "hidden_size": 1}, {}),

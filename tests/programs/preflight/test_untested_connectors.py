@@ -9,6 +9,7 @@ import pytest
 from tests.programs.preflight.contexts import CLUSTER, create_context
 from tests.support.pages import ROOT
 from yrnode.config.load import load_cluster
+from yrnode.programs.vllm.preflight import untested_connectors
 from yrnode.programs.vllm.preflight.model_description import describe_served_model, is_pooling, read_model
 from yrnode.programs.vllm.preflight.model_files import is_hybrid
 from yrnode.programs.vllm.preflight.rank_setup import list_cluster_setups, read_rank_setup
@@ -85,6 +86,29 @@ def test_recompute(tmp_path, group, is_named):
     if warning:
         assert "set kv_load_failure_policy: fail" in warning.advice
         assert (warning.name, warning.advises_against_cache) == ("failed cache loads", False)
+
+
+@pytest.mark.parametrize(
+    ("group", "cure"),
+    [
+        (with_store("recompute"), "set kv_load_failure_policy: fail"),
+        (with_store(load_async=True), "remove load_async"),
+        (with_store(use_layerwise=True), "remove use_layerwise"),
+    ],
+)
+def test_unsafe_settings_are_also_named_with_another_store(tmp_path, group, cure):
+    group["kv_connector"]["ascend_store"]["backend"] = "mooncake"
+    assert check_replica(tmp_path, group).advice.startswith(f"{cure}; ")
+
+
+@pytest.mark.parametrize("has_config", [False, True])
+def test_a_model_that_cannot_be_read_is_not_called_tested(tmp_path, monkeypatch, has_config):
+    monkeypatch.setattr(untested_connectors, "_read_release", lambda _: "0.23.0")
+    if has_config:
+        (tmp_path / "config.json").write_text(json.dumps({"model_type": "qwen3"}))
+    context = create_context(tmp_path, CLUSTER.replace("model: m,", f"model: {tmp_path},"))
+    (finding,) = untested_connectors.check_connectors(context)
+    assert ("only in tested ways" in finding.message) is has_config
 
 
 def test_the_config_file_counts_unless_a_flag_overrides_it(tmp_path):
@@ -237,6 +261,8 @@ def test_groups_are_named_only_if_they_differ(tmp_path):
         ("Qwen3ForCausalLM", {"hf-overrides": {"architectures": ["Qwen3ForSequenceClassification"]}}, True),
         *((name, {}, True) for name in ("BertModel", "Qwen2ForRewardModel", "JinaVLForRanking", "BertForMaskedLM")),
         *((name, {}, False) for name in ("ChatGLMModel", "InternVLChatModel", "GPT2LMHeadModel", "UltravoxModel")),
+        ("HF_ColBERT", {}, True),
+        ("Qwen2_5OmniModel", {}, False),
         ("Qwen3Model", {"runner": "generate"}, False),
     ],
 )
@@ -263,6 +289,7 @@ def test_an_embedding_model_may_have_the_architecture_of_one_that_generates(tmp_
         ({"linear_conv_kernel_dim": 4}, True),
         ({"compress_ratios": [4, 128]}, True),
         ({"model_type": "gemma3_text"}, True),
+        ({"text_config": {"model_type": "llama4_text", "attention_chunk_size": 8192}}, True),
         ({"vision_config": HYBRID}, False),
         ({"layer_types": ["attention"] * 2, "mamba_d_state": 128}, False),
         ({"layer_types": None, "sliding_window": 4096, "use_sliding_window": False}, False),

@@ -180,6 +180,6 @@ def _count_draft_layers(config: Mapping[str, Any], flags: Mapping[str, Any]) -> 
 
 def _get_size(config: Mapping[str, Any], key: str) -> int:
     value = config.get(key)
-    if type(value) is not int or value <= 0:
+    if type(value) is not int or not 0 < value < 1 << 31:
         raise UnknownLayout
     return value

@@ -12,9 +12,11 @@ from typing import Any
 from yrnode.process.paths import open_regular
 from yrnode.programs.vllm.preflight import model_files
 
-_POOLING_ARCHITECTURE = re.compile(r"(Model|Classification|TextEncoding|RewardModeling|MaskedLM|Retrieval|Ranking)$")
+_POOLING_ARCHITECTURE = re.compile(
+    r"(Model|Classification|TextEncoding|RewardModeling|MaskedLM|Retrieval|Ranking|ColBERT|ColQwen3(_5)?|JointSchema)$"
+)
 """The endings by which vLLM chooses its runner, and those of the pooling models in its registry."""
-_GENERATING_ARCHITECTURE = re.compile(r"(Chat|LM|LMHead|Diffusion|Audio|Ultravox)Model$")
+_GENERATING_ARCHITECTURE = re.compile(r"(Chat|LM|LMHead|Diffusion|Audio|Ultravox|Omni|Aquila)Model$")
 """The exceptions in that registry."""
 _SENTENCE_POOLING = re.compile(rb'"sentence_transformers\.[\w.]*Pooling"')
 _QUANTIZED_CACHE = re.compile(rb'(kv_cache_type|fa_quant_type|indexer_quant_type|self_attn\.quant_type)"\s*:\s*"\w')

@@ -37,8 +37,8 @@ _HYBRID_KEYS = (
     *("linear_attn_config", "linear_conv_kernel_dim", "mamba_d_state", "hybrid_override_pattern"),
     *("full_attention_interval", "full_attn_idxs", "layer_group_size", "sliding_window_pattern"),
 )
-_HYBRID_TYPES = ("gemma2", "gemma3_text")
-"""Their config.json may leave the sliding window layers to the defaults."""
+_HYBRID_TYPES = ("gemma2", "gemma3_text", "llama4_text")
+"""Their config.json may leave the layers with a sliding window or chunked attention to the defaults."""
 _TEXT_PARTS = ("text_config", "llm_config", "language_config", "thinker_config")
 _LENGTH = re.compile(r"^(\d+(?:\.\d+)?)([kKmMgG]?)$")
 _LENGTH_UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}

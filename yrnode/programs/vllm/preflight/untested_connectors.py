@@ -42,9 +42,11 @@ _CURES = {
     Trait.RECOMPUTE: f"set {FAILURE_POLICY}: fail",
     Trait.NO_BREAKER: "set datasystem.breaker.enabled: true",
     Trait.NO_CACHE_PLUGIN: ADD_PLUGIN,
-    Trait.NO_RELAY_PLUGIN: f"the plug-in needs a relay, no Ray, and {PACKAGE} in any VLLM_PLUGINS",
+    Trait.NO_RELAY_PLUGIN: f"set router.kind: relay or router.relay, avoid Ray, and keep {PACKAGE} in VLLM_PLUGINS",
 }
 """For the traits that a setting removes. The others belong to the model, or to how it fits the NPUs."""
+_UNSAFE_SETTINGS = (Trait.RECOMPUTE, Trait.ASYNC, Trait.ASYNC_IN_STAGE, Trait.LAYERWISE)
+"""They are known to be unsafe without yrnode's plug-in, so they are also named for a connector without a row."""
 
 
 def check_connectors(context: PreflightContext) -> list[Finding]:
@@ -56,6 +58,9 @@ def check_connectors(context: PreflightContext) -> list[Finding]:
         return [warning]
     if not all(map(parse_series, releases.values())):
         return [Finding.not_applicable(NAME, f"the release of {ASCEND} is not known; {_SEE_TABLE}")]
+    models = {context.host.cluster.groups[setup.group].model for setup in setups}
+    if not all(read_model(model).config for model in models):
+        return [Finding.not_applicable(NAME, f"the kind of model is not known without its config.json; {_SEE_TABLE}")]
     return [Finding.ok(NAME, "ranks receive KV blocks only in tested ways")] if setups else []
 
 
@@ -164,7 +169,8 @@ def _list_cures(gap: Gap) -> Sequence[str]:
     cures = [_CURES[trait] for trait in gap.traits]
     if gap.releases:
         cures.append(f"the tested releases are {', '.join(gap.releases)}")
-    return cures or [_SEE_TABLE]
+    unsafe = (trait for trait in _UNSAFE_SETTINGS if trait in gap.combination.traits)
+    return cures or [*(_CURES[trait] for trait in unsafe), _SEE_TABLE]
 
 
 def _name_check(gap: Gap) -> str:
