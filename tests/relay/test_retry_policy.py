@@ -136,13 +136,13 @@ def test_a_request_of_a_batch_survives_one_more_crash(crashes, decision):
 @pytest.mark.parametrize(
     ("earlier", "now", "decision"),
     [
-        ([("FAILED_TRANSFER", 0)] * 99, 29, "RETRY"),
-        ([("FAILED_TRANSFER", 0)] * 4, 30, "REFUSE"),
-        ([("FAILED_TRANSFER", 0)] * 9 + [("OVERLOAD", 20)], 30, "REFUSE"),
+        ([("FAILED_TRANSFER", 0)] * 99, 59, "RETRY"),
+        ([("FAILED_TRANSFER", 0)] * 4, 60, "REFUSE"),
+        ([("FAILED_TRANSFER", 0)] * 9 + [("OVERLOAD", 20)], 60, "REFUSE"),
         ([("FAILED_TRANSFER", 0)] * 3, 999, "RETRY"),
         ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1)], 999, "RETRY"),
-        ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1), ("FAILED_TRANSFER", 300)], 329, "RETRY"),
-        ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1), ("FAILED_TRANSFER", 300)], 330, "REFUSE"),
+        ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1), ("FAILED_TRANSFER", 300)], 359, "RETRY"),
+        ([("FAILED_TRANSFER", 0)] * 9 + [("OUTAGE", 1), ("FAILED_TRANSFER", 300)], 360, "REFUSE"),
     ],
 )
 def test_failed_transfers_are_retried_for_a_time_and_slow_ones_several_times(earlier, now, decision):

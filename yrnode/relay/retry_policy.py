@@ -20,8 +20,9 @@ from yrnode.relay.failure_cause import FailureCause
 
 MAX_FAILED_LOADS = 4
 """vLLM gives the same error for a grammar that fails. So a further one is diagnosed like any error of a rank."""
-TRANSFER_OUTAGE_S = 30.0
-"""A request outlasts an outage of the KV transfer that ends within this time."""
+TRANSFER_OUTAGE_S = 60.0
+"""A request outlasts an outage of the KV transfer that ends within this time. It allows about 20 attempts, so that
+hardly any request meets a fault in all of them while a link comes and goes."""
 
 
 class RetryDecision(Enum):
