@@ -35,6 +35,10 @@ COMBINATIONS = [
     pytest.param(V2, ONE_GROUP, marks=SINCE_0_35),
     pytest.param(V2, SEVERAL_GROUPS, marks=SINCE_0_35),
 ]
+KNOWN_FAULTS = {
+    ("0.23.0.post1", V1, SEVERAL_GROUPS): "after a hit in decode's cache, it skips blocks of the sliding window",
+    ("0.26.0rc1", V1, SEVERAL_GROUPS): "it has the same code as 0.23, and decode also dies in this test",
+}
 
 
 async def fail_transfers(node, *fault_files):
@@ -68,8 +72,10 @@ async def fail_transfers(node, *fault_files):
 
 
 @pytest.mark.parametrize(("connector", "model"), COMBINATIONS)
-async def test_a_failed_transfer_gives_no_wrong_response(lab, connector, model, tmp_path):
+async def test_a_failed_transfer_gives_no_wrong_response(lab, connector, model, tmp_path, request):
     """It fails in both workers of decode, and then only in the second one. Decode dies if it computes a prompt."""
+    if reason := KNOWN_FAULTS.get((lab.release, connector, model)):
+        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
     (tmp_path / "prompt").write_text("raise")
     with running_stages(lab, tmp_path, connector, model=model, workers=2) as node:
         await fail_transfers(node, tmp_path / "transfer", tmp_path / "transfer.0.1")
