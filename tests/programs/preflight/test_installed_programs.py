@@ -14,7 +14,8 @@ from yrnode.programs.base.preflight import query
 from yrnode.programs.base.preflight.finding import Stage
 from yrnode.programs.datasystem.preflight_client import check_datasystem_client
 from yrnode.programs.router.preflight_router import check_router_flags, check_router_imports
-from yrnode.programs.vllm.preflight import backend_source
+from yrnode.programs.vllm.preflight import backend_source, untested_connectors
+from yrnode.programs.vllm.preflight.model_description import ModelDescription
 from yrnode.programs.vllm.preflight.untested_connectors import check_connectors
 from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
 
@@ -100,7 +101,8 @@ def test_the_checks_together_give_one_warning_for_what_is_not_tested(tmp_path, c
 
 
 @pytest.mark.parametrize(("version", "severity"), [("0.23.0.post1", "good"), ("0.1.dev1+g1234567", "not here")])
-def test_a_tested_combination_is_confirmed_only_for_a_known_release(tmp_path, version, severity):
+def test_a_tested_combination_is_confirmed_only_for_a_known_release(tmp_path, monkeypatch, version, severity):
+    monkeypatch.setattr(untested_connectors, "read_model", lambda _: ModelDescription({"model_type": "qwen3"}))
     assert [finding.severity for finding in check_connectors(install_ascend(tmp_path, version=version))] == [severity]
 
 
