@@ -1,6 +1,7 @@
 """A real prefill and a real decode rank behind the relay. Their blocks have a content."""
 
 import contextlib
+import re
 
 from tests.support.ascend import RANK_ENV
 from tests.support.ascend_cluster import build_group
@@ -62,6 +63,9 @@ def running_stages(
             for log in node.dir.glob("n0/log/rank-*"):
                 lines = [line for line in log.read_text(errors="replace").splitlines() if ") INFO" not in line]
                 print(f"--- {log}", *lines[-80:], sep="\n")
+                # vLLM's statistics show whether a stalled rank had requests, and free blocks.
+                print(*re.findall(r".*KV cache usage.*", log.read_text(errors="replace"))[-20:], sep="\n")
+            print("--- the daemon", node.output.read_text(errors="replace")[-6000:], sep="\n")
             raise
 
 
