@@ -110,6 +110,7 @@ def start_engine(create_host, tmp_path):
         ("config.additional_config = {'enable_kv_nz': False, 'enable_cpu_binding': True}", {}),
         ("config.speculative_config = Of(draft_model_config=model)", {}),
         (MORE_WORKERS, {}),
+        (f"config.speculative_config = Of(draft_model_config=model)\n{MORE_WORKERS}", {}),
         ("config.loading = 'vllm_config.model_config.dtype = None'", {}),
     ],
 )
@@ -119,7 +120,7 @@ def test_equal_engines_share_their_keys(start_engine, code, changes):
     assert start_engine(code, changes) == (first_hash, False)
 
 
-DRAFT = "config.speculative_config = Of(draft_model_config=Of(model='draft'))"
+DRAFT = "config.speculative_config = Of(draft_model_config=Of(model='draft', use_mla=False))"
 LONG_ROPE = "hf.rope_parameters = {'rope_type': 'longrope'}"
 
 
@@ -139,6 +140,7 @@ LONG_ROPE = "hf.rope_parameters = {'rope_type': 'longrope'}"
         ("model.model = 'org/name'", "hf._commit_hash = 'abc'", {}),
         ("model.use_mla = False", MORE_WORKERS, {}),
         ("model.is_hybrid = True", MORE_WORKERS, {}),
+        (DRAFT, MORE_WORKERS, {}),
         (LONG_ROPE, "model.max_model_len = 8192", {}),
         ("", "importlib.metadata.version = lambda name: '0.99'", {}),
     ],
@@ -174,6 +176,19 @@ def test_an_engine_whose_weights_change_while_it_loads_them_shares_with_none(sta
     change = write_file("model/model.safetensors")
     codes = ("", change, f"config.loading = {change!r}", f"config.loading = {change!r}")
     assert len({start_engine(code)[0] for code in codes}) == len(codes)
+
+
+@pytest.mark.parametrize("failing_reads", [[True, False], [False, True], [True, True]])
+def test_an_engine_that_cannot_sample_its_weights_shares_with_none(start_engine, failing_reads):
+    code = f"""
+plugin = next(module for name, module in sys.modules.items() if name.endswith(".key_space"))
+def hash_model(path, real=plugin.hash_model, fails=iter({failing_reads})):
+    if next(fails):
+        raise OSError("stale file handle")
+    return real(path)
+plugin.hash_model = hash_model
+"""
+    assert len({VLLM_OWN_HASH, *(start_engine(each)[0] for each in ("", code, code))}) == 4
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,7 @@ ENGINE_MODULE = "vllm.v1.engine.core"
 HASH_MODULE = "vllm.v1.core.kv_cache_utils"
 IDENTITY_FILE = "block-identity"
 """It shows the daemon that the rank has keys of its own."""
+_UNREADABLE = "unreadable"
 _PACKAGES = ("vllm", "vllm-ascend")
 _LAYOUT_KEYS = ("enable_kv_nz", "enable_sparse_")
 """How the keys of `additional-config` begin that are known to change the layout of a block."""
@@ -45,7 +46,7 @@ def _initialize_executor(
     try:
         settings = read_settings()
         identify = _prepare_identity(settings, vllm_config)
-        identity = identify() if settings.block_digest else ""
+        identity = _sample(identify) if settings.block_digest else ""
     except Exception as e:
         log.warning("yrnode: the keys of cached blocks do not identify the model: %r", e)
         identity = ""
@@ -81,13 +82,20 @@ def _describe_engine(vllm_config: Any) -> dict[str, Any]:
         "quantization": model.quantization,
         "cache dtype": vllm_config.cache_config.cache_dtype,
         "layout": {key: value for key, value in additional.items() if key.startswith(_LAYOUT_KEYS) and value},
-        # With latent attention alone, each worker has the whole block. Otherwise it has only its share of the heads.
-        "workers": None
-        if model.use_mla and not model.is_hybrid
-        else vllm_config.parallel_config.tensor_parallel_size,
+        "workers": None if _has_whole_blocks(vllm_config) else vllm_config.parallel_config.tensor_parallel_size,
         # This kind of RoPE chooses its factors by the length.
         "length": model.max_model_len if _has_long_rope(model.hf_text_config) else None,
     }
+
+
+def _has_whole_blocks(vllm_config: Any) -> bool:
+    """With latent attention alone, each worker has the whole block. Otherwise it has only its share of the heads."""
+    models = filter(None, (vllm_config.model_config, _get_draft_model(vllm_config)))
+    return all(model.use_mla and not model.is_hybrid for model in models)
+
+
+def _get_draft_model(vllm_config: Any) -> Any:
+    return getattr(vllm_config.speculative_config, "draft_model_config", None)
 
 
 def _find_version(package: str) -> str:
@@ -104,19 +112,29 @@ def _has_long_rope(config: Any) -> bool:
 def _list_model_paths(vllm_config: Any, settings: Settings) -> list[Path]:
     """A block also has the layers of a draft model. Its hash has only the name of a LoRA adapter."""
     model = vllm_config.model_config
-    draft = getattr(vllm_config.speculative_config, "draft_model_config", None)
+    draft = _get_draft_model(vllm_config)
     names = (model.model, model.hf_config_path, draft and draft.model, *settings.adapters)
     return list(dict.fromkeys(map(Path, filter(None, names))))
 
 
+def _sample(identify: Callable[[], str]) -> str:
+    """Return the identity of the present files, or `_UNREADABLE`."""
+    try:
+        return identify()
+    except OSError as e:
+        log.warning("yrnode: reading the model's files has failed: %s", e)
+        return _UNREADABLE
+
+
 def _confirm(identity: str, identify: Callable[[], str]) -> str:
     """Return the identity if the files are still the same. Otherwise the engine may have a mix of two models."""
-    try:
-        if identify() == identity:
-            return identity
+    later = _sample(identify)
+    if _UNREADABLE in (identity, later):
+        reason = "could not be sampled"
+    elif later != identity:
         reason = "have changed while it was loaded"
-    except OSError as e:
-        reason = f"cannot be read again ({e})"
+    else:
+        return identity
     log.warning("yrnode: the model's files %s, so this engine shares no cached blocks until it restarts", reason)
     return secrets.token_hex()
 
