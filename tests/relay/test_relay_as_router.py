@@ -114,7 +114,9 @@ def test_the_list_of_ranks(blue, green, saved, previous, is_synced, expected):
     desired = {ranks["blue"].url: blue, ranks["green"].url: green}
     routes = build_routes(cluster, select_relay_backends(ranks.values(), desired, view.create_snapshot(0.0)))
     properties = {"capacity": 128, "has_external_cache": True}
-    backends = expected and [{"url": ranks[name].url, "group": name, **properties} for name in expected]
+    backends = expected and [
+        {"url": ranks[name].url, "group": name, "rank": f"rank/{name}/0", **properties} for name in expected
+    ]
     assert routes.get("backends") == backends
     assert routes["models"] == {"blue": ["m"], "green": ["m"]}
 

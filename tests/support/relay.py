@@ -21,6 +21,8 @@ from yrnode.model.traffic import sum_relay_counts
 from yrnode.programs.relay import program
 from yrnode.programs.router.relay_health import exchange_state
 from yrnode.relay import messages
+from yrnode.relay.records.record import RequestRecord
+from yrnode.store.codec import load_record
 
 
 def create_settings(router_url: str, run_dir: str, **changes: object) -> messages.RelaySettings:
@@ -105,6 +107,9 @@ class RunningRelay:
         }
     )
 
+    records: list = field(default_factory=list)
+    """Those of all reports so far. A relay sends them only while the state has `versions`."""
+
     @property
     def url(self):
         return f"http://127.0.0.1:{self.settings.port}"
@@ -115,7 +120,18 @@ class RunningRelay:
     async def publish(self, **changes):
         """Do what the daemon does. Return the reports."""
         self.state |= changes
-        return [await exchange_state(path, self.state) for path in self.settings.list_sockets()]
+        reports = [await exchange_state(path, self.state) for path in self.settings.list_sockets()]
+        samples = (sample for report in reports for sample in report["samples"])
+        self.records += [load_record(RequestRecord, record) for sample in samples for record in sample["records"]]
+        return reports
+
+    async def wait_for_records(self, count):
+        async def have_arrived():
+            await self.publish()
+            return len(self.records) >= count
+
+        await until(have_arrived)
+        return self.records
 
     async def read_counts(self):
         return sum_relay_counts([report["counts"] for report in await self.publish()])

@@ -16,7 +16,7 @@ from aiohttp import web
 from yrnode.relay.backoff import parse_retry_after
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
-from yrnode.relay.errors import refuse_context_error
+from yrnode.relay.errors import RelayError, refuse_context_error
 from yrnode.relay.event_stream import EventStreamReader
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.messages import RemovedBackend
@@ -31,6 +31,7 @@ from yrnode.relay.outcome import (
 from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.records.trace import classify_status
 from yrnode.relay.stages import require_carried_path
 from yrnode.relay.state_updates import SILENT_CAUSES
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
@@ -120,12 +121,23 @@ class RelayAttempt:
 
         self._context.updates.on_silence.add(leave_group)
         try:
-            with upstream.count_prefill_load():
+            with upstream.track():
                 result = await self._await_exchange(exchange)
+        except RelayError as e:
+            upstream.record.outcome = classify_status(e.status)
+            upstream.record.status = e.status
+            raise
         finally:
             exchange.cancel()
             self._context.updates.on_silence.remove(leave_group)
-        return self._refine(result) if isinstance(result, AttemptOutcome) else result
+            upstream.record.events = self.stream.events
+            upstream.record_group(upstream.chosen.group or self.stream.group)
+        if isinstance(result, AttemptOutcome):
+            result = self._refine(result)
+            upstream.record.outcome = result.name.lower()
+        else:
+            upstream.record.outcome = classify_status(upstream.record.status)
+        return result
 
     def _should_leave(self, removal: RemovedBackend) -> bool:
         """Return whether to end the attempt because of a removed group whose connections stay open."""
@@ -159,6 +171,7 @@ class RelayAttempt:
     async def _exchange(self, upstream: Upstream) -> web.StreamResponse | AttemptOutcome:
         try:
             async with upstream.open("accept-encoding") as response:
+                upstream.record.status = response.status
                 if self.stream.accepts(response):
                     return await self._read_stream(response)
                 return await self._read_answer(response)
@@ -203,6 +216,7 @@ class RelayAttempt:
                 # The sample proxies answer so when a rank fails.
                 return AttemptOutcome.RANK_ERROR if self.is_direct else AttemptOutcome.ROUTER_ERROR
             self._record_progress()
+            client.trace.record_output(body)
         return client.response if client.writes else await client.end_with(answer)
 
     async def _hold_body(self, upstream: aiohttp.ClientResponse) -> bytes:

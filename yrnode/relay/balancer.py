@@ -22,6 +22,7 @@ from yrnode.relay.rank_choice import (
     estimate_prefill_waits,
     estimate_replica_waits,
 )
+from yrnode.relay.records.trace import MAX_NAME_LENGTH
 from yrnode.relay.routes import (
     RouteTable,
     can_router_deliver,
@@ -33,7 +34,6 @@ from yrnode.relay.routes import (
 from yrnode.relay.shared_loads import SharedLoads
 from yrnode.relay.stages import require_both_stages
 
-MAX_NAME_LENGTH = 200
 MAX_CHOICES = 3
 
 
@@ -64,6 +64,7 @@ class Balancer:
             has_prefill=state.get("has_prefill", self.table.has_prefill),
             has_custom_router=state.get("has_custom_router", self.table.has_custom_router),
             cors_rules=state.get("cors_rules", ()),
+            versions=state.get("versions", {}),
         )
 
     @contextmanager

@@ -19,7 +19,7 @@ from yrnode.relay.json_body import encode_body, parse_body
 from yrnode.relay.messages import CorsRules
 from yrnode.relay.paths import is_inference
 from yrnode.relay.rank import marks
-from yrnode.relay.request_log import assign_request_id, is_test_request
+from yrnode.relay.request_log import assign_request_id, get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"
 
@@ -37,6 +37,10 @@ class RelayClient:
         self.is_inference = is_inference(request.method, request.path)
         self.may_repeat = self.is_inference and not (is_background or is_test_request(request))
         self.is_stream = fields.get("stream") is True
+        self.trace = get_trace(request)
+        self.trace.describe_request(
+            self.demand.model, len(body), is_inference=self.is_inference, is_stream=self.is_stream
+        )
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
         self.response = _create_response(200, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache"})
         self._has_upstream_headers = False
@@ -91,6 +95,7 @@ class RelayClient:
         if not self.writes:
             await self.response.prepare(self.request)
         self.writes += 1
+        self.trace.record_output(data)
         await self.response.write(data)
 
     def offer_event(self, event: bytes, step_mark: bytes) -> bool:

@@ -23,7 +23,9 @@ from yrnode.relay.permits import Permits
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.request_log import RequestLog, get_request_id, is_test_request
+from yrnode.relay.records.record import REFUSED
+from yrnode.relay.records.sample import RecordSampler
+from yrnode.relay.request_log import RequestLog, get_request_id, get_trace, is_test_request
 from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.saturation import LIMITS_BY_CODE, RelaySaturation
 from yrnode.relay.state_updates import StateUpdates
@@ -53,6 +55,7 @@ class RelayContext:
     saturation: RelaySaturation = field(default_factory=RelaySaturation)
     answers: RankAnswers = field(default_factory=RankAnswers)
     log: RequestLog = field(default_factory=RequestLog)
+    sampler: RecordSampler = field(default_factory=RecordSampler)
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     keep_alive: KeepAlive = field(init=False)
     budget: RetryBudget = field(init=False)
@@ -94,12 +97,17 @@ class RelayContext:
         if not is_test_request(request):
             self.count_refusal(error.code)
         self.count_if_error(request, error.status)
-        self.log.record_request(request, "refused", error.status, error.code)
+        get_trace(request).record_end(REFUSED, error.status, error.code)
+        self.log.record_request(request, REFUSED, error.status, error.code)
+
+    def finish_record(self, request: web.Request) -> None:
+        """Pass the record of an ended request to all that read it."""
+        if _is_from_client(request):
+            self.sampler.add(get_trace(request).finish())
 
     def count_if_error(self, request: web.Request, status: int, *, is_cut_short: bool = False) -> None:
-        """Count a final response if the service has failed a client. Health checks and daemons are not clients."""
-        is_client = request.method == "POST" and not is_test_request(request) and NODE_HEADER not in request.headers
-        if is_client and (is_cut_short or is_retriable(status)):
+        """Count a final response if the service has failed a client."""
+        if _is_from_client(request) and (is_cut_short or is_retriable(status)):
             self.errors += 1
 
     def count_refusal(self, code: str) -> None:
@@ -119,4 +127,10 @@ class RelayContext:
             "cpu_s": time.process_time(),
             "refusals": self.refusals,
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
+            "samples": self.sampler.take_samples() if self.balancer.table.versions else [],
         }
+
+
+def _is_from_client(request: web.Request) -> bool:
+    """Health checks and daemons are not clients."""
+    return request.method == "POST" and not is_test_request(request) and NODE_HEADER not in request.headers

@@ -29,6 +29,7 @@ from yrnode.relay.outcome import TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.records.record import CANCELLED, LOST, REFUSED
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry, should_keep_rank
 from yrnode.relay.routes import select_groups
 from yrnode.relay.waiting import RequestWait
@@ -71,6 +72,7 @@ class RelayDelivery:
                 self._leave_queues()
 
     async def _repeat_attempts(self) -> web.StreamResponse:
+        trace = self._client.trace
         self._context.refuse_if_blocked(self._client)
         if self._quarantine_state is not QuarantineState.CLEAR:
             self._wait.check_admission()
@@ -87,9 +89,14 @@ class RelayDelivery:
                 result = await self._send(attempt)
             if not isinstance(result, AttemptOutcome):
                 self._context.counts.update(self._counted_as)
+                last = trace.record.attempts[-1]
+                trace.record_end(last.outcome, last.status)
                 return result
             transport = self._client.request.transport
             if transport is None or transport.is_closing():
+                if attempt.target:
+                    # A write to a client that has left fails like a read from the rank.
+                    trace.record.attempts[-1].outcome = CANCELLED
                 return self._client.response
             if result is AttemptOutcome.NOT_STORED:
                 continue
@@ -277,7 +284,8 @@ class RelayDelivery:
 
     def _record_end(self, status: int, code: str, *, is_lost: bool) -> None:
         client = self._client
-        end = "lost" if is_lost else "refused"
+        end = LOST if is_lost else REFUSED
+        client.trace.record_end(end, status, code)
         detail = self._last_failure and f"last failure: {self._last_failure}"
         self._context.count_if_error(client.request, status, is_cut_short=client.writes > 0)
         if is_lost:

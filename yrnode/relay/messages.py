@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, TypedDict
 
+from yrnode.relay.records.sample import RecordSample
+
 NO_ROUTER = "router_unavailable"
 """The code of the error for a request that does not wait."""
 ANY_MODEL = "*"
@@ -20,6 +22,8 @@ NO_KEY = ""
 DEFAULT_CAPACITY = 128
 """The lowest of vLLM's defaults for `max-num-seqs`."""
 MAX_MESSAGE_BYTES = 1 << 20
+MAX_REPORT_BYTES = 16 << 20
+"""A daemon of 0.5.0 reads only 64 kB."""
 RelayLimit = Literal["processes", "max_bytes", "max_waiting"]
 """The keys of `router.relay` that limit how much load a relay takes."""
 RemovalCause = Literal[
@@ -127,11 +131,20 @@ class BackendProperties(TypedDict, total=False):
     """The sum of `max-num-seqs` over the engines behind the URL."""
     has_external_cache: bool
     """It can load a prompt that another rank has computed."""
+    rank: str
+    """The name of the component. A daemon of 0.5.0 does not send this."""
 
 
 class RelayBackend(BackendProperties):
     url: str
     group: str
+
+
+class GroupVersion(TypedDict):
+    """What the ranks of a group run."""
+
+    revision: str
+    generation: int
 
 
 class RelayRoutes(TypedDict, total=False):
@@ -158,6 +171,8 @@ class RelayRoutes(TypedDict, total=False):
     """The private key and the certificate chain as PEM. Empty while the daemon has not read usable files."""
     access: AccessRules | None
     """None while the daemon cannot know the API keys."""
+    versions: dict[str, GroupVersion]
+    """By group. A daemon of 0.5.0 does not send this, and would not accept a report with `samples`."""
 
 
 class RelayClusterState(RelayRoutes):
@@ -200,3 +215,5 @@ class RelayReport(TypedDict):
     buffered_bytes: int
     cpu_s: float
     refusals: dict[str, int]
+    samples: list[RecordSample]
+    """The requests that have ended since the last report. A relay of 0.5.0 does not send this."""

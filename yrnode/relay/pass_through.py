@@ -12,8 +12,11 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.cors import answer_preflight, is_preflight
 from yrnode.relay.errors import RelayError
 from yrnode.relay.messages import NO_ROUTER
+from yrnode.relay.outcome import AttemptOutcome
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.records.record import LOST, REFUSED
+from yrnode.relay.records.trace import classify_status
 from yrnode.relay.request_log import is_test_request
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 
@@ -28,7 +31,9 @@ async def pass_through(context: RelayContext, client: RelayClient) -> web.Stream
         await _send_to_reachable_target(context, client)
     except RelayError as e:
         context.count_if_error(client.request, e.status)
-        context.log.record_request(client.request, "lost" if e.status == 502 else "refused", e.status, e.code)
+        end = LOST if e.status == 502 else REFUSED
+        client.trace.record_end(end, e.status, e.code)
+        context.log.record_request(client.request, end, e.status, e.code)
         if not client.response.prepared:
             return e.create_response(client.request.path)
         client.cut_off()
@@ -65,16 +70,18 @@ async def _send_to_reachable_target(context: RelayContext, client: RelayClient) 
                 break
             upstream = Upstream(context, client, target)
             try:
-                with upstream.count_prefill_load():
+                with upstream.track():
                     if await _copy_answer(context, client, upstream):
                         return
             except CONNECT_ERRORS:
+                upstream.record.outcome = AttemptOutcome.UNAVAILABLE.name.lower()
                 unreachable.append(upstream.target)
             except TRANSFER_ERRORS:
                 transport = client.request.transport
                 if transport is None or transport.is_closing():
                     # A write to a client that has left raises the same errors.
                     return
+                upstream.record.outcome = AttemptOutcome.RESET.name.lower()
                 kind = "rank" if target.group else "router"
                 raise RelayError(502, "no_answer", f"the {kind} did not respond") from None
     is_router = target is not None and not target.group
@@ -85,7 +92,9 @@ async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Ups
     """Return False without copying anything if the stored response must be sought at another rank."""
     sent_at = time.monotonic()
     async with upstream.open() as response:
+        upstream.record.status = response.status
         if context.continue_search(client, upstream.chosen, response.status):
+            upstream.record.outcome = AttemptOutcome.NOT_STORED.name.lower()
             return False
         client.take_headers(response.status, response.headers)
         client.response.content_length = response.content_length
@@ -96,4 +105,6 @@ async def _copy_answer(context: RelayContext, client: RelayClient, upstream: Ups
                 ranks = list_possible_ranks(upstream.target, "", context.updates.state)
                 context.answers.record_answer(ranks, sent_at)
             await client.write(data)
+    upstream.record.outcome = classify_status(response.status)
+    client.trace.record_end(upstream.record.outcome, response.status)
     return True

@@ -40,6 +40,8 @@ class Target:
     capacity: int = field(default=DEFAULT_CAPACITY, compare=False)
     """How many requests it computes at once."""
     has_external_cache: bool = field(default=False, compare=False)
+    name: str = field(default="", compare=False)
+    """The rank's component."""
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,8 @@ from collections import Counter
 
 from aiohttp import web
 
+from yrnode.relay.records.trace import RequestTrace
+
 BURST_LINES = 2048
 """An outage ends all waiting requests at once, and each of them should get its line."""
 LINES_PER_S = 5.0
@@ -18,6 +20,14 @@ SUMMARY_PERIOD_S = 1.0
 MAX_ID_LENGTH = 64
 ID_HEADER = "X-Request-Id"
 _GIVEN_ID = web.RequestKey("given_id", str)
+_TRACE = web.RequestKey("trace", RequestTrace)
+
+
+def get_trace(request: web.BaseRequest) -> RequestTrace:
+    """Return the request's trace. The first call begins it."""
+    if _TRACE not in request:
+        request[_TRACE] = RequestTrace(request, get_request_id(request))
+    return request[_TRACE]
 
 
 def get_request_id(request: web.BaseRequest, fingerprint: str = "") -> str:

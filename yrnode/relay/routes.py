@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.relay.demand import Demand
-from yrnode.relay.messages import ANY_MODEL, DEFAULT_CAPACITY, CorsRules, RelayBackend, RelayRoutes
+from yrnode.relay.messages import ANY_MODEL, DEFAULT_CAPACITY, CorsRules, GroupVersion, RelayBackend, RelayRoutes
 from yrnode.relay.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
 
@@ -32,6 +32,7 @@ class RouteTable:
     has_custom_router: bool = False
     """The router may have its own paths, models or keys, so it gets every request."""
     cors_rules: Sequence[CorsRules] = ()
+    versions: Mapping[str, GroupVersion] = field(default_factory=dict)
 
 
 def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:
@@ -51,6 +52,7 @@ def _read_rank(backend: RelayBackend) -> Target:
         backend["group"],
         capacity=backend.get("capacity", DEFAULT_CAPACITY),
         has_external_cache=backend.get("has_external_cache", False),
+        name=backend.get("rank", ""),
     )
 
 

@@ -31,7 +31,8 @@ from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.quarantine import Quarantine
-from yrnode.relay.request_log import add_request_id, is_test_request
+from yrnode.relay.records.trace import classify_status
+from yrnode.relay.request_log import add_request_id, get_trace, is_test_request
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -109,11 +110,13 @@ class RelayServer:
     async def _handle_request(self, request: web.Request) -> web.StreamResponse:
         context = self._context
         self._active += 1
+        trace = get_trace(request)
         sizes: list[int] = []
         try:
             access = await self._guard.admit(request)
             if (answer := await answer_itself(context, request, access)) is not None:
                 add_cors_headers(request, answer, context.balancer.table.cors_rules)
+                trace.record_end(classify_status(answer.status), answer.status)
                 return answer
             body = await self._read_body(request, sizes)
             client = RelayClient(request, body, access, sends_tickets=context.settings.sends_tickets)
@@ -130,6 +133,7 @@ class RelayServer:
             self._active -= 1
             context.buffered_bytes -= sum(sizes)
             self._answered_at = time.monotonic()
+            context.finish_record(request)
 
     async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
         """`sizes` gets what has been added to the buffered bytes."""

@@ -16,6 +16,7 @@ from yrnode.relay.headers import build_request_headers
 from yrnode.relay.rank import handoffs
 from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.records.record import AttemptRecord
 from yrnode.relay.request_log import get_request_id
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
@@ -28,11 +29,13 @@ class Upstream:
 
     def __init__(self, context: RelayContext, client: RelayClient, chosen: Target) -> None:
         self.chosen = chosen
+        self.record = AttemptRecord(rank=chosen.name, prefill=chosen.prefill.name if chosen.prefill else "")
         self._context = context
         self._client = client
         self._call: HandoffCall | None = None
         self._prefill_load = ExitStack()
         self._began_at = time.monotonic()
+        self._versions = context.balancer.table.versions
 
     @property
     def target(self) -> Target:
@@ -42,12 +45,26 @@ class Upstream:
         return self.chosen
 
     @contextmanager
-    def count_prefill_load(self) -> Iterator[None]:
+    def track(self) -> Iterator[None]:
+        """Add the attempt to the request's record, and count the load of its prefill rank."""
         balancer = self._context.balancer
-        with self._prefill_load:
+        self.record_group(self.chosen.group)
+        self.record.load = max(0, balancer.loads.read([self.chosen])[self.chosen] - 1)
+        self._client.trace.begin_attempt(self.record)
+        try:
             if self.chosen.prefill:
                 self._prefill_load.enter_context(balancer.count_load(self.chosen.prefill, self._client.demand.size))
             yield
+        finally:
+            self._prefill_load.close()
+            self._client.trace.end_attempt()
+
+    def record_group(self, group: str) -> None:
+        """Record the group that has the request, and what it ran when the attempt began."""
+        self.record.group = group
+        if version := self._versions.get(group):
+            self.record.revision = version["revision"]
+            self.record.generation = version["generation"]
 
     def open(self, *without_headers: str) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         client = self._client

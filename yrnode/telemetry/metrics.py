@@ -21,6 +21,7 @@ from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy.routing.recent_requests import RecentRequests
 from yrnode.telemetry.gauges import Gauges
 from yrnode.threads import Lane
 
@@ -55,6 +56,7 @@ class Metrics:
         self.cache_history = CacheHistory()
         self.traffic = TrafficHistory()
         self.relay_errors = RelayErrorHistory()
+        self.requests = RecentRequests()
         self._formatted: dict[str, tuple[list[Sample], bytes]] = {}
         self._registry = registry = CollectorRegistry()
         component = ("node", "component", "tier")

@@ -17,8 +17,10 @@ from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
+from yrnode.policy.routing.recent_requests import RecentRequests, SampledRequest
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.messages import RelayClusterState, RelayLimit, RelayReport
+from yrnode.relay.records.record import RequestRecord
 from yrnode.relay.saturation import OVERLOAD_LASTS_S
 from yrnode.store import codec
 from yrnode.telemetry.events import EventLog
@@ -42,6 +44,7 @@ class RelayLink:
     events: EventLog
     get_cluster: Callable[[], Cluster]
     errors: RelayErrorHistory = field(default_factory=RelayErrorHistory)
+    requests: RecentRequests = field(default_factory=RecentRequests)
     _reports: Sequence[RelayReport] = ()
     _late_until: float = 0.0
 
@@ -89,6 +92,7 @@ class RelayLink:
             for report in reports
             if "cpu_s" in report
         )
+        self._record_requests(reports)
         self._record_overload()
         found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
         if (requests := tuple(found[-MAX_PUBLISHED:])) != state.deadly_requests:
@@ -98,6 +102,16 @@ class RelayLink:
             problems = {request.fingerprint: _explain(request, relay) for request in requests}
             report_problems(state, self.events, "relay", problems)
             state.wake.set()
+
+    def _record_requests(self, reports: Sequence[RelayReport]) -> None:
+        now = time.monotonic()
+        requests = (
+            SampledRequest(codec.load_record(RequestRecord, record), now, sample["count"] / len(sample["records"]))
+            for report in reports
+            for sample in report.get("samples", ())
+            for record in sample["records"]
+        )
+        self.requests.add(requests, now)
 
     def record_late_report(self) -> None:
         """Record that a process is too busy to report in time."""

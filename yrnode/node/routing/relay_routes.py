@@ -53,6 +53,7 @@ def _describe_server(cluster: Cluster, server: Server) -> RelayBackend:
     return {
         "url": get_server_url(cluster, server),
         "group": server.group,
+        "rank": server.name,
         "capacity": compute_capacity(server, group),
         "has_external_cache": any(store.reads_cache for store in stores),
     }

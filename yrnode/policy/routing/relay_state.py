@@ -17,7 +17,7 @@ from yrnode.policy.components.routers import list_other_serving_routers, list_pr
 from yrnode.policy.routing.backends import find_fault
 from yrnode.policy.routing.route import is_ready, list_routes
 from yrnode.policy.routing.stage_pairs import pair_stages
-from yrnode.relay.messages import RelayClusterState, RemovalCause, RemovedBackend
+from yrnode.relay.messages import GroupVersion, RelayClusterState, RemovalCause, RemovedBackend
 
 _MAY_BE_RAISED = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT, Reason.HUNG)
 
@@ -35,6 +35,7 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
         "lacking_stage": list(_list_groups_lacking_stage(snapshot)),
         "has_substitute": bool(list_other_serving_routers(snapshot.node_name, snapshot)),
         "refused": [request.fingerprint for request in list_deadly_requests(snapshot)],
+        "versions": dict(_list_versions(snapshot)),
     }
     if layout.hands_off:
         state["prefill_groups"] = pair_stages(snapshot)
@@ -43,6 +44,12 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
 
 def list_deadly_requests(snapshot: Snapshot) -> list[DeadlyRequest]:
     return [request for node in list_present_routers(snapshot).values() for request in node.health.deadly_requests]
+
+
+def _list_versions(snapshot: Snapshot) -> Iterator[tuple[str, GroupVersion]]:
+    for name in snapshot.router_layout.groups:
+        if record := get_group_record(name, snapshot):
+            yield name, GroupVersion(revision=record.rollout.revision, generation=record.generation)
 
 
 def _list_groups_lacking_stage(snapshot: Snapshot) -> Iterator[str]:

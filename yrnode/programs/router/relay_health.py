@@ -20,7 +20,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
 from yrnode.programs.router.relay_certificate import RelayCertificate
-from yrnode.relay.messages import RelayClusterState, RelayReport
+from yrnode.relay.messages import MAX_REPORT_BYTES, RelayClusterState, RelayReport
 from yrnode.timing import run_with_timeout
 
 SAMPLES_PER_TIMEOUT = 10
@@ -123,7 +123,7 @@ async def read_progress(path: str) -> list[int]:
 
 
 async def exchange_state(path: str, state: RelayClusterState) -> RelayReport:
-    reader, writer = await asyncio.open_unix_connection(path)
+    reader, writer = await asyncio.open_unix_connection(path, limit=MAX_REPORT_BYTES)
     with closing(writer):
         writer.write(json.dumps(state).encode() + b"\n")
         report: RelayReport = json.loads(await reader.readline())

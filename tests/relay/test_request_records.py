@@ -1,0 +1,112 @@
+"""The relay records each request of a client once, and sends a sample to the daemon."""
+
+import asyncio
+import json
+
+import pytest
+from aiohttp import web
+
+from tests.relay.test_relay import WHOLE, count_up
+from tests.relay.test_retries import create_error, post, relay_before_ranks
+from tests.support.marked_streams import answer_request
+from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
+from yrnode.policy.routing.recent_requests import KEPT_RECORDS, KEPT_S, RecentRequests, SampledRequest
+from yrnode.relay.rank import switch
+from yrnode.relay.records.record import COMPLETED, LOST, AttemptRecord, RequestRecord
+from yrnode.relay.records.response_end import read_response_end
+from yrnode.relay.records.sample import SAMPLE_SIZE, RecordSampler
+
+VERSIONS = {"blue": {"revision": "1-a", "generation": 3}, "green": {"revision": "2-b", "generation": 4}}
+
+
+async def test_a_stream_that_was_sent_twice_has_both_attempts():
+    calls = []
+
+    async def rank(request):
+        calls.append(request.path.split("/")[1])
+        return create_error(503) if len(calls) == 1 else await count_up(request)
+
+    async with relay_before_ranks(rank) as relay:
+        await relay.publish(versions=VERSIONS)
+        assert (await relay.stream(model="tiny", prompt="a secret")).parts == WHOLE
+        [record] = await relay.wait_for_records(1)
+    assert (record.outcome, record.status, record.model, record.api) == (COMPLETED, 200, "tiny", TEXT)
+    assert [(each.group, each.revision, each.status, each.outcome) for each in record.attempts] == [
+        (calls[0], VERSIONS[calls[0]]["revision"], 503, "busy"),
+        (calls[1], VERSIONS[calls[1]]["revision"], 200, COMPLETED),
+    ]
+    assert 0 < record.wait_s <= record.ttft_s <= record.duration_s
+    assert record.events == record.attempts[1].events > 0
+    assert "secret" not in repr(record)
+
+
+async def test_each_end_of_a_request_has_its_outcome_and_the_daemons_tests_have_no_record():
+    has_arrived = asyncio.Event()
+
+    async def rank(request):
+        prompt = (await request.json())["prompt"]
+        if prompt == "endless":
+            has_arrived.set()
+            await asyncio.Event().wait()
+        return create_error(400) if prompt == "invalid" else web.json_response({"usage": {"completion_tokens": 7}})
+
+    async with relay_before_ranks(rank) as relay:
+        await relay.publish(versions=VERSIONS)
+        await post(relay, "valid", "?probe=yrnode")
+        await post(relay, "valid")
+        await post(relay, "invalid")
+        await relay.stream(model="another")
+        leaving = relay.stream(prompt="endless")
+        await has_arrived.wait()
+        leaving.cancel()
+        records = await relay.wait_for_records(4)
+    assert {(each.outcome, each.status, each.code, each.completion_tokens) for each in records} == {
+        ("completed", 200, "", 7),
+        ("rejected", 400, "", None),
+        ("refused", 404, "model_not_found", None),
+        ("cancelled", 0, "", None),
+    }
+    assert len(records) == 4
+
+
+async def test_a_daemon_of_an_earlier_release_gets_no_records():
+    async with relay_before_ranks(count_up) as relay:
+        assert (await relay.stream()).parts == WHOLE
+        await relay.publish()
+        assert relay.records == []
+
+
+@pytest.mark.parametrize(
+    ("path", "reason"), [(TEXT, "stop"), (CHAT, "stop"), (MESSAGES, "end_turn"), (RESPONSES, "")]
+)
+def test_the_end_of_a_stream_shows_its_tokens(monkeypatch, path, reason):
+    monkeypatch.setattr(switch, "read_identity", lambda: ("blue", 1))
+    words = [json.dumps({"completion_tokens": 99, "finish_reason": "length"}), "b", "c"]
+    record = create_record()
+    body = {"model": "tiny", "stream_options": {"include_usage": True}}
+    read_response_end(answer_request(path, body, words), record)
+    assert (record.prompt_tokens, record.completion_tokens, record.finish_reason) == (2, 3, reason)
+
+
+def create_record(outcome=COMPLETED, group="blue"):
+    return RequestRecord("id", 0.0, "127.0.0.1", outcome=outcome, attempts=[AttemptRecord(group=group)])
+
+
+def test_a_flood_of_good_requests_hides_no_failed_one():
+    sampler = RecordSampler()
+    for outcome in [LOST, *[COMPLETED] * 1000]:
+        sampler.add(create_record(outcome))
+    samples = {sample["records"][0]["outcome"]: sample for sample in sampler.take_samples()}
+    sizes = {outcome: (sample["count"], len(sample["records"])) for outcome, sample in samples.items()}
+    assert sizes == {LOST: (1, 1), COMPLETED: (1000, SAMPLE_SIZE)}
+    assert sampler.take_samples() == []
+
+
+def test_the_daemon_keeps_a_bounded_number_of_records_for_each_group():
+    recent = RecentRequests()
+    rare = [SampledRequest(create_record(LOST), 1.0), SampledRequest(create_record(group="green"), 2.0)]
+    recent.add([*rare, *[SampledRequest(create_record(), 3.0)] * 1000], 3.0)
+    assert recent.list_since(0.0)[:2] == rare
+    assert len(recent.list_since(2.0)) == KEPT_RECORDS
+    recent.add([], 4.0 + KEPT_S)
+    assert recent.list_since(0.0) == []

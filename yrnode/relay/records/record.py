@@ -1,0 +1,91 @@
+"""The record of one request. It has no prompt, no response and no key.
+
+The access log has it as JSON, and a relay sends it to a daemon of another version. So fields may only be added, with
+a default.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+COMPLETED = "completed"
+"""The client has got the whole response."""
+REJECTED = "rejected"
+"""A rank or the router has responded with a client error, such as 400."""
+REFUSED = "refused"
+"""The relay has ended the request itself, before any output."""
+LOST = "lost"
+"""The service has failed the request."""
+CANCELLED = "cancelled"
+"""The client has left."""
+
+
+@dataclass
+class AttemptRecord:
+    """One attempt of a request. Its times are seconds."""
+
+    rank: str = ""
+    """The component that has got the request, or its decode stage. It is empty if a router has chosen it."""
+    group: str = ""
+    """Behind a router, it is known only for streams with marks."""
+    revision: str = ""
+    generation: int = 0
+    prefill: str = ""
+    """The component that has computed the prompt for a decode rank."""
+    outcome: str = CANCELLED
+    """`COMPLETED`, `REJECTED`, `CANCELLED`, or the name of an `AttemptOutcome` in lower case."""
+    status: int = 0
+    """The status of the rank's response, or 0 without one."""
+    load: int = 0
+    """How many other requests of this relay the rank had at the beginning."""
+    began_s: float = 0.0
+    """The time from the request's arrival to this attempt. The other times begin with the attempt."""
+    ttft_s: float | None = None
+    duration_s: float = 0.0
+    events: int = 0
+    """How many events of a stream it has passed on."""
+
+
+@dataclass
+class RequestRecord:
+    """One request as its client has seen it. Its times are seconds since the arrival."""
+
+    id: str
+    time: float
+    """The arrival, in seconds since the epoch."""
+    address: str
+    key: int | None = None
+    """The position of the client's API key among the configured ones, beginning with 1."""
+    method: str = ""
+    api: str = ""
+    """The path, without its query."""
+    model: str = ""
+    is_inference: bool = False
+    is_stream: bool = False
+    size: int = 0
+    """The bytes of the request's body."""
+    status: int = 0
+    """The status of the response, or of the error event that has ended a stream. It is 0 without a response."""
+    outcome: str = CANCELLED
+    """One of the constants of this module."""
+    code: str = ""
+    """The relay's code for a refused or lost request."""
+    wait_s: float = 0.0
+    """The time in which no rank had the request, after its body had arrived."""
+    ttft_s: float | None = None
+    """The time to the first event of a stream."""
+    duration_s: float = 0.0
+    events: int = 0
+    prompt_tokens: int | None = None
+    completion_tokens: int | None = None
+    finish_reason: str = ""
+    attempts: list[AttemptRecord] = field(default_factory=list)
+
+    @property
+    def client(self) -> str:
+        return self.address if self.key is None else f"{self.address} (key {self.key})"
+
+    @property
+    def is_ordinary(self) -> bool:
+        """Whether one attempt has completed it, or its client has left."""
+        return self.outcome in (COMPLETED, CANCELLED) and len(self.attempts) <= 1

@@ -1,0 +1,27 @@
+"""Read the token counts and the finish reason from the last bytes of a response, without parsing it."""
+
+from __future__ import annotations
+
+import re
+
+from yrnode.relay.records.record import RequestRecord
+
+TAIL_BYTES = 2048
+# Inside a JSON string, the closing quote of these names would be escaped.
+_PROMPT_TOKENS = re.compile(rb'"(?:prompt|input)_tokens": ?(\d{1,9})\b')
+_COMPLETION_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})\b')
+_FINISH_REASON = re.compile(
+    rb'"(?:finish|stop)_reason": ?"(stop|length|tool_calls|content_filter|abort|error|repetition'
+    rb'|end_turn|max_tokens|stop_sequence|tool_use)"'
+)
+"""Only known values count, because vLLM's `stop_reason` may be a text of the request."""
+
+
+def read_response_end(tail: bytes, record: RequestRecord) -> None:
+    """Add to the record what the bytes show, in the form of any API."""
+    if counts := _PROMPT_TOKENS.findall(tail):
+        record.prompt_tokens = int(counts[-1])
+    if counts := _COMPLETION_TOKENS.findall(tail):
+        record.completion_tokens = int(counts[-1])
+    if reasons := _FINISH_REASON.findall(tail):
+        record.finish_reason = reasons[-1].decode()

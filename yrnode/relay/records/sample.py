@@ -1,0 +1,54 @@
+"""Choose the records that a process sends to the daemon, so that a flood costs the daemon no more than usual."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import asdict
+from typing import Any, TypedDict
+
+from yrnode.relay.records.record import RequestRecord
+
+SAMPLE_SIZE = 32
+_RANDOM = random.SystemRandom()
+
+
+class RecordSample(TypedDict):
+    """A uniform sample of `count` requests of clients. Each record is a `RequestRecord`."""
+
+    count: int
+    records: list[dict[str, Any]]
+
+
+class RecordSampler:
+    """Keeps a uniform sample of the ordinary records since the last report, and one of all others.
+
+    So many good requests cannot hide a few failed ones, nor the other way around.
+    """
+
+    def __init__(self) -> None:
+        self._reservoirs = {True: _Reservoir(), False: _Reservoir()}
+
+    def add(self, record: RequestRecord) -> None:
+        self._reservoirs[record.is_ordinary].add(record)
+
+    def take_samples(self) -> list[RecordSample]:
+        return [reservoir.take() for reservoir in self._reservoirs.values() if reservoir.count]
+
+
+class _Reservoir:
+    def __init__(self) -> None:
+        self.count = 0
+        self._records: list[RequestRecord] = []
+
+    def add(self, record: RequestRecord) -> None:
+        self.count += 1
+        if self.count <= SAMPLE_SIZE:
+            self._records.append(record)
+        elif (position := _RANDOM.randrange(self.count)) < SAMPLE_SIZE:
+            self._records[position] = record
+
+    def take(self) -> RecordSample:
+        sample = RecordSample(count=self.count, records=list(map(asdict, self._records)))
+        self.count = 0
+        self._records = []
+        return sample
