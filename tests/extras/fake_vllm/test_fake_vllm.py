@@ -64,6 +64,17 @@ def test_the_flags_of_the_guides_are_accepted(vllm_lab):
     assert server.metric("vllm:prefix_cache_queries_total") == 0
 
 
+def test_tools_need_their_flags(vllm_lab):
+    chat = {"messages": [{"role": "user", "content": "hello"}], "max_tokens": 1, "tools": [{"type": "function"}]}
+    without = vllm_lab.start(*FAST).ready()
+    status, text = without.request("POST", "/v1/chat/completions", chat)
+    assert status == 400
+    assert "--enable-auto-tool-choice" in str(text)
+    assert without.request("POST", "/v1/chat/completions", chat | {"tool_choice": "none"})[0] == 200
+    server = vllm_lab.start(*FAST, "--enable-auto-tool-choice", "--tool-call-parser", "hermes").ready()
+    assert server.request("POST", "/v1/chat/completions", chat)[0] == 200
+
+
 def test_a_socket_path_that_is_too_long(vllm_lab, tmp_path):
     deep = tmp_path / ("d" * 100)
     deep.mkdir()

@@ -89,6 +89,8 @@ class Completions:
     async def _continue_chat(
         self, request: web.Request, body: dict[str, Any], form: type[ReplyFormat]
     ) -> web.StreamResponse:
+        if form is not ResponsesReply:
+            _check_tool_choice(self._options, body)
         tokens = _tokenize_chat(body)
         max_tokens = body.get("max_completion_tokens") or body.get("max_tokens")
         if max_tokens is None:
@@ -243,6 +245,17 @@ async def read_output(pending: PendingRequest) -> tuple[str, str | None]:
     if isinstance(output, Exception):
         raise output
     return output
+
+
+def _check_tool_choice(options: VllmOptions, body: dict[str, Any]) -> None:
+    choice = body.get("tool_choice") or ("auto" if body.get("tools") else "none")
+    # The Messages API has an object for every choice.
+    kind = choice.get("type") if isinstance(choice, dict) else choice
+    if kind == "none" or (options.enable_auto_tool_choice and options.tool_call_parser):
+        return
+    if kind == "auto":
+        raise BadRequest('"auto" tool choice requires --enable-auto-tool-choice and --tool-call-parser to be set')
+    raise BadRequest(f'tool_choice="{choice}" requires --tool-call-parser to be set')
 
 
 def _tokenize_chat(body: dict[str, Any]) -> list[int]:

@@ -27,14 +27,14 @@ IGNORED_WITH_VALUE = (
     "override-generation-config", "prefill-context-parallel-size",
     "decode-context-parallel-size", "profiler-config", "quantization", "revision",
     "scheduling-policy", "seed", "swap-space", "tokenizer", "tokenizer-mode",
-    "tool-call-parser", "uvicorn-log-level",
+    "uvicorn-log-level",
 )  # fmt: skip
 IGNORED_TYPES = {"api-server-count": int, "gpu-memory-utilization": float, "seed": int}
 IGNORED_CHOICES = {"dtype": ("auto", "bfloat16", "float", "float16", "float32", "half")}
 IGNORED_SWITCHES = (
     "async-scheduling", "calculate-kv-scales", "data-parallel-external-lb", "disable-cascade-attn",
     "disable-custom-all-reduce", "disable-frontend-multiprocessing", "disable-hybrid-kv-cache-manager",
-    "disable-log-requests", "enable-auto-tool-choice", "enable-chunked-prefill",
+    "disable-log-requests", "enable-chunked-prefill",
     "enable-dbo", "enable-elastic-ep", "enable-eplb",
     "enable-force-include-usage", "enable-log-requests", "enable-lora",
     "enable-prompt-tokens-details", "enable-request-id-headers", "enable-sleep-mode",
@@ -103,6 +103,8 @@ class VllmOptions(argparse.Namespace):
     fault_tolerance_config: dict[str, Any] | None = None
     middleware: str = ""
     reasoning_parser: str | None = None
+    tool_call_parser: str | None = None
+    enable_auto_tool_choice: bool = False
     fake_import_time: float = 0.0
     fake_load_time: float = 0.2
     fake_token_time: float = 0.002
