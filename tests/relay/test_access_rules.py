@@ -244,6 +244,13 @@ def test_the_guard_needs_a_new_relay_and_further_paths_need_nothing():
     assert read_rules(two)["further_paths"] == ["/metrics", "/docs/*"]
 
 
+def test_gateways_take_effect_without_a_rollout():
+    gateways = ["10.0.0.5", "10.1.0.0/16", "2001:db8::/32"]
+    two = TwoRevisions({"router.gateways": gateways}, OLD)
+    assert not two.state.revisions.is_different("router", two.old, two.new)
+    assert read_rules(two)["gateways"] == gateways
+
+
 @pytest.mark.parametrize(
     ("edits", "text"),
     [
@@ -251,6 +258,8 @@ def test_the_guard_needs_a_new_relay_and_further_paths_need_nothing():
         ({"router.paths": ["/metrics"]}, "add relay: true"),
         *(({**RELAY, "router.paths": [path]}, "not a plain path") for path in ("metrics", "/a/../b", "/a?b", "/a b")),
         ({**RELAY, "router.paths": ["/workers"]}, "only nodes"),
+        ({"router.gateways": ["10.0.0.5"]}, "add relay: true"),
+        *(({**RELAY, "router.gateways": [text]}, "not an IP address") for text in ("nginx", "10.0.0.5/8", "")),
     ],
 )
 def test_what_is_rejected(edits, text):

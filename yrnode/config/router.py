@@ -1,5 +1,6 @@
 """The `router` part of the cluster file."""
 
+import ipaddress
 import re
 from typing import Annotated, Literal
 
@@ -9,7 +10,7 @@ from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User, require
 from yrnode.config.relay import Relay, RelayTls, parse_switch
 from yrnode.model.revision import Effect
-from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION
+from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, SIXTH_VERSION, THIRD_VERSION
 from yrnode.relay.paths import PathKind, classify_path
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
@@ -46,6 +47,19 @@ _FurtherPath = Annotated[
         lambda path: classify_path(path) is not PathKind.ADMINISTRATION,
         "{} administers the router, which only nodes may do; remove it",
     ),
+]
+
+
+def _is_network(text: str) -> bool:
+    try:
+        ipaddress.ip_network(text)
+    except ValueError:
+        return False
+    return True
+
+
+_Network = Annotated[
+    str, require(_is_network, '"{}" is not an IP address or a network; use one such as 10.0.0.5 or 10.0.0.0/24')
 ]
 
 
@@ -95,6 +109,9 @@ class Router(Model):
     unless the cluster has had a router without a relay, or before yrnode 0.4.0."""
     paths: Annotated[Seq[_FurtherPath], AddedIn(FOURTH_VERSION), Effect.NOW] = ()
     """Additional paths that are allowed with the API key, such as `/metrics`. `*` stands for any text."""
+    gateways: Annotated[Seq[_Network], AddedIn(SIXTH_VERSION), Effect.NOW] = ()
+    """The addresses or networks of your gateways in front of the relay, such as nginx. Only from these does the
+    relay take a client's address from `X-Forwarded-For`."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root
     and can switch to it, otherwise the user that runs yrnode."""

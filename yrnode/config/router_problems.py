@@ -30,6 +30,8 @@ def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProble
             ("router", "guard" if router.guard else "paths"),
             "only a relay can authenticate requests; add relay: true",
         )
+    elif router.gateways:
+        yield ("router", "gateways"), "only a relay identifies clients; add relay: true"
     places = _locate_groups(router)
     problems = [*_check_names(cluster, places), *_check_roles(cluster, router), *_check_program(router)]
     if not problems and len(places) > 1:

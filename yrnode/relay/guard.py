@@ -9,9 +9,11 @@ from aiohttp import web
 from yrnode.relay.access import Access
 from yrnode.relay.cors import is_preflight
 from yrnode.relay.errors import RelayError
+from yrnode.relay.gateways import TrustedGateways
 from yrnode.relay.key_ring import KeyRing, find_secret
 from yrnode.relay.messages import NODE_HEADER, AccessRules
 from yrnode.relay.paths import PathKind, classify_path
+from yrnode.relay.request_log import get_trace
 
 RULES_TIMEOUT_S = 10.0
 """How long a request waits for the first rules of a new relay."""
@@ -26,6 +28,7 @@ class EntryGuard:
         self._has_rules = asyncio.Event()
         self._ring = KeyRing()
         self._node_secrets: list[str] = []
+        self._gateways = TrustedGateways()
 
     def update(self, rules: AccessRules | None) -> None:
         """`rules`: None if the daemon does not know them."""
@@ -33,12 +36,14 @@ class EntryGuard:
             self._rules = rules
             self._ring.update(rules)
             self._node_secrets = rules["node_secrets"] or self._node_secrets
+            self._gateways = TrustedGateways(rules.get("gateways", ()))
             self._has_rules.set()
 
     async def admit(self, request: web.BaseRequest) -> Access:
-        """Return the rights of the request, or raise RelayError."""
+        """Return the rights of the request, or raise RelayError. In both cases, its record names the client."""
         rules = await self._wait_for_rules()
         keys = _read_keys(request)
+        self._identify_client(request, keys)
         groups = self._ring.find_groups(keys)
         if rules is None or not rules["is_guarded"]:
             return Access(self._ring, keys, groups)
@@ -53,6 +58,12 @@ class EntryGuard:
         if kind is PathKind.CLOSED:
             raise RelayError(403, "path_closed", "this path is not allowed; correct it, or add it to router.paths")
         return Access(self._ring, keys, groups, is_restricted=True)
+
+    def _identify_client(self, request: web.BaseRequest, keys: tuple[str, ...]) -> None:
+        record = get_trace(request).record
+        forwarded = request.headers.getall("X-Forwarded-For", [])
+        record.address = self._gateways.find_client(request.remote or "", forwarded)
+        record.key = self._ring.find_position(keys)
 
     async def _wait_for_rules(self) -> AccessRules | None:
         if self._rules is None and self._awaits_rules:

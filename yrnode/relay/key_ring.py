@@ -27,6 +27,7 @@ class KeyRing:
         self.groups: Mapping[str, GroupKeys] = {}
         """The groups that give answers. Only their keys admit clients."""
         self._with_prefill: Mapping[str, GroupKeys] = {}
+        self._positions: dict[str, int] = {}
         self.has_outdated_router = False
         self._changed_at = -math.inf
 
@@ -39,6 +40,7 @@ class KeyRing:
             self._changed_at = time.monotonic()
         self._with_prefill = groups
         self.groups = {name: groups[name] for name in rules["groups"]}
+        self._positions = _number_keys(self.groups.values())
         self.has_outdated_router = rules["has_outdated_router"]
 
     @property
@@ -53,6 +55,11 @@ class KeyRing:
             if NO_KEY in group["keys"] or find_secret(offered, (*group["keys"], *group["next_keys"]))
         ]
         return {name for name, group in self.groups.items() if (group["models"], group["next_keys"]) in opened}
+
+    def find_position(self, offered: Collection[str]) -> int | None:
+        """Find the position of the first valid key among the configured ones, which names it without revealing it."""
+        key = find_secret(offered, self._positions)
+        return None if key is None else self._positions[key]
 
     def list_keys(self, groups: Iterable[str]) -> list[set[str]]:
         """List the accepted keys of each group that needs one."""
@@ -70,6 +77,14 @@ def find_secret(offered: Iterable[str], valid: Collection[str]) -> str | None:
 
 def _encode(text: str) -> bytes:
     return text.encode(errors="surrogatepass")
+
+
+def _number_keys(groups: Collection[GroupKeys]) -> dict[str, int]:
+    """Number the keys in the order of the cluster file. Those that a rollout will remove come last."""
+    current = (key for group in groups for key in group["next_keys"])
+    running = (key for group in groups for key in group["keys"])
+    keys = dict.fromkeys(key for key in (*current, *running) if key != NO_KEY)
+    return {key: position for position, key in enumerate(keys, 1)}
 
 
 def _keep_running_keys(known: GroupKeys, reported: GroupKeys) -> GroupKeys:

@@ -98,6 +98,8 @@ class AccessRules(TypedDict):
     """The credentials of the daemons. Empty while this one has not read etcd."""
     node_addresses: list[str]
     """The addresses from which an API key counts as a node's credential. Empty once all nodes have a credential."""
+    gateways: list[str]
+    """The networks whose `X-Forwarded-For` counts. A daemon of 0.5.0 does not send this."""
 
 
 class CorsRules(TypedDict):

@@ -1,0 +1,60 @@
+"""A client is its address, together with the position of its API key."""
+
+import pytest
+
+from tests.relay.test_guard import CHAT, bearer, create_rules, entry, group  # noqa: F401
+from yrnode.relay.gateways import TrustedGateways
+from yrnode.relay.key_ring import KeyRing
+from yrnode.relay.messages import NO_KEY
+
+GATEWAY = "10.0.0.1"
+
+
+@pytest.mark.parametrize(
+    ("peer", "forwarded", "client"),
+    [
+        (GATEWAY, [], GATEWAY),
+        (GATEWAY, ["192.0.2.7"], "192.0.2.7"),
+        ("192.0.2.9", ["192.0.2.7"], "192.0.2.9"),
+        ("192.0.2.9", [f"192.0.2.7, {GATEWAY}"], "192.0.2.9"),
+        (GATEWAY, ["198.51.100.1, 192.0.2.7"], "192.0.2.7"),
+        (GATEWAY, ["198.51.100.1", "192.0.2.7 , 10.1.2.3"], "192.0.2.7"),
+        (GATEWAY, ["10.1.0.1, 10.1.0.2"], "10.1.0.1"),
+        (GATEWAY, ["192.0.2.7:4711"], "192.0.2.7"),
+        (GATEWAY, ["[2001:DB8:0::1]:4711"], "2001:db8::1"),
+        (GATEWAY, ["2001:db8::1%<script>"], "2001:db8::1"),
+        (f"::ffff:{GATEWAY}", ["::ffff:192.0.2.7"], "192.0.2.7"),
+        (GATEWAY, ["<b>, 192.0.2.7"], "192.0.2.7"),
+        *((GATEWAY, [f"192.0.2.7, {text}"], GATEWAY) for text in ("", "unknown", "\x1b[2J", "1", "1.2.3", "\udcff")),
+        (GATEWAY, ["192.0.2.7" + ", 10.1.0.1" * 5000], "10.1.0.1"),
+        ("", ["192.0.2.7"], ""),
+    ],
+)
+def test_only_a_listed_gateway_names_the_client(peer, forwarded, client):
+    assert TrustedGateways([GATEWAY, "10.1.0.0/16"]).find_client(peer, forwarded) == client
+    assert TrustedGateways().find_client(peer, forwarded) == peer
+
+
+@pytest.mark.parametrize(
+    ("groups", "positions"),
+    [
+        ({"blue": group("b", "a"), "green": group("a", "c")}, {"b": 1, "a": 2, "c": 3, "wrong": None}),
+        ({"blue": group("old", "kept", next_keys=("new", "kept"))}, {"new": 1, "kept": 2, "old": 3}),
+        ({"blue": group(NO_KEY), "green": group("a")}, {"a": 1, NO_KEY: None}),
+    ],
+)
+def test_keys_are_numbered_as_in_the_cluster_file(groups, positions):
+    ring = KeyRing()
+    ring.update(create_rules(groups))
+    assert {key: ring.find_position([key]) for key in positions} == positions
+
+
+async def test_a_record_names_the_client_without_its_key(entry):  # noqa: F811
+    groups = {"blue": group("sk-first", "sk-second", generation="2")}
+    await entry.relay.publish(versions={"blue": {"revision": "1-a", "generation": 1}})
+    for gateways, key, status in (([], "sk-first", 200), (["127.0.0.0/8"], "sk-second", 200), ([], "sk-wrong", 401)):
+        await entry.publish(groups, gateways=gateways)
+        assert await entry.send(CHAT, {**bearer(key), "X-Forwarded-For": "192.0.2.7"}) == status
+    records = await entry.relay.wait_for_records(3)
+    assert [record.client for record in records] == ["127.0.0.1 (key 1)", "192.0.2.7 (key 2)", "127.0.0.1"]
+    assert "sk-" not in repr(records)

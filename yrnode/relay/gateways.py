@@ -1,0 +1,50 @@
+"""Find the address of a client behind the operator's gateways."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Iterable, Sequence
+
+MAX_HOPS = 16
+"""Only so many addresses at the end of `X-Forwarded-For` are read, so that a long header costs no time."""
+_WITH_PORT = re.compile(r"([\d.]+):\d+|\[(.+)\](?::\d+)?")
+_Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+
+class TrustedGateways:
+    """The addresses and networks whose `X-Forwarded-For` counts."""
+
+    def __init__(self, networks: Iterable[str] = ()) -> None:
+        self._networks = [ipaddress.ip_network(network) for network in networks]
+
+    def find_client(self, peer: str, forwarded: Sequence[str]) -> str:
+        """Follow the lines of `X-Forwarded-For` backwards from the peer, to the first address that is not a gateway.
+
+        A client can write anything before that one. If a gateway has named no valid address, it is the client itself.
+        """
+        if not (self._networks and forwarded):
+            return peer
+        hops = ",".join(forwarded).rsplit(",", MAX_HOPS)[-MAX_HOPS:]
+        client = peer
+        for address in map(_parse_address, (peer, *reversed(hops))):
+            if address is None:
+                break
+            client = str(address)
+            if not any(address in network for network in self._networks):
+                break
+        return client
+
+
+def _parse_address(text: str) -> _Address | None:
+    """Some gateways add the client's port. The zone of an IPv6 address is dropped, because it may be any text."""
+    text = text.strip()
+    if with_port := _WITH_PORT.fullmatch(text):
+        text = with_port[1] or with_port[2]
+    try:
+        address = ipaddress.ip_address(text.partition("%")[0])
+    except ValueError:
+        return None
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
+        return address.ipv4_mapped
+    return address
