@@ -3,6 +3,7 @@
 import asyncio
 import json
 
+import aiohttp
 import pytest
 from aiohttp import web
 
@@ -110,3 +111,27 @@ def test_the_daemon_keeps_a_bounded_number_of_records_for_each_group():
     assert len(recent.list_since(2.0)) == KEPT_RECORDS
     recent.add([], 4.0 + KEPT_S)
     assert recent.list_since(0.0) == []
+
+
+async def test_a_later_turn_is_cached_only_at_the_same_instance_of_its_rank():
+    async def rank(request):
+        return web.json_response({})
+
+    messages = [{"role": "user", "content": "x" * 30_000}]
+
+    async def send_turn(relay):
+        async with aiohttp.ClientSession() as http:
+            await http.post(relay.url + CHAT, json={"model": "tiny", "messages": messages, "max_tokens": 5})
+        messages.extend([{"role": "assistant", "content": "a"}, {"role": "user", "content": "b"}])
+
+    async with relay_before_ranks(rank) as relay:
+        await relay.publish(versions=VERSIONS)
+        await send_turn(relay)
+        await send_turn(relay)
+        await relay.publish(versions={name: {"revision": "1-a", "generation": 9} for name in VERSIONS})
+        await send_turn(relay)
+        first, second, third = sorted(await relay.wait_for_records(3), key=lambda record: record.time)
+    assert [each.attempts[0].cached_size for each in (first, second, third)] == [0, first.size, 0]
+    assert first.conversation == second.conversation == third.conversation != 0
+    assert third.attempts[0].prompt_rate > second.attempts[0].prompt_rate > 0
+    assert first.max_tokens == 5

@@ -22,6 +22,7 @@ from yrnode.relay.rank_choice import (
     estimate_prefill_waits,
     estimate_replica_waits,
 )
+from yrnode.relay.records.prompt_work import PromptWork
 from yrnode.relay.records.trace import MAX_NAME_LENGTH
 from yrnode.relay.routes import (
     RouteTable,
@@ -49,6 +50,7 @@ class Balancer:
         """None with `router.kind: relay`."""
         self.loads = SharedLoads(settings.processes)
         """The open requests of each rank. For a prefill rank, it is the bytes of their bodies."""
+        self.prompt_work = PromptWork()
         self._last_ranks = LastRanks()
 
     def update(self, state: RelayClusterState) -> None:

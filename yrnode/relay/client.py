@@ -12,7 +12,7 @@ from aiohttp import web
 
 from yrnode.relay.access import Access
 from yrnode.relay.cors import build_cors_headers
-from yrnode.relay.demand import read_demand
+from yrnode.relay.demand import read_demand, read_max_tokens
 from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.json_body import encode_body, parse_body
@@ -41,6 +41,7 @@ class RelayClient:
         self.trace.describe_request(
             self.demand.model, len(body), is_inference=self.is_inference, is_stream=self.is_stream
         )
+        self.trace.record.max_tokens = read_max_tokens(fields)
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
         self.response = _create_response(200, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache"})
         self._has_upstream_headers = False

@@ -69,6 +69,12 @@ def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) 
     )
 
 
+def read_max_tokens(fields: Mapping[str, Any]) -> int | None:
+    """Return the request's limit for the length of its response, in the form of any API."""
+    limits = (fields.get(name) for name in ("max_completion_tokens", "max_tokens", "max_output_tokens"))
+    return next((limit for limit in limits if type(limit) is int and 0 < limit < 1 << 31), None)
+
+
 def _count_prompts(fields: Mapping[str, Any]) -> int:
     """A completion may have texts, lists of tokens and embeddings. A batch of chats has lists of messages."""
     of_completion = _count_items(fields.get("prompt")) + _count_items(fields.get("prompt_embeds"))

@@ -16,6 +16,7 @@ from yrnode.relay.headers import build_request_headers
 from yrnode.relay.rank import handoffs
 from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.records.prompt_work import Inflow
 from yrnode.relay.records.record import AttemptRecord
 from yrnode.relay.request_log import get_request_id
 
@@ -50,6 +51,8 @@ class Upstream:
         balancer = self._context.balancer
         self.record_group(self.chosen.group)
         self.record.load = max(0, balancer.loads.read([self.chosen])[self.chosen] - 1)
+        self.record.capacity = self.chosen.capacity if self.chosen.group else 0
+        inflow = self._record_prompt()
         self._client.trace.begin_attempt(self.record)
         try:
             if self.chosen.prefill:
@@ -58,6 +61,25 @@ class Upstream:
         finally:
             self._prefill_load.close()
             self._client.trace.end_attempt()
+            self.record.prompt_rate = inflow.compute_rate_until(self._add_inflow(0))
+
+    def _record_prompt(self) -> Inflow:
+        """Record how much of the prompt its rank has probably cached, and count the rest as the rank's work."""
+        demand = self._client.demand
+        work = self._context.balancer.prompt_work
+        rank = self.chosen.prefill or self.chosen
+        conversation = work.number_conversation(demand.conversation)
+        self._client.trace.record.conversation = conversation
+        version = self._versions.get(rank.group)
+        previous = work.record_turn(conversation, rank.url, version["generation"] if version else 0, demand.size)
+        # A shorter body has another history, and prompts without turns may share only their beginning.
+        if demand.is_later_turn and previous <= demand.size:
+            self.record.cached_size = previous
+        return self._add_inflow(demand.size - self.record.cached_size)
+
+    def _add_inflow(self, size: int) -> Inflow:
+        rank = self.chosen.prefill or self.chosen
+        return self._context.balancer.prompt_work.add_inflow(rank.url, size, time.monotonic())
 
     def record_group(self, group: str) -> None:
         """Record the group that has the request, and what it ran when the attempt began."""

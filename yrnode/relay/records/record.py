@@ -38,6 +38,12 @@ class AttemptRecord:
     """The status of the rank's response, or 0 without one."""
     load: int = 0
     """How many other requests of this relay the rank had at the beginning."""
+    capacity: int = 0
+    """How many requests the rank computes at once."""
+    cached_size: int = 0
+    """The bytes of the body that this instance of the rank has got in the conversation's previous turn."""
+    prompt_rate: int = 0
+    """The uncached bytes per second that the rank has got shortly before and during the attempt."""
     began_s: float = 0.0
     """The time from the request's arrival to this attempt. The other times begin with the attempt."""
     ttft_s: float | None = None
@@ -64,6 +70,9 @@ class RequestRecord:
     is_stream: bool = False
     size: int = 0
     """The bytes of the request's body."""
+    max_tokens: int | None = None
+    conversation: int = 0
+    """A random number that the turns of a conversation share while the relay runs, or 0."""
     status: int = 0
     """The status of the response, or of the error event that has ended a stream. It is 0 without a response."""
     outcome: str = CANCELLED

@@ -1,0 +1,117 @@
+"""Pair the requests of two sets whose work is alike, so that a difference within a pair is due to the replica."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+
+from yrnode.relay.records.record import COMPLETED, AttemptRecord, RequestRecord
+
+MARGIN = 1.25
+"""A request may have so much more work than its partner."""
+SIZE_FACTOR = 2.0
+SMALL_SIZE = 1000
+"""Smaller numbers of bytes, and of bytes per second, count as equal."""
+FRAMING_EVENTS = 3
+"""A chat stream has events without tokens: one for the role, one for the finish reason, and one that closes it."""
+SEARCHED_PARTNERS = 64
+
+
+@dataclass(frozen=True)
+class Work:
+    """A request with its first attempt. Later attempts replay tokens, or follow a fault."""
+
+    request: RequestRecord
+    attempt: AttemptRecord
+
+    @property
+    def began_at(self) -> float:
+        return self.request.time + self.attempt.began_s
+
+    @property
+    def ended_at(self) -> float:
+        return self.began_at + self.attempt.duration_s
+
+    @property
+    def is_complete(self) -> bool:
+        return self.attempt.outcome == COMPLETED
+
+    @property
+    def tokens(self) -> int | None:
+        """The length of the attempt's output. Without a usage, each event of a stream stands for a token."""
+        if self.is_complete and self.request.completion_tokens is not None:
+            return self.request.completion_tokens
+        return max(0, self.attempt.events - FRAMING_EVENTS) if self.request.is_stream else None
+
+    @property
+    def token_limit(self) -> float:
+        return self.request.max_tokens or math.inf
+
+    @property
+    def uncached_size(self) -> int:
+        return self.request.size - self.attempt.cached_size
+
+    @property
+    def queue_share(self) -> float:
+        """Its place in the rank's queue, as a share of the capacity. It is 0 if the rank had room."""
+        attempt = self.attempt
+        return max(0, attempt.load + 1 - attempt.capacity) / attempt.capacity if attempt.capacity else 0.0
+
+
+Likeness = Callable[[Work, Work], bool]
+"""Whether the second request is a fair partner for the first one."""
+
+
+def list_work(records: Iterable[RequestRecord]) -> list[Work]:
+    return [Work(record, record.attempts[0]) for record in records if record.is_inference and record.attempts]
+
+
+def pair_requests(own: Iterable[Work], reference: Iterable[Work], is_like: Likeness) -> Iterator[tuple[Work, Work]]:
+    """Give each request the first free partner that is like it. The result of a request never affects the choice."""
+    free = defaultdict(list)
+    for work in reference:
+        free[_get_kind(work)].append(work)
+    for work in own:
+        candidates = free[_get_kind(work)]
+        for position, partner in enumerate(candidates[:SEARCHED_PARTNERS]):
+            if is_like(work, partner):
+                yield work, candidates.pop(position)
+                break
+
+
+def has_like_prompt(own: Work, partner: Work) -> bool:
+    return _is_at_most(own.request.size, partner.request.size)
+
+
+def has_like_limit(own: Work, partner: Work) -> bool:
+    """The partner could not have had a much longer response."""
+    return partner.token_limit <= MARGIN * own.token_limit and has_like_prompt(own, partner)
+
+
+def has_like_neighbors(own: Work, partner: Work) -> bool:
+    """Other prompts delay a request. A slow replica collects requests, so their inflow counts, not their number."""
+    return _is_at_most(own.attempt.prompt_rate, partner.attempt.prompt_rate) and has_like_prompt(own, partner)
+
+
+def has_like_prefill(own: Work, partner: Work) -> bool:
+    has_like_queue = own.queue_share <= MARGIN * partner.queue_share
+    has_like_cache = _is_at_most(own.uncached_size, partner.uncached_size)
+    return has_like_queue and has_like_cache and has_like_neighbors(own, partner)
+
+
+def has_like_generation(own: Work, partner: Work) -> bool:
+    """A response whose client has left may have had any length up to its limit."""
+    tokens = (own.tokens or 0) if own.is_complete else own.token_limit
+    return tokens <= MARGIN * (partner.tokens or 0) and has_like_prefill(own, partner)
+
+
+def _is_at_most(own: int, partner: int) -> bool:
+    return own <= MARGIN * max(SMALL_SIZE, partner)
+
+
+def _get_kind(work: Work) -> tuple[object, ...]:
+    request = work.request
+    size_class = int(math.log(max(SMALL_SIZE, request.size), SIZE_FACTOR))
+    return request.api, request.model, request.is_stream, work.attempt.cached_size > 0, size_class

@@ -1,0 +1,265 @@
+"""Compare the responses of two sets of requests: a replica with its siblings, or with itself before a rollout.
+
+Each request gets a partner with like work (`like_requests.py`). A pair counts against the replica if its request
+did far worse than the partner, and for the replica if it did better. Equal replicas lose at most half of these
+pairs. A sequential sign test reads them from the newest one backwards, so a healthy past hides no new fault.
+
+If the pairs are independent, a test of equal replicas reaches odds of N to 1 with a probability of at most 1/N,
+however many pairs it reads (Ville's inequality). One hiccup or one odd conversation spoils many requests, so
+each second counts once, and each conversation only a few times. A clear difference needs at least 20 pairs.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from statistics import mean, median
+
+from yrnode.policy.ranks.speed import MIN_DIFFERENCE_S, SLOW_FACTOR
+from yrnode.policy.routing import like_requests
+from yrnode.policy.routing.like_requests import MARGIN, Likeness, Work, list_work, pair_requests
+from yrnode.relay.rank_choice import SMALL_BATCH
+from yrnode.relay.records.record import CANCELLED, COMPLETED, RequestRecord
+
+CLEAR_ODDS = 100_000
+NOTABLE_ODDS = 100
+LOST_SHARE = 0.9
+"""The test assumes that a faulty replica loses this share of the pairs. It finds any that loses three quarters."""
+HOPELESS_ODDS = 1e-6
+"""The test ends here, because the newest pairs show that any fault is over."""
+MIN_TOKEN_DIFFERENCE_S = 0.01
+MIN_TIMED_TOKENS = 8
+SHORTER_FACTOR = 2.0
+BROKEN_OUTCOMES = ("reset", "stuck", "idle_timeout", "gateway_timeout")
+
+
+class Flaw(Enum):
+    """How responses are worse. Each value completes "the replica has"."""
+
+    EMPTY = "empty responses"
+    TRUNCATED = "truncated responses"
+    SHORTER = "much shorter responses"
+    BROKEN = "responses that stall or break"
+    TTFT = "a slow first token (TTFT)"
+    TPOT = "slow tokens (TPOT)"
+    DURATION = "slow non-streamed responses"
+
+    @property
+    def is_slowness(self) -> bool:
+        return self in (Flaw.TTFT, Flaw.TPOT, Flaw.DURATION)
+
+
+@dataclass(frozen=True)
+class Difference:
+    """One way in which a set of requests has done worse than the reference."""
+
+    flaw: Flaw
+    own: float
+    """Seconds or tokens, as the median of the pairs that were worse. For other flaws, a share of all pairs."""
+    reference: float
+    worse: int
+    pairs: int
+    """How many pairs the test has read."""
+    odds: float
+
+    @property
+    def is_clear(self) -> bool:
+        return self.odds >= CLEAR_ODDS
+
+    def describe(self, reference_name: str) -> str:
+        """Return the figures. `reference_name` is a phrase such as "on replica-a" or "before the rollout"."""
+        measure = _MEASURES[self.flaw]
+        figures = f"{measure.format(self.own)}, but {measure.format(self.reference)} {reference_name}"
+        return f"{measure.label} {figures} ({self.worse} of {self.pairs} comparable requests)"
+
+
+def compare_responses(own: Iterable[RequestRecord], reference: Iterable[RequestRecord]) -> list[Difference]:
+    """List how `own` has done worse, in the order of `Flaw`. Only some of the differences may be clear.
+
+    A record counts by its first attempt, so the caller selects by `attempts[0]`. It also leaves out replicas that
+    differ on purpose. Behind a router, the records show neither the load nor the cache of a single replica.
+    """
+    own_work = list_work(own)
+    reference_work = list_work(reference)
+    found = (_compare_flaw(flaw, own_work, reference_work) for flaw in Flaw)
+    return [difference for difference in found if difference and difference.odds >= NOTABLE_ODDS]
+
+
+def is_much_slower(own_s: float, reference_s: float, min_difference_s: float, load_ratio: float = 1.0) -> bool:
+    """The rule for all sources. The balancer keeps a slow replica's `load_ratio` too low to excuse it."""
+    return own_s >= max(SLOW_FACTOR * reference_s, MARGIN * load_ratio * reference_s, reference_s + min_difference_s)
+
+
+@dataclass(frozen=True)
+class _Measure:
+    """How one flaw is read from requests, and compared."""
+
+    label: str
+    format: Callable[[float], str]
+    read: Callable[[Work], float | None]
+    """It returns None for a request that cannot show the flaw."""
+    is_like: Likeness
+    per_conversation: int
+    """So many pairs of one conversation count. Its content decides more about a length than about a speed."""
+    min_difference_s: float = 0.0
+
+
+@dataclass(frozen=True)
+class _Pair:
+    own: float
+    reference: float
+    is_worse: bool
+    is_better: bool
+
+
+def _compare_flaw(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work]) -> Difference | None:
+    own = _select_newest_first(flaw, own)
+    reference = _select_newest_first(flaw, reference)
+    selections = [own]
+    if own and flaw in (Flaw.TTFT, Flaw.DURATION):
+        # A slow network or prefill may show only with long prompts.
+        upper_quartile = sorted(work.request.size for work in own)[len(own) * 3 // 4]
+        selections.append([work for work in own if work.request.size >= upper_quartile])
+    found = (_test_pairs(flaw, _list_pairs(flaw, selection, reference)) for selection in selections)
+    return max(filter(None, found), key=lambda difference: difference.odds, default=None)
+
+
+def _select_newest_first(flaw: Flaw, requests: Sequence[Work]) -> list[Work]:
+    readable = (work for work in requests if _MEASURES[flaw].read(work) is not None)
+    return sorted(readable, key=lambda work: -_get_moment(flaw, work))
+
+
+def _get_moment(flaw: Flaw, work: Work) -> float:
+    return work.began_at if flaw is Flaw.TTFT else work.ended_at
+
+
+def _list_pairs(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work]) -> Iterator[_Pair]:
+    """Leave out the pairs that depend on earlier ones."""
+    measure = _MEASURES[flaw]
+    seconds: set[int] = set()
+    conversations: Counter[int] = Counter()
+
+    def is_independent(work: Work) -> bool:
+        return not work.request.conversation or conversations[work.request.conversation] < measure.per_conversation
+
+    def is_fair(work: Work, partner: Work) -> bool:
+        return measure.is_like(work, partner) and is_independent(partner)
+
+    fresh = (work for work in own if int(_get_moment(flaw, work)) not in seconds and is_independent(work))
+    for work, partner in pair_requests(fresh, reference, is_fair):
+        pair = _grade_pair(flaw, work, partner)
+        if pair.is_worse or pair.is_better:
+            seconds.add(int(_get_moment(flaw, work)))
+            conversations.update((work.request.conversation, partner.request.conversation))
+        yield pair
+
+
+def _grade_pair(flaw: Flaw, work: Work, partner: Work) -> _Pair:
+    measure = _MEASURES[flaw]
+    own = measure.read(work) or 0.0
+    reference = measure.read(partner) or 0.0
+    if flaw.is_slowness:
+        load_ratio = (work.attempt.load + SMALL_BATCH) / (partner.attempt.load + SMALL_BATCH)
+        is_worse = is_much_slower(own, reference, measure.min_difference_s, load_ratio)
+        return _Pair(own, reference, is_worse, is_better=MARGIN * own < reference)
+    if flaw is Flaw.SHORTER:
+        is_worse = reference >= max(SHORTER_FACTOR * own, own + like_requests.FRAMING_EVENTS)
+        return _Pair(own, reference, is_worse, is_better=own > MARGIN * reference)
+    return _Pair(own, reference, is_worse=own > reference, is_better=own < reference)
+
+
+def _test_pairs(flaw: Flaw, pairs: Iterable[_Pair]) -> Difference | None:
+    """Return the difference in those newest pairs that give the highest odds."""
+    read: list[_Pair] = []
+    odds = best_odds = 1.0
+    best_count = 0
+    for pair in pairs:
+        read.append(pair)
+        if pair.is_worse:
+            odds *= 2 * LOST_SHARE
+        elif pair.is_better:
+            odds *= 2 * (1 - LOST_SHARE)
+        if odds > best_odds:
+            best_odds, best_count = odds, len(read)
+        if not HOPELESS_ODDS < odds < CLEAR_ODDS:
+            break
+    return _summarize_pairs(flaw, read[:best_count], best_odds) if best_count else None
+
+
+def _summarize_pairs(flaw: Flaw, pairs: Sequence[_Pair], odds: float) -> Difference:
+    worse = [pair for pair in pairs if pair.is_worse]
+    if flaw.is_slowness or flaw is Flaw.SHORTER:
+        own = median(pair.own for pair in worse)
+        reference = median(pair.reference for pair in worse)
+    else:
+        own = mean(pair.own for pair in pairs)
+        reference = mean(pair.reference for pair in pairs)
+    return Difference(flaw, own, reference, len(worse), len(pairs), odds)
+
+
+def _has_run(work: Work) -> bool:
+    """A client that leaves a stalled request shows at least how long it has waited."""
+    return work.attempt.outcome in (COMPLETED, CANCELLED, *BROKEN_OUTCOMES)
+
+
+def _read_ttft(work: Work) -> float | None:
+    if not (work.request.is_stream and _has_run(work)):
+        return None
+    return work.attempt.duration_s if work.attempt.ttft_s is None else work.attempt.ttft_s
+
+
+def _read_tpot(work: Work) -> float | None:
+    if work.attempt.ttft_s is None or not _has_run(work):
+        return None
+    if work.is_complete and (work.tokens or 0) < MIN_TIMED_TOKENS:
+        return None
+    return (work.attempt.duration_s - work.attempt.ttft_s) / max(MIN_TIMED_TOKENS, work.tokens or 0)
+
+
+def _read_duration(work: Work) -> float | None:
+    return work.attempt.duration_s if _has_run(work) and not work.request.is_stream else None
+
+
+def _read_length(work: Work) -> float | None:
+    return work.tokens if work.is_complete else None
+
+
+def _read_emptiness(work: Work) -> float | None:
+    """The token that ends a response counts as one."""
+    length = _read_length(work)
+    return None if length is None or work.token_limit <= 1 else float(length <= 1)
+
+
+def _read_truncation(work: Work) -> float | None:
+    """A response is truncated if the rank has ended it far below the client's limit."""
+    length = _read_length(work)
+    if length is None:
+        return None
+    is_cut = work.request.finish_reason in ("length", "max_tokens", "abort", "error")
+    return float(is_cut and SHORTER_FACTOR * (length + like_requests.FRAMING_EVENTS) < work.token_limit)
+
+
+def _read_breakage(work: Work) -> float | None:
+    return float(work.attempt.outcome in BROKEN_OUTCOMES) if _has_run(work) else None
+
+
+def _format_seconds(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
+
+
+_format_share = "{:.0%}".format
+_MEASURES = {
+    Flaw.EMPTY: _Measure("empty:", _format_share, _read_emptiness, like_requests.has_like_limit, 2),
+    Flaw.TRUNCATED: _Measure("truncated:", _format_share, _read_truncation, like_requests.has_like_prompt, 2),
+    Flaw.SHORTER: _Measure("length", "{:.0f} tokens".format, _read_length, like_requests.has_like_limit, 1),
+    Flaw.BROKEN: _Measure("stalled or broken:", _format_share, _read_breakage, like_requests.has_like_prompt, 7),
+    Flaw.TTFT: _Measure("TTFT", _format_seconds, _read_ttft, like_requests.has_like_prefill, 7, MIN_DIFFERENCE_S),
+    Flaw.TPOT: _Measure(
+        "TPOT", _format_seconds, _read_tpot, like_requests.has_like_neighbors, 7, MIN_TOKEN_DIFFERENCE_S
+    ),
+    Flaw.DURATION: _Measure(
+        "duration", _format_seconds, _read_duration, like_requests.has_like_generation, 7, MIN_DIFFERENCE_S
+    ),
+}
