@@ -12,6 +12,7 @@ from tests.policy.test_policy_hang import create, missed, stalled
 from yrnode.cli.control import format_impact
 from yrnode.explain.incidents.cache_stalls import add_stall
 from yrnode.explain.status.worker_impact import describe_worker_stop
+from yrnode.extras.deploy.replacement_status import list_failures
 from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.check_result import fail, ok, unknown
 from yrnode.model.cluster import NodeRegistration
@@ -155,3 +156,4 @@ async def test_a_hidden_failure_of_any_rank_asks_for_a_restart(first):
     assert RANKS[1] in problem["text"]
     assert problem["advice"]["action_needed"]
     assert problem["advice"]["commands"] == ["yrnode restart serve"]
+    assert list(list_failures(get_status(s), ["serve"], ())) == [problem["text"]]

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, cast
 from yrnode.api.config_status import build_config_status
 from yrnode.api.incidents import build_cluster_status
 from yrnode.api.timestamps import WallClock, format_timestamp
+from yrnode.explain.incidents.breaker_evidence import detect_hidden_failures
 from yrnode.explain.incidents.groups import list_phases
 from yrnode.explain.incidents.overview import Overview, build_overview, list_unserved_reasons
+from yrnode.explain.incidents.problems import describe_problem
 from yrnode.explain.status import operation_progress, postponed_work, readiness
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.check_result import CheckHistory
@@ -19,6 +21,7 @@ from yrnode.model.feature import FeatureEvidence
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.grouping import group_pairs
 from yrnode.model.identity import DaemonIdentity
+from yrnode.model.incident import Problem
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import BackendStatus, DrainStatus, RouterStatus
@@ -28,12 +31,14 @@ from yrnode.policy.cluster import versions
 from yrnode.policy.cluster.operator_requests import find_pending_restarts
 from yrnode.policy.components import component as component_policy
 from yrnode.policy.group import prerequisites
+from yrnode.policy.published_health import create_problem, find_component_faults
 from yrnode.policy.ranks.stuck_starts import find_failing_gate
 
 if TYPE_CHECKING:
     from yrnode.interface.status import (
         BackendJson,
         CheckJson,
+        ComponentFaultJson,
         ComponentJson,
         DrainJson,
         EtcdJson,
@@ -71,7 +76,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "versions": build_versions(snapshot),
         "shutting_down": snapshot.shutting_down,
         "etcd": _build_etcd(snapshot, clock),
-        "components": {name: _build_component(c, snapshot, clock) for name, c in snapshot.components.items()},
+        "components": _build_components(snapshot, clock),
         "component_nodes": {name: list(nodes) for name, nodes in snapshot.names.component_nodes.items()},
         "groups": {name: _build_group(g, overview, snapshot) for name, g in snapshot.groups.items()},
         "node_checks": {name: _build_check(history, clock) for name, history in snapshot.node_checks.items()},
@@ -145,7 +150,21 @@ def _build_write_rejection(rejection: WriteRejection, clock: WallClock) -> Write
     return {"since": clock.format(rejection.since), "detail": rejection.message, "advice": list(rejection.advice)}
 
 
-def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallClock) -> ComponentJson:
+def _build_components(snapshot: Snapshot, clock: WallClock) -> dict[str, ComponentJson]:
+    faults = find_component_faults(snapshot)
+    for name, cause in detect_hidden_failures(snapshot).items():
+        faults[name] = create_problem(cause, name, snapshot.components[name].since, snapshot)
+    return {name: _build_component(c, faults.get(name), snapshot, clock) for name, c in snapshot.components.items()}
+
+
+def _build_fault(fault: Problem, snapshot: Snapshot, clock: WallClock) -> ComponentFaultJson:
+    since = clock.format(snapshot.to_monotonic(fault.since))
+    return {"kind": fault.cause.reason.value, "text": describe_problem(fault.cause), "since": since}
+
+
+def _build_component(
+    component: ComponentView, fault: Problem | None, snapshot: Snapshot, clock: WallClock
+) -> ComponentJson:
     last = component.last_failure
     standby = snapshot.standbys.get(component.name)
     duration_s = component.start_duration_s
@@ -169,6 +188,7 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
         "start_duration_s": None if duration_s is None else round(duration_s, 3),
         "typical_start_s": snapshot.start_times.components.get(component.name),
         "progress": _build_progress(operation_progress.get_component_progress(component, snapshot)),
+        "fault": _build_fault(fault, snapshot, clock) if fault else None,
         "last_failure": None
         if last is None
         else {

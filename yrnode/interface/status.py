@@ -121,6 +121,12 @@ class LastFailureJson(TypedDict):
     detail: Annotated[str, Doc("diagnostic details, such as the last log line")]
 
 
+class ComponentFaultJson(TypedDict):
+    kind: Annotated[str, Doc("the kind, as in problems")]
+    text: Annotated[str, Doc("a description of the fault")]
+    since: Annotated[str, Doc("when the fault began")]
+
+
 class ComponentSummaryJson(TypedDict):
     tier: Annotated[str, Doc("the component's tier", Tier)]
     state: Annotated[str, Doc("the component's state", ComponentState)]
@@ -147,6 +153,7 @@ class ComponentJson(ComponentSummaryJson):
     typical_start_s: Annotated[float | None, Doc("the typical startup time")]
     progress: Annotated[ProgressJson | None, Doc("the progress of an ongoing start or stop")]
     last_failure: Annotated[LastFailureJson | None, Doc("the component's last failure")]
+    fault: Annotated[ComponentFaultJson | None, Doc("the current fault that the component's state or checks show")]
 
 
 class WeightsJson(TypedDict):

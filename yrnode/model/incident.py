@@ -1,4 +1,4 @@
-"""What nodes share about interruptions and problems. It is only shown: no start or stop depends on it."""
+"""What nodes share about interruptions and problems. Decisions read `NodeFaults`, and never a `Problem`."""
 
 from __future__ import annotations
 
@@ -64,8 +64,11 @@ class Incident(Extensible):
 
 @dataclass(frozen=True)
 class Problem:
-    """A present condition. `blocks`: groups and components that cannot recover while it lasts. `interrupts`: a group
-    that does not serve while it lasts. `history`: for a component without a group that no longer starts."""
+    """A present condition, which is only shown.
+
+    `blocks`: groups and components that cannot recover while it lasts. `interrupts`: a group that does not serve
+    while it lasts. `history`: for a component without a group that no longer starts.
+    """
 
     cause: Cause
     since: NodeTime
@@ -94,6 +97,28 @@ class DeadlyRequest:
 
 
 @dataclass(frozen=True)
+class RankFault:
+    """Why a rank keeps its group from serving."""
+
+    group: Name
+    cause: Cause
+
+
+@dataclass(frozen=True)
+class NodeFaults:
+    """The faults of a node on which the decisions of other nodes depend."""
+
+    ranks: tuple[RankFault, ...] = ()
+    """One for each group and reason."""
+    is_router_impaired: bool = False
+    """Its router or relay is blocked, fails a check, or cannot use a group until its own rollout."""
+    is_service_failing: bool = False
+    """Test requests through its router have failed, and none has been answered since."""
+    is_host_faulty: bool = False
+    """A component cannot start, and a check of the host has found a possible cause."""
+
+
+@dataclass(frozen=True)
 class NodeHealth:
     """What only a node itself can observe. `routed_groups`: those that its router passes requests to; None without a
     router, and until a new daemon has read the backends."""
@@ -113,6 +138,8 @@ class NodeHealth:
     """Those whose ranks on this node use the workers without a circuit breaker."""
     groups_hiding_failed_loads: tuple[Name, ...] = ()
     """Those whose ranks on this node would compute on the blocks of a failed load, despite their breakers."""
+    faults: NodeFaults | None = None
+    """None before 0.6.0, so read it with `read_faults`."""
 
 
 @dataclass(frozen=True)

@@ -57,6 +57,7 @@ class BackgroundTasks:
         self._restart_daemon = restart_daemon
         self._node_state = node_state or NodeState({})
         self._started_at = time.monotonic()
+        self._failures: dict[str, NodeProblem | None] = {}
         self._reported_at: dict[tuple[str, str], float] = {}
 
     async def run_forever(self, name: str, work: Work, *, may_end: bool = False, critical: bool = False) -> None:
@@ -65,7 +66,7 @@ class BackgroundTasks:
             while True:
                 task = asyncio.create_task(work(), name=name)
                 try:
-                    if name in self._node_state.failed_tasks:
+                    if self._failures.get(name):
                         await asyncio.wait({task}, timeout=RECOVERED_S)
                         if not task.done():
                             self._set_failure(name, None)
@@ -85,12 +86,13 @@ class BackgroundTasks:
             self._set_failure(name, None)
 
     def _set_failure(self, name: str, failure: NodeProblem | None) -> None:
+        self._failures[name] = failure
         report_problems(self._node_state, None, f"task {name}", {name: failure} if failure else {})
 
     def _handle_failure(self, name: str, error: BaseException | None, critical: bool) -> float | None:
         """Return the seconds until the task is started again, or None if the daemon restarts."""
         now = time.monotonic()
-        failure = count_failure(self._node_state, name, self.describe_error(error), now)
+        failure = count_failure(self._failures.get(name), name, self.describe_error(error), now)
         self._set_failure(name, failure)
         delay_s = compute_backoff(MIN_DELAY_S, MAX_DELAY_S, failure.count)
         may_restart = critical and failure.count == 1 and now - self._started_at >= MIN_UPTIME_S
@@ -128,9 +130,8 @@ class BackgroundTasks:
             self._events.emit("yrnode", event, cause)
 
 
-def count_failure(state: NodeState, name: str, error: str, now: float) -> NodeProblem:
+def count_failure(previous: NodeProblem | None, name: str, error: str, now: float) -> NodeProblem:
     """Return the problem of a task or step that has failed once more."""
-    previous = state.failed_tasks.get(name)
     cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} of yrnode failed", error)
     return NodeProblem(cause, now, count=previous.count + 1 if previous else 1, failed_at=now)
 

@@ -65,7 +65,6 @@ def detect_low_resources(snapshot: Snapshot) -> FoundProblems:
 
 
 def detect_busy_router(snapshot: Snapshot) -> FoundProblems:
-    """The problem names no component, because a rollout does not wait for a router that has a problem."""
     if snapshot.router is None or not snapshot.router.refused_ranks:
         return {}
     message = f"the router does not add {shorten_names(snapshot.router.refused_ranks)} again until it is idle"
@@ -74,7 +73,6 @@ def detect_busy_router(snapshot: Snapshot) -> FoundProblems:
 
 
 def detect_unpaired_stages(snapshot: Snapshot) -> FoundProblems:
-    """The problem names the router, so that the rollout which fixes it does not wait for the router."""
     unpaired = list_unpaired_groups(snapshot) if ROUTER in snapshot.components else []
     if not unpaired:
         return {}

@@ -1,4 +1,4 @@
-"""The store of this node's problems. They are only shown: no start or stop depends on them."""
+"""The store of this node's problems. They are only shown: a decision reads a fact of its own."""
 
 from __future__ import annotations
 

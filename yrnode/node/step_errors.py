@@ -28,7 +28,8 @@ class StepErrors:
 
     def update_failures(self, now: float) -> None:
         """Called at the end of each reconcile."""
-        state = self._node_state
-        found = {step: background.count_failure(state, step, error, now) for step, error in self._errors.items()}
-        report_problems(state, None, "steps", found)
+        previous = self._node_state.failed_tasks
+        errors = self._errors.items()
+        found = {step: background.count_failure(previous.get(step), step, error, now) for step, error in errors}
+        report_problems(self._node_state, None, "steps", found)
         self._errors = {}

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckName, CheckStatus
 from yrnode.model.group import GroupKind
-from yrnode.model.incident import NodeHealth, NodeTime, Problem
-from yrnode.model.layout import ROUTER
+from yrnode.model.grouping import group_pairs
+from yrnode.model.incident import NodeFaults, NodeHealth, NodeTime, Problem, RankFault
+from yrnode.model.layout import RELAY, ROUTER
 from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
@@ -17,6 +18,7 @@ from yrnode.policy.cluster import images, operator_requests
 from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.components import etcd_member, services
 from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
+from yrnode.policy.components.restart import is_host_faulty
 from yrnode.policy.components.routers import list_parts
 from yrnode.policy.components.start_blockers import find_revision_blocker
 from yrnode.policy.ranks import cache_users, stuck_starts, wrong_answers
@@ -42,18 +44,20 @@ PEERS_CHECK: CheckName = "peers"
 
 
 def build_health(snapshot: Snapshot) -> NodeHealth:
-    problems: list[Problem] = []
-    for component in snapshot.components.values():
-        problem = _find_component_problem(component, snapshot) or _find_wrong_answers(component, snapshot)
-        problem = problem or _find_failed_handoff(component, snapshot)
-        problems += [problem] if problem else _find_warnings(component, snapshot)
-    problems += _find_mixed_images(snapshot)
-    problems += find_stuck_starts(snapshot).values()
-    problems += _find_waiting_engines(snapshot)
-    problems += _find_failed_service(snapshot)
+    """Each fault is also shown as a problem. Add a problem that must decide nothing in `node/detectors.py`."""
+    by_component = find_component_faults(snapshot)
+    of_groups = [*_find_mixed_images(snapshot), *_find_waiting_engines(snapshot)]
+    of_service = list(_find_failed_service(snapshot))
+    faults = NodeFaults(
+        ranks=_list_rank_faults([*by_component.values(), *of_groups]),
+        is_router_impaired=ROUTER in by_component or RELAY in by_component or _awaits_router_rollout(snapshot),
+        is_service_failing=bool(of_service),
+        is_host_faulty=is_host_faulty(snapshot),
+    )
     routed = list_routed_groups(snapshot)
     return NodeHealth(
-        problems=sort_problems(problems),
+        faults=faults,
+        problems=sort_problems([*by_component.values(), *of_groups, *of_service]),
         routed_groups=routed,
         revisions=build_revision_report(snapshot),
         deadly_requests=snapshot.deadly_requests,
@@ -63,6 +67,34 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         groups_hiding_failed_loads=cache_users.list_own_groups_hiding_failed_loads(snapshot),
         unreachable_replicas=tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed),
     )
+
+
+def find_component_faults(snapshot: Snapshot) -> dict[str, Problem]:
+    """By component: the most serious fault that its own state and checks show."""
+    found = {}
+    for name, component in snapshot.components.items():
+        fault = (
+            _find_component_problem(component, snapshot)
+            or _find_wrong_answers(component, snapshot)
+            or _find_failed_handoff(component, snapshot)
+            or _find_warning(component, snapshot)
+        )
+        if fault:
+            found[name] = fault
+    for stuck in find_stuck_starts(snapshot).values():
+        found.setdefault(stuck.cause.component, stuck)
+    return found
+
+
+def _list_rank_faults(found: Iterable[Problem]) -> tuple[RankFault, ...]:
+    """One stands for all of its group and reason, so that the node's key does not grow with its ranks."""
+    equal = group_pairs(((each.interrupts, each.cause.reason), each.cause) for each in found if each.interrupts)
+    return tuple(RankFault(group, replace(causes[0], detail="")) for (group, _), causes in equal.items())
+
+
+def _awaits_router_rollout(snapshot: Snapshot) -> bool:
+    """Whether the router cannot use a group until the rollout has reached further steps."""
+    return snapshot.has_outdated_router or (ROUTER in snapshot.components and bool(list_unpaired_groups(snapshot)))
 
 
 def sort_problems(problems: list[Problem]) -> tuple[Problem, ...]:
@@ -82,9 +114,11 @@ def limit_problems(problems: tuple[Problem, ...], node: str) -> tuple[Problem, .
 
 
 def get_outline(health: NodeHealth) -> object:
-    """Return all but the texts of the problems, which may change with every check."""
+    """Return all but the texts of the problems and faults, which may change with every check."""
     problems = [(p.cause.reason, p.cause.component, p.blocks, p.interrupts) for p in health.problems]
-    return replace(health, problems=()), problems
+    faults = health.faults or NodeFaults()
+    ranks = [(fault.group, fault.cause.reason) for fault in faults.ranks]
+    return replace(health, problems=(), faults=replace(faults, ranks=())), problems, ranks
 
 
 def may_wait_for_next_write(published: NodeHealth, health: NodeHealth) -> bool:
@@ -189,7 +223,7 @@ def _find_failed_handoff(rank: ComponentView, snapshot: Snapshot) -> Problem | N
     return replace(create_problem(cause, rank.name, rank.since, snapshot), interrupts=rank.restart_unit)
 
 
-def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem]:
+def _find_warning(component: ComponentView, snapshot: Snapshot) -> Problem | None:
     """Return the check that has failed for longest. Later ones usually follow from it."""
     checks = component.checks.items() if component.state is ComponentState.READY else ()
     failing = [
@@ -197,13 +231,13 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
     ]
     failing = [(since, name) for since, name in failing if not is_explained_by_recovery(name, component, snapshot)]
     if not failing:
-        return []
+        return None
     since, name = min(failing)
     if name == ladder.COMPLETION_CHECK and not ladder.is_refuted(snapshot):
-        return []
+        return None
     detail = component.checks[name].last_result.detail
     cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
-    return [create_problem(cause, component.name, since, snapshot)]
+    return create_problem(cause, component.name, since, snapshot)
 
 
 def find_stuck_starts(snapshot: Snapshot) -> dict[str, Problem]:

@@ -22,7 +22,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, NodeRegistration, OperatorRequest
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import GroupOperation, GroupState
-from yrnode.model.incident import NodeHealth, NodeTime, Problem
+from yrnode.model.incident import NodeFaults, NodeHealth, NodeTime, Problem
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import Connection, WriteRejection
 from yrnode.node import background
@@ -51,7 +51,8 @@ async def test_the_health_is_written_only_after_a_change_and_at_a_limited_rate(a
     state, began = agent.state, time.monotonic()
 
     def is_written(after_s: float, *texts: str) -> bool:
-        health = NodeHealth(problems=tuple(Problem(Cause(Reason.DISK_FULL, text), NodeTime()) for text in texts))
+        problems = tuple(Problem(Cause(Reason.DISK_FULL, text), NodeTime()) for text in texts)
+        health = NodeHealth(problems=problems, faults=NodeFaults())
         with mock.patch.object(agent.registrar, "publish") as publish:
             agent.registrar.publish_health(health, began + after_s)
         if publish.called:

@@ -1,4 +1,4 @@
-"""Read facts that daemons before 0.4.0 report only within their messages. Those texts can no longer change."""
+"""Read facts that earlier daemons report only within their messages and problems. Those can no longer change."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from yrnode.interface.revisions import TargetJson
-    from yrnode.interface.status import OperatorCommandJson, StatusJson
+    from yrnode.interface.status import ComponentFaultJson, OperatorCommandJson, StatusJson
 
 _REQUEST = re.compile(r"(?P<verb>stop|drain) requested by .+? on [^\s:]+(?:: (?P<note>.*))?")
 _REJECTION = re.compile(r"^node (\S+) rejects ")
@@ -23,6 +23,14 @@ def read_rejecting_nodes(target: TargetJson) -> list[str]:
     if "rejected_by" in target:
         return target["rejected_by"]
     return _REJECTION.findall(target.get("rejection", ""))
+
+
+def read_component_faults(name: str, status: StatusJson) -> list[ComponentFaultJson]:
+    """A daemon before 0.6.0 reports the faults of a component only among the problems."""
+    component = status["components"][name]
+    if "fault" in component:
+        return [component["fault"]] if component["fault"] else []
+    return [each for each in status["problems"] if (each["node"], each["component"]) == (status["node"], name)]
 
 
 def read_command(target: str, status: StatusJson) -> OperatorCommandJson | None:

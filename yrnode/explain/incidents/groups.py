@@ -11,13 +11,13 @@ from yrnode.explain.incidents.parts import (
     create_unknown_part,
     find_requested_stop,
 )
+from yrnode.explain.incidents.problems import find_service_failure
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import IncidentSummary, Problem
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import phase
-from yrnode.policy.routing.route import find_service_failure
 
 
 def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> dict[str, str]:

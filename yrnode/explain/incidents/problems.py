@@ -16,6 +16,7 @@ from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster import protocol
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+from yrnode.policy.cluster.node_faults import SERVICE_FAILURES
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS, get_group_record, is_abandoned
 from yrnode.policy.cluster.replacements import list_replaced_nodes
 from yrnode.policy.components.services import list_awaited_services
@@ -45,6 +46,11 @@ def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[
         *_find_ignored_keys(snapshot),
         *(problem for problem in published if not problem.blocks and not problem.interrupts),
     ]
+
+
+def find_service_failure(problems: Sequence[Problem]) -> Problem | None:
+    """Return the problem that the router's node has until a request through the router is answered again."""
+    return next((problem for problem in problems if problem.cause.reason in SERVICE_FAILURES), None)
 
 
 def merge_full_disks(problems: Sequence[Problem]) -> list[Problem]:

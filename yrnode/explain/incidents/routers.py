@@ -15,14 +15,15 @@ from yrnode.explain.incidents.parts import (
     find_requested_stop,
     is_ready_for_requests,
 )
+from yrnode.explain.incidents.problems import find_service_failure
 from yrnode.explain.incidents.unreachable_ranks import explain_unreachable_groups
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import Affected, IncidentSummary, NodeHealth, Problem
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.policy.cluster.node_faults import is_about_router, read_faults
 from yrnode.policy.components import routers
-from yrnode.policy.routing.route import find_service_failure
 
 ROUTER_START_S = 20.0
 """A router starts and receives its backends within this time."""
@@ -64,7 +65,8 @@ def evaluate_routers(
     for node in snapshot.router_layout.nodes:
         part = _evaluate_router(node, snapshot, health.get(node), groups, own_incidents.get(node))
         unrouted[node] = _find_unrouted_replicas(part, health.get(node), groups, snapshot.router_layout)
-        found += filter(None, [_find_routing_problem(node, part, unrouted[node], snapshot, problems)])
+        if not _list_router_problems(health.get(node)):
+            found += filter(None, [_find_routing_problem(node, part, unrouted[node], snapshot, problems)])
         if unrouted[node] or part.condition is Condition.READY:
             part = _evaluate_keepalived(health[node])
         by_node[node] = attribute_to_loss(part, Affected(ROUTER, node), snapshot) if snapshot.lost_machines else part
@@ -114,7 +116,7 @@ def _evaluate_router(
         return HeadlinePart(Condition.UNANSWERED, snapshot.to_monotonic(failure.since))
     if incident is not None and not (failure and health.routed_groups):
         return HeadlinePart(Condition.RESTARTING, snapshot.now - incident.duration_s)
-    own_problems = list(filter(routers.is_about_router, health.problems))
+    own_problems = _list_router_problems(health)
     if own_problems and not health.routed_groups:
         return _evaluate_problem(own_problems[0], snapshot)
     ready = [name for name in layout.groups if groups[name].condition is Condition.READY]
@@ -125,6 +127,13 @@ def _evaluate_router(
     since = snapshot.unrouted_since.get(node, snapshot.now)
     is_late = snapshot.now - since >= ROUTER_START_S
     return HeadlinePart(Condition.UNHEALTHY, since) if is_late else HeadlinePart(Condition.STARTING)
+
+
+def _list_router_problems(health: NodeHealth | None) -> list[Problem]:
+    """Return those that explain why the router does not work. A router that works may have problems too."""
+    if health is None or not read_faults(health).is_router_impaired:
+        return []
+    return list(filter(is_about_router, health.problems))
 
 
 def _evaluate_unreported_router(
@@ -213,7 +222,8 @@ def _find_routing_problem(
 ) -> Problem | None:
     """Return a problem for a router that does not work, unless another one explains that."""
     own = [problem for problem in problems if problem.cause.node in ("", node)]
-    is_explained = any(routers.is_about_router(p) or p.cause.reason is Reason.ROUTER_BUSY for p in own)
+    is_requested = any(is_about_router(problem) and not problem.cause.node for problem in own)
+    is_explained = is_requested or any(problem.cause.reason is Reason.ROUTER_BUSY for problem in own)
     if router.condition is not Condition.UNHEALTHY or is_explained:
         return None
     since = snapshot.to_node_time(router.since or snapshot.now)

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from yrnode.compat.deprecated.messages import read_command
+from yrnode.compat.deprecated.messages import read_command, read_component_faults
 from yrnode.extras.deploy.health import list_fenced_nodes
 from yrnode.extras.deploy.replacement_plan import RoleHealth
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
@@ -116,11 +116,10 @@ def list_failures(status: StatusJson, groups: Collection[str], ignored: Collecti
         is_final = unit["state"] == "failed" or unit["failures"] >= (1 if group else MAX_FAILURES)
         if failure and failure["reason"] in _COUNTED and is_final and component["state"] != "ready":
             yield "; ".join(filter(None, (f"{name}: {failure['message']}", failure["detail"])))
-        for problem in status["problems"]:
-            if (problem["node"], problem["component"]) == (status["node"], name):
-                has_lasted = _parse_time(status["at"]) - _parse_time(problem["since"]) >= BLOCKED_AFTER_S
-                if problem["kind"] == Reason.WRONG_ANSWERS.value or (problem["kind"] in _BLOCKING and has_lasted):
-                    yield problem["text"]
+        for fault in read_component_faults(name, status):
+            has_lasted = _parse_time(status["at"]) - _parse_time(fault["since"]) >= BLOCKED_AFTER_S
+            if fault["kind"] == Reason.WRONG_ANSWERS.value or (fault["kind"] in _BLOCKING and has_lasted):
+                yield fault["text"]
 
 
 def _parse_time(text: str) -> float:

@@ -19,7 +19,7 @@ from yrnode.model.snapshot import ComponentView
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
-from yrnode.policy.components.restart import HOST_CHECK
+from yrnode.policy.components.restart import HOST_CHECK, is_host_faulty
 from yrnode.programs.base.preflight import clock_sync
 from yrnode.programs.base.preflight.finding import (
     Finding,
@@ -143,7 +143,7 @@ class HostWatch:
         if faults:
             lines = "; ".join(finding.line for finding in _merge_by_name(faults))
             record_node_check(state, self.events, HOST_CHECK, fail(lines), Reason.HOST_FAULT)
-        elif state.find_problems(Reason.HOST_FAULT):
+        elif is_host_faulty(state):
             # Only once, because each passed check ends the delay of a restart.
             record_node_check(state, self.events, HOST_CHECK, ok("no fault of the host prevents a start"))
         found = {

@@ -67,7 +67,6 @@ class RelayLink:
             self.state.wake.set()
 
     def _record_router_key(self, *, is_outdated: bool) -> None:
-        """A rollout does not wait until a router with a problem takes a group, so it reaches the router's step."""
         if is_outdated != self.state.has_outdated_router:
             self.state.has_outdated_router = is_outdated
             cause = Cause(
@@ -122,7 +121,6 @@ class RelayLink:
         limits = {limit for report in self._reports for limit in report.get("reached_limits", ())}
         if time.monotonic() < self._late_until:
             limits.add("processes")
-        # With a component in its cause, the problem would count as a fault of the router.
         problems: dict[str, Cause] = {
             limit: Cause(Reason.OVERLOAD, f"the relay has reached its limit router.relay.{limit}", detail)
             for limit, detail in LIMIT_DETAILS.items()

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Cause, Reason
 from yrnode.model.limits import END
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import GroupView, NodeView, Snapshot
 
 FIRST_DELAY_S = 1.0
 MAX_DELAY_AFTER_SERVING_S = 10.0
@@ -80,3 +80,9 @@ def decide_restart(
 
 def _append(cause: Cause, text: str) -> Cause:
     return replace(cause, message=f"{cause.message}; {text}")
+
+
+def is_host_faulty(node: NodeView) -> bool:
+    """Whether a check of the host has found a possible cause of the failing starts."""
+    history = node.node_checks.get(HOST_CHECK)
+    return history is not None and history.failing

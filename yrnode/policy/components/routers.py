@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration, OperatorRequest
-from yrnode.model.incident import Problem
 from yrnode.model.layout import KEEPALIVED, RELAY, ROUTER, RouterLayout
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
@@ -44,12 +43,6 @@ def is_ready(registration: NodeRegistration) -> bool:
     reported = registration.health.revisions.components
     parts = (reported[name] for name in (ROUTER, KEEPALIVED) if name in reported)
     return ROUTER in reported and all(part.state is ComponentState.READY for part in parts)
-
-
-def is_about_router(problem: Problem) -> bool:
-    """Whether the problem may keep the router or its relay from working."""
-    still_works = problem.cause.reason in (Reason.DEADLY_REQUEST, Reason.FOREIGN_BACKEND)
-    return problem.cause.component in (ROUTER, RELAY) and not still_works
 
 
 def should_run(registration: NodeRegistration) -> bool:

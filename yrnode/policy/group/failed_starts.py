@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from yrnode.model.cause import START_FAILURES, Cause, Reason
+from yrnode.model.cause import START_FAILURES, Cause
 from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.layout import SERVICE
 from yrnode.model.limits import END
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy.components.restart import HOST_CHECK
+from yrnode.policy.cluster.node_faults import read_faults
+from yrnode.policy.components.restart import is_host_faulty
 
 RECOMPILE_AFTER = 2
 
@@ -44,8 +45,5 @@ def _may_be_compiled_files(group: GroupView, cause: Cause) -> bool:
 
 
 def _has_host_fault(group: GroupView, snapshot: Snapshot) -> bool:
-    own = snapshot.node_checks.get(HOST_CHECK)
-    if own is not None and own.failing:
-        return True
     nodes = filter(None, map(snapshot.cluster.nodes.get, group.nodes))
-    return any(problem.cause.reason is Reason.HOST_FAULT for node in nodes for problem in node.health.problems)
+    return is_host_faulty(snapshot) or any(read_faults(node.health).is_host_faulty for node in nodes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.ranks.failed_handoffs import find_failed_handoff
 
 
@@ -15,8 +16,8 @@ def list_rank_faults(group: str, snapshot: Snapshot) -> list[Cause]:
     if snapshot.router_layout.hands_off:
         own += filter(None, (find_failed_handoff(rank) for rank in members if rank.state is ComponentState.READY))
     nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
-    problems = (p for name, node in nodes.items() if name != snapshot.node_name for p in node.health.problems)
-    return own + [problem.cause for problem in problems if problem.interrupts == group]
+    others = (read_faults(node.health) for name, node in nodes.items() if name != snapshot.node_name)
+    return own + [fault.cause for faults in others for fault in faults.ranks if fault.group == group]
 
 
 def has_sleeping_rank(group: str, snapshot: Snapshot) -> bool:

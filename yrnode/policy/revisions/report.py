@@ -16,6 +16,7 @@ from yrnode.model.rollout_target import RolloutProgress, RolloutTarget, StatePla
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.text import WARNING_MARK, shorten_names
 from yrnode.policy.cluster import operator_requests
+from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
 from yrnode.policy.components.etcd_nodes import find_outdated_endpoints
@@ -164,9 +165,8 @@ def _waits_for_router(name: str, snapshot: Snapshot) -> bool:
 
 
 def _is_working(router: NodeRegistration) -> bool:
-    problems = router.health.problems
-    has_problem = any(map(routers.is_about_router, problems)) or route.find_service_failure(problems)
-    return routers.should_run(router) and not has_problem
+    faults = read_faults(router.health)
+    return routers.should_run(router) and not faults.is_router_impaired and not faults.is_service_failing
 
 
 def _waits_for_backends(node: str, snapshot: Snapshot) -> bool:

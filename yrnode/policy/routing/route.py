@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupState, Phase
-from yrnode.model.incident import Problem
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.remedy import Remedy, RequestRoute
 from yrnode.model.routing import Desired
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.node_faults import read_faults
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components import routers
 from yrnode.policy.ranks.rank_faults import list_rank_faults
@@ -66,15 +66,10 @@ def lacks_group(snapshot: Snapshot) -> bool:
     return not all(is_ready(name, snapshot) for name in snapshot.router_layout.groups)
 
 
-def find_service_failure(problems: Iterable[Problem]) -> Problem | None:
-    """Return the problem that the router's node has until a request through the router is answered again."""
-    return next((p for p in problems if p.cause.reason in (Reason.SERVICE_FAILED, Reason.NO_REMEDY)), None)
-
-
 def has_failed(snapshot: Snapshot) -> bool:
     """Whether a router's node reports that requests through it fail, and no other router serves."""
     present = routers.list_present_routers(snapshot)
-    failed = {node for node, found in present.items() if find_service_failure(found.health.problems)}
+    failed = {node for node, found in present.items() if read_faults(found.health).is_service_failing}
     return bool(failed) and failed.issuperset(routers.list_serving_routers(snapshot))
 
 
