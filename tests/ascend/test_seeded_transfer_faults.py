@@ -24,7 +24,11 @@ TOKENS = 140
 """More than a block, so that each running request needs further ones."""
 LOAD = Load(clients=10, stream_s=3, expect_text=lambda _: "a" * TOKENS, tokens=TOKENS)
 SMALL_DECODE = {"num-gpu-blocks-override": 36, "max-model-len": 1024}
-"""It cannot hold the requests of all clients."""
+"""It cannot hold the requests of all clients.
+
+A long run may meet a deadlock of the recompute scheduler in 0.23: transferred prompts fill the cache, and the first
+one needs a further block. vLLM's statistics then show a full cache without a running request.
+"""
 SLOW_TRANSFER = r"KV cache transfer for request \S+ took \d{3,}\."
 PREEMPTION = "Recompute triggered"
 EFFECTS = {"bad": FAILED_TRANSFER, "sleep 0.4": SLOW_TRANSFER}
