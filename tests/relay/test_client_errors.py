@@ -79,7 +79,7 @@ async def test_an_invalid_tool_call_of_the_model_is_not_blamed_on_the_client():
         await hook_method("anthropic_serving_messages", "create_messages")(json.JSONDecodeError("", "", 0))
 
 
-async def test_a_stream_that_vllm_rejects_after_its_headers_gets_400_without_a_retry():
+async def test_a_stream_that_vllm_rejects_after_its_headers_gets_400_after_one_comparison():
     errors = []
 
     async def rank(request):
@@ -88,9 +88,9 @@ async def test_a_stream_that_vllm_rejects_after_its_headers_gets_400_without_a_r
 
     async with relay_before_ranks(rank, max_wait=5) as relay:
         for path in APIS:
-            errors.append(ValueError("invalid\n\nschema"))
+            errors += [ValueError("invalid\n\nschema"), ValueError("invalid\n\nschema")]
             response = await relay.http.post(relay.url + path, json={"stream": True})
-            assert response.status == 400
+            assert (response.status, errors) == (400, [])
             error = (await response.json())["error"]
             assert (error["code"], error["message"]) == ("invalid_request", "invalid schema")
             assert (error["type"] == "invalid_request_error") == (path == MESSAGES)

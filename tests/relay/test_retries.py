@@ -32,7 +32,7 @@ async def read_prompt(request):
 
 
 @contextlib.asynccontextmanager
-async def relay_before_ranks(handler, groups=("blue", "green"), **settings):
+async def relay_before_ranks(handler, groups=("blue", "green"), *, has_router=False, **settings):
     """The relay chooses the rank, whose URL ends with its group. A task plays the daemon."""
 
     async def keep_publishing():
@@ -40,10 +40,12 @@ async def relay_before_ranks(handler, groups=("blue", "green"), **settings):
             await asyncio.sleep(0.5)
             await relay.publish()
 
-    async with relay_before(handler, **{"router_url": "", "hold_headers": 60, **settings}) as relay:
+    kind = "vllm-router" if has_router else "relay"
+    defaults = {"hold_headers": 60} if has_router else {"hold_headers": 60, "router_url": ""}
+    async with relay_before(handler, **(defaults | settings)) as relay:
         backends = [{"url": f"{relay.upstream_url}/{group}", "group": group} for group in groups]
         models = {group: ["tiny"] for group in groups}
-        await relay.publish(groups=groups, is_complete=True, backends=backends, models=models, router_kind="relay")
+        await relay.publish(groups=groups, is_complete=True, backends=backends, models=models, router_kind=kind)
         daemon = asyncio.create_task(keep_publishing())
         try:
             yield relay
@@ -96,7 +98,7 @@ async def test_retry_after_closes_only_the_rank_that_has_sent_it(capfd):
     assert "refused: 503 wait_exceeded; last failure: the rank was busy" in capfd.readouterr().out
 
 
-async def test_too_long_a_context_gets_400_without_a_retry_although_the_rank_gives_500():
+async def test_too_long_a_context_gets_400_after_one_comparison_although_the_rank_gives_500():
     messages = [
         "This model's maximum context length is 2048 tokens.",
         "The decoder prompt (length 3000) is longer than the maximum model length of 2048.",
@@ -114,7 +116,7 @@ async def test_too_long_a_context_gets_400_without_a_retry_although_the_rank_giv
             answer = await relay.http.post(f"{relay.url}/v1/messages", json={"prompt": message, "stream": True})
             error = (await answer.json())["error"]
             assert (answer.status, error["type"], error["message"]) == (400, "invalid_request_error", message)
-    assert seen == messages
+    assert Counter(seen) == dict.fromkeys(messages, 2)
 
 
 async def test_an_empty_answer_to_a_test_does_not_make_requests_bad():

@@ -88,8 +88,8 @@ async def test_a_response_is_not_reported_missing_while_a_rank_is_unreachable():
         assert [(await request_response(relay, "by ID", group))[0] for group in GROUPS] == [200, 200, 503]
 
 
-async def test_any_other_404_is_passed_on_at_once():
+async def test_any_other_404_is_passed_on_after_one_comparison():
     ranks = Ranks()
     async with relay_before_ranks(ranks.answer, GROUPS) as relay:
         assert (await request_response(relay, "next turn", None))[0] == 404
-    assert len(ranks.asked) == 1
+    assert len(ranks.asked) == 2

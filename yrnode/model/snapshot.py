@@ -432,6 +432,11 @@ class NodeView:
     """Requests wait in this node's relay, because the ranks have no room."""
     deadly_requests: tuple[DeadlyRequest, ...] = ()
     """Those that this node's relay has found."""
+    # ReplicaWatch
+    avoided_replicas: frozenset[str] = frozenset()
+    """The groups and ranks to which this node's relay should prefer others."""
+    suspected_groups: frozenset[str] = frozenset()
+    """Each has lately rejected a request that another replica has accepted."""
     # DirectoryMonitor
     mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
     """The latest of each directory."""

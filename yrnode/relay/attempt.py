@@ -7,6 +7,7 @@ import math
 import time
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 
@@ -16,11 +17,12 @@ from aiohttp import web
 from yrnode.relay.backoff import parse_retry_after
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
-from yrnode.relay.errors import RelayError, refuse_context_error
+from yrnode.relay.errors import InvalidRequestError, RelayError, refuse_context_error
 from yrnode.relay.event_stream import EventStreamReader
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.messages import RemovedBackend
 from yrnode.relay.outcome import (
+    COMPARED_STATUSES,
     ERRORS,
     AttemptOutcome,
     classify_error,
@@ -31,6 +33,7 @@ from yrnode.relay.outcome import (
 from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.records.error_kinds import classify_rejection
 from yrnode.relay.records.trace import classify_status
 from yrnode.relay.stages import require_carried_path
 from yrnode.relay.state_updates import SILENT_CAUSES
@@ -40,6 +43,16 @@ MAX_HELD_BYTES = 16 << 20
 """A longer answer is passed on before its end, and is then not requested again."""
 IDLE_CHECKS = 10
 """A stream is checked so often within its idle timeout. A timer for each event would cost too much."""
+
+
+@dataclass(frozen=True)
+class RankRejection:
+    """The client error of a rank, or of the router."""
+
+    target: Target
+    response: web.Response
+    code: str = ""
+    """The relay's code, if it has made the response from another form of the error."""
 
 
 class RelayAttempt:
@@ -65,6 +78,7 @@ class RelayAttempt:
         this = weakref.proxy(self)
         self.stream = EventStreamReader(client, partial(RelayAttempt._record_progress, this))
         self.error: web.Response | None = None
+        self.rejection: RankRejection | None = None
         self._context = context
         self._client = client
         self._on_progress = on_progress
@@ -131,7 +145,7 @@ class RelayAttempt:
             exchange.cancel()
             self._context.updates.on_silence.remove(leave_group)
             upstream.record.events = self.stream.events
-            upstream.record_group(upstream.chosen.group or self.stream.group)
+            upstream.record_group(upstream.record.group or self.stream.group)
         if isinstance(result, AttemptOutcome):
             result = self._refine(result)
             upstream.record.outcome = result.name.lower()
@@ -175,6 +189,8 @@ class RelayAttempt:
                 if self.stream.accepts(response):
                     return await self._read_stream(response)
                 return await self._read_answer(response)
+        except InvalidRequestError as e:
+            return self._record_rejection(upstream, e.create_response(self._client.request.path), e.code)
         except CONNECT_ERRORS:
             return AttemptOutcome.UNAVAILABLE
         except TRANSFER_ERRORS:
@@ -211,6 +227,10 @@ class RelayAttempt:
             if not self._is_replay:
                 refuse_context_error(body)
             return self._record_error(answer)
+        # In a comparison, no other client error may replace the first one.
+        is_rejection = status in COMPARED_STATUSES or (client.demand.rejected_by and status >= HTTPStatus.BAD_REQUEST)
+        if is_rejection and self._upstream:
+            return self._record_rejection(self._upstream, answer)
         if status == HTTPStatus.OK:
             if not body and not client.writes:
                 # The sample proxies answer so when a rank fails.
@@ -242,6 +262,12 @@ class RelayAttempt:
         self.error = error
         body = error.body if isinstance(error.body, bytes) else b""
         return classify_error(error.status, body, is_direct=self.is_direct)
+
+    def _record_rejection(self, upstream: Upstream, response: web.Response, code: str = "") -> AttemptOutcome:
+        self.rejection = RankRejection(upstream.target, response, code)
+        body = response.body if isinstance(response.body, bytes) else b""
+        upstream.record_rejection(response.status, classify_rejection(body))
+        return AttemptOutcome.REJECTED
 
     def _refine(self, outcome: AttemptOutcome) -> AttemptOutcome:
         """Recognize the failures that a router reports like any other: its own timeout, and a rejected key."""

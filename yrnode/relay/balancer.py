@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -12,6 +12,7 @@ from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError
 from yrnode.relay.last_ranks import LastRanks
 from yrnode.relay.messages import RelayClusterState, RelaySettings
+from yrnode.relay.preferences import leave_out_avoided, select_siblings
 from yrnode.relay.rank_choice import (
     CachedPrompt,
     Target,
@@ -67,6 +68,8 @@ class Balancer:
             has_custom_router=state.get("has_custom_router", self.table.has_custom_router),
             cors_rules=state.get("cors_rules", ()),
             versions=state.get("versions", {}),
+            avoided=frozenset(state.get("avoided", ())),
+            watched=frozenset(state.get("watched", ())),
         )
 
     @contextmanager
@@ -106,11 +109,38 @@ class Balancer:
             _require_own_model(table, demand, access)
             require_both_stages(table, demand, groups)
             return self.router
-        if self.router and can_router_deliver(table, demand, groups) and access.suits_router(demand.model):
+        if self.router and can_router_deliver(table, demand, groups) and self._suits_router(demand, access):
             return self.router
-        ranks = [rank for rank in table.ranks if rank.group in groups]
-        ranks = [rank for rank in ranks if rank not in demand.searched_ranks] or ranks
+        ranks = self.list_usable_ranks(demand, access, failed)
         return self._choose_ranks(demand, ranks, failed, kept) if ranks else None
+
+    def list_permitted_ranks(self, demand: Demand, access: Access) -> list[Target]:
+        """List the serving ranks that have the request's model, and that its client may use."""
+        groups = select_groups(self.table, demand, access.may_use)
+        return [rank for rank in self.table.ranks if rank.group in groups]
+
+    def list_usable_ranks(self, demand: Demand, access: Access, failed: Sequence[Target] = ()) -> Sequence[Target]:
+        """List the ranks that the request may use now. It is empty only if no rank is permitted."""
+        ranks = self.list_permitted_ranks(demand, access)
+        ranks = [rank for rank in ranks if rank not in demand.searched_ranks] or ranks
+        return self._apply_preferences(demand, ranks, self.loads.read(ranks) if self.table.avoided else {}, failed)
+
+    def _apply_preferences(
+        self, demand: Demand, ranks: Sequence[Target], loads: Mapping[Target, int], failed: Sequence[Target]
+    ) -> Sequence[Target]:
+        if demand.rejected_by:
+            return select_siblings(self.table, ranks, demand.rejected_by)
+        if demand.ignores_avoidance or demand.needs_stored_response or not self.table.avoided:
+            return ranks
+        return leave_out_avoided(self.table, ranks, loads, failed)
+
+    def _suits_router(self, demand: Demand, access: Access) -> bool:
+        """The router knows nothing of comparisons and of avoided replicas."""
+        if demand.rejected_by or not access.suits_router(demand.model):
+            return False
+        if demand.ignores_avoidance or not self.table.avoided:
+            return True
+        return not any(rank.is_among(self.table.avoided) for rank in self.list_permitted_ranks(demand, access))
 
     def _choose_ranks(
         self, demand: Demand, ranks: Sequence[Target], failed: Sequence[Target], kept: Target | None
@@ -121,7 +151,8 @@ class Balancer:
         rank = choose_least_loaded(demand.conversation or os.urandom(8), ranks, self.loads.read(ranks), failed)
         if rank.group not in self.table.prefill_ranks or not demand.may_reach_engine:
             return rank
-        candidates = _prefer(kept, self.table.prefill_ranks[rank.group])
+        # The load of a prefill rank is in bytes, so it never counts as full.
+        candidates = _prefer(kept, self._apply_preferences(demand, self.table.prefill_ranks[rank.group], {}, failed))
         return replace(rank, prefill=self._choose_for_prompt(demand, candidates, failed, estimate_prefill_waits))
 
     def _choose_for_prompt(

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import random
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from aiohttp import web
@@ -22,6 +24,9 @@ from yrnode.relay.rank import marks
 from yrnode.relay.request_log import assign_request_id, get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"
+UNAVOIDED_SHARE = 1 / 16
+"""So many requests are routed as if no replica were avoided."""
+_RANDOM = random.SystemRandom()
 
 
 class RelayClient:
@@ -34,6 +39,8 @@ class RelayClient:
         self.request = request
         self.access = access
         self.demand = read_demand(request.method, request.rel_url.raw_path, fields, body)
+        if is_test_request(request) or _RANDOM.random() < UNAVOIDED_SHARE:
+            self.demand = replace(self.demand, ignores_avoidance=True)
         self.is_inference = is_inference(request.method, request.path)
         self.may_repeat = self.is_inference and not (is_background or is_test_request(request))
         self.is_stream = fields.get("stream") is True

@@ -7,6 +7,8 @@ Each attempt passes these steps:
     classify   failure_cause.py   gives a `FailureCause`
     decide     retry_policy.py    gives a `RetryDecision`
     wait       this module        for the retry budget, the backoff and a permit
+
+After a rejection, `comparison.py` decides instead, and nothing waits.
 """
 
 from __future__ import annotations
@@ -18,9 +20,10 @@ from contextlib import AbstractContextManager
 
 from aiohttp import web
 
-from yrnode.relay.attempt import RelayAttempt
+from yrnode.relay.attempt import RankRejection, RelayAttempt
 from yrnode.relay.backoff import RequestBackoff
 from yrnode.relay.client import RelayClient
+from yrnode.relay.comparison import RejectionComparison
 from yrnode.relay.context import RelayContext
 from yrnode.relay.diagnosis import START_S, AttemptDiagnosis
 from yrnode.relay.errors import RelayError
@@ -29,7 +32,7 @@ from yrnode.relay.outcome import TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.record import CANCELLED, LOST, REFUSED
+from yrnode.relay.records.record import CANCELLED, LOST, REFUSED, REJECTED
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry, should_keep_rank
 from yrnode.relay.routes import select_groups
 from yrnode.relay.waiting import RequestWait
@@ -47,6 +50,7 @@ class RelayDelivery:
         self._wait = RequestWait(context)
         self._history = RetryHistory()
         self._backoff = RequestBackoff()
+        self._comparison = RejectionComparison(context, client)
         self._permit = Permit()
         self._permit_s = MAX_PERMIT_S if client.is_stream else START_S
         self._was_interrupted = False
@@ -62,6 +66,7 @@ class RelayDelivery:
     async def run(self) -> web.StreamResponse:
         client = self._client
         self._context.budget.record_request()
+        self._context.comparison_budget.record_request()
         with self._context.keep_alive.watch(client, self._context.settings.hold_headers):
             try:
                 return await self._repeat_attempts()
@@ -100,9 +105,30 @@ class RelayDelivery:
                 return self._client.response
             if result is AttemptOutcome.NOT_STORED:
                 continue
+            if attempt.rejection and self._comparison.begin(attempt.rejection):
+                self._kept_target = None
+                continue
+            if self._comparison.rejection and (attempt.rejection or not self._client.writes):
+                return await self._pass_on_rejection(self._comparison.rejection, attempt, result)
             if (error := await self._handle_failure(attempt, result)) is not None:
                 self._record_end(error.status, "upstream_error", is_lost=True)
                 return await self._client.end_with(error)
+
+    async def _pass_on_rejection(
+        self, rejection: RankRejection, attempt: RelayAttempt, outcome: AttemptOutcome
+    ) -> web.StreamResponse:
+        """End the request after its last attempt, which may be a comparison that has failed in another way."""
+        client = self._client
+        if outcome is not AttemptOutcome.REJECTED:
+            # The request may have crashed the other replica, which the quarantine must learn.
+            self._begin_diagnosis(attempt, outcome)
+        status = rejection.response.status
+        if rejection.code:
+            self._record_end(status, rejection.code, is_lost=client.writes > 0)
+        else:
+            self._context.counts.update(self._counted_as)
+            client.trace.record_end(REJECTED, status)
+        return await client.end_with(rejection.response)
 
     def _choose_target(self) -> Target | None:
         """Return the target that an attempt would get now."""
@@ -172,6 +198,16 @@ class RelayDelivery:
             raise RelayError(502, "stream_lost", f"the stream cannot continue: {refusal}")
 
     async def _diagnose(self, attempt: RelayAttempt, outcome: AttemptOutcome) -> AttemptDiagnosis:
+        diagnosis, task = self._begin_diagnosis(attempt, outcome)
+        if self._client.can_continue:
+            await self._wait.wait_for(asyncio.shield(task))
+            self._context.refuse_if_blocked(self._client)
+        self._dying_group = diagnosis.find_dying_group()
+        return diagnosis
+
+    def _begin_diagnosis(
+        self, attempt: RelayAttempt, outcome: AttemptOutcome
+    ) -> tuple[AttemptDiagnosis, asyncio.Task[None]]:
         """The diagnosis takes over the permit. It goes on without the client, which may send a deadly body again."""
         diagnosis = AttemptDiagnosis(
             self._context,
@@ -183,12 +219,7 @@ class RelayDelivery:
         )
         permit, self._permit = self._permit, Permit()
         work = diagnosis.run(permit, is_retry=self._history.retries > 0, was_interrupted=self._was_interrupted)
-        task = self._context.run_in_background(work)
-        if self._client.can_continue:
-            await self._wait.wait_for(asyncio.shield(task))
-            self._context.refuse_if_blocked(self._client)
-        self._dying_group = diagnosis.find_dying_group()
-        return diagnosis
+        return diagnosis, self._context.run_in_background(work)
 
     async def _await_budget(self, diagnosis: AttemptDiagnosis) -> None:
         """Wait for the retry budget, unless the rank proves faulty meanwhile. This wait never ends a request."""
@@ -277,6 +308,7 @@ class RelayDelivery:
         self._context.quarantine.release(self._client.fingerprint, QuarantineState.SUSPECT, QuarantineState.ISOLATED)
         if self._history.retries:
             self._context.budget.record_successful_retry()
+        self._comparison.record_acceptance()
         self._history = RetryHistory()
         self._backoff = RequestBackoff()
         self._dying_group = ""

@@ -15,6 +15,7 @@ from yrnode.relay.rank_choice import Target
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
 """Audio is uploaded as a multipart form."""
 _BY_RESPONSE_ID = re.compile("GET .*/responses/[^/]+|POST .*/responses/[^/]+/cancel")
+_STATE_FIELDS = ("previous_response_id", "conversation", "store", "kv_transfer_params")
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,12 @@ class Demand:
     has_previous_response: bool = False
     searched_ranks: frozenset[Target] = frozenset()
     """The ranks that do not have the stored response which it needs."""
+    has_side_effects: bool = False
+    """It reads or writes the state of one rank, or has tools that vLLM calls itself."""
+    rejected_by: Target | None = None
+    """The rank or the router with which another rank is compared."""
+    ignores_avoidance: bool = False
+    """It may go to an avoided replica, and so show whether that has recovered."""
 
     @property
     def has_response_id_in_path(self) -> bool:
@@ -66,6 +73,7 @@ def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) 
         len(body),
         is_later_turn(fields),
         path.endswith(marks.RESPONSES) and bool(fields.get("previous_response_id")),
+        has_side_effects=_has_side_effects(path, fields),
     )
 
 
@@ -73,6 +81,14 @@ def read_max_tokens(fields: Mapping[str, Any]) -> int | None:
     """Return the request's limit for the length of its response, in the form of any API."""
     limits = (fields.get(name) for name in ("max_completion_tokens", "max_tokens", "max_output_tokens"))
     return next((limit for limit in limits if type(limit) is int and 0 < limit < 1 << 31), None)
+
+
+def _has_side_effects(path: str, fields: Mapping[str, Any]) -> bool:
+    if not path.endswith(marks.RESPONSES):
+        return bool(fields.get("kv_transfer_params"))
+    tools = fields.get("tools")
+    kinds = [tool.get("type") for tool in tools if isinstance(tool, dict)] if isinstance(tools, list) else []
+    return any(map(fields.get, _STATE_FIELDS)) or any(kind in marks.SERVER_TOOLS for kind in kinds)
 
 
 def _count_prompts(fields: Mapping[str, Any]) -> int:

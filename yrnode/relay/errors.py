@@ -56,14 +56,21 @@ class RelayError(Exception):
         return response
 
 
+class InvalidRequestError(RelayError):
+    """A rank has rejected the request, but not with status 400."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(400, code, message)
+
+
 def refuse_context_error(body: bytes) -> None:
-    """Raise RelayError if this body of a 500 reports too long a context, as on /v1/messages of vLLM 0.23.
+    """Raise InvalidRequestError if this body of a 500 reports too long a context, as on /v1/messages of vLLM 0.23.
 
     An agent shortens its conversation only after a 400. A rank with `rank/client_errors.py` gives that itself.
     """
     message = _find_error(body).get("message")
     if isinstance(message, str) and _CONTEXT_ERROR.match(message):
-        raise RelayError(400, "context_length_exceeded", message)
+        raise InvalidRequestError("context_length_exceeded", message)
 
 
 def format_error_event(path: str, answer: web.Response, sequence_number: int) -> bytes:

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from yrnode.relay.client import EVENT_STREAM, RelayClient
 from yrnode.relay.empty_events import is_empty_event
-from yrnode.relay.errors import RelayError, parse_error_event
+from yrnode.relay.errors import InvalidRequestError, parse_error_event
 from yrnode.relay.fast_path import FastPath
 from yrnode.relay.rank import marks
 
@@ -145,7 +145,7 @@ class EventStreamReader:
         word, _, argument = block[_MARK_AT:].partition(b" ")
         text = argument.decode(errors="replace")
         if word == marks.INVALID:
-            raise RelayError(400, "invalid_request", text)
+            raise InvalidRequestError("invalid_request", text)
         if word == marks.REFUSE:
             self.refusal = text
         elif word == marks.INTERRUPT:

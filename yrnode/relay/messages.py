@@ -175,6 +175,10 @@ class RelayRoutes(TypedDict, total=False):
     """None while the daemon cannot know the API keys."""
     versions: dict[str, GroupVersion]
     """By group. A daemon of 0.5.0 does not send this, and would not accept a report with `samples`."""
+    avoided: list[str]
+    """The groups and ranks to which the relay prefers others. A daemon of 0.5.0 sends neither this nor the next."""
+    watched: list[str]
+    """The groups under trial or suspicion, whose rejections are always compared."""
 
 
 class RelayClusterState(RelayRoutes):

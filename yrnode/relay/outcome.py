@@ -23,6 +23,7 @@ class AttemptOutcome(Enum):
     UNAVAILABLE = "no rank was available"
     BUSY = "the rank was busy"
     NOT_STORED = "the rank does not have the stored response"
+    REJECTED = "the rank rejected the request"
     RESET = "the response was interrupted"
     ENGINE_DEAD = "the engine died"
     RANK_ERROR = "the rank responded with an error"
@@ -37,6 +38,8 @@ class AttemptOutcome(Enum):
     IDLE_TIMEOUT = "the rank sent no event within the timeout router.relay.max_wait"
 
 
+COMPARED_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND, HTTPStatus.UNPROCESSABLE_ENTITY)
+"""Another replica may accept a request that has got one of these."""
 ERRORS = frozenset({AttemptOutcome.RANK_ERROR, AttemptOutcome.ROUTER_ERROR})
 TIMEOUTS = frozenset({AttemptOutcome.ROUTER_TIMEOUT, AttemptOutcome.GATEWAY_TIMEOUT, AttemptOutcome.IDLE_TIMEOUT})
 INTERRUPTIONS = {

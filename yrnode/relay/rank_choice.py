@@ -9,7 +9,7 @@ the same order, and a rank that leaves or joins does not change the order of the
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.relay.messages import DEFAULT_CAPACITY
@@ -42,6 +42,10 @@ class Target:
     has_external_cache: bool = field(default=False, compare=False)
     name: str = field(default="", compare=False)
     """The rank's component."""
+
+    def is_among(self, names: Collection[str]) -> bool:
+        """Whether these names of groups and ranks include it."""
+        return self.group in names or self.name in names
 
 
 @dataclass(frozen=True)

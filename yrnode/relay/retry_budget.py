@@ -25,6 +25,13 @@ class RetryBudget:
         """Give its credit back, so that the queue empties at the pace of the ranks once a fault is over."""
         self._add_credit(1)
 
+    def take_credit(self, now: float) -> bool:
+        """Take a place only if it is due at once. Return whether that is so."""
+        place = self.take_place(now)
+        is_due = self.is_due(place, now)
+        self.leave_place(place)
+        return is_due
+
     def take_place(self, now: float) -> int:
         self._refill(now)
         self._last_place += 1

@@ -33,6 +33,8 @@ class RouteTable:
     """The router may have its own paths, models or keys, so it gets every request."""
     cors_rules: Sequence[CorsRules] = ()
     versions: Mapping[str, GroupVersion] = field(default_factory=dict)
+    avoided: frozenset[str] = frozenset()
+    watched: frozenset[str] = frozenset()
 
 
 def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:

@@ -37,6 +37,8 @@ class Upstream:
         self._prefill_load = ExitStack()
         self._began_at = time.monotonic()
         self._versions = context.balancer.table.versions
+        if chosen.prefill and (version := self._versions.get(chosen.prefill.group)):
+            self.record.prefill_revision = version["revision"]
 
     @property
     def target(self) -> Target:
@@ -87,6 +89,15 @@ class Upstream:
         if version := self._versions.get(group):
             self.record.revision = version["revision"]
             self.record.generation = version["generation"]
+
+    def record_rejection(self, status: int, error: str) -> None:
+        self.record.status = status
+        self.record.error = error
+        if self.target is self.chosen.prefill:
+            # Decode has not got the request.
+            self.record.rank = self.target.name
+            self.record.prefill = self.record.prefill_revision = ""
+            self.record_group(self.target.group)
 
     def open(self, *without_headers: str) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         client = self._client

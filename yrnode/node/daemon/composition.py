@@ -64,7 +64,7 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.revisions.validation import RevisionValidator
-from yrnode.node.routing import ended_peers
+from yrnode.node.routing import ended_peers, replica_watch
 from yrnode.node.routing.relay_link import RelayLink
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
@@ -224,6 +224,8 @@ def build_node(
     peers = PeerTraffic(state.node_name, http, node.credentials)
     watch = traffic_watch.TrafficWatch(state, events, node.get_running_cluster, metrics.traffic, peers)
     node.add_tasks(background.start_periodic_task("traffic", watch.observe, traffic_watch.PERIOD_S))
+    replicas = replica_watch.ReplicaWatch(state, events, node.get_running_cluster, metrics.requests)
+    node.add_tasks(background.start_periodic_task("replicas", replicas.observe, replica_watch.PERIOD_S))
     return NodeHandle(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery, peers)
 
 

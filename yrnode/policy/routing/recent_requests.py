@@ -10,7 +10,7 @@ from yrnode.relay.records.record import RequestRecord
 
 KEPT_S = 3600.0
 KEPT_RECORDS = 256
-"""So many ordinary records are kept for each group, and as many others."""
+"""So many records of each stratum are kept for each group."""
 
 
 @dataclass(frozen=True)
@@ -28,12 +28,12 @@ class SampledRequest:
 class RecentRequests:
     """Keeps the records by the group of their first attempt, so that a busy group displaces none of another."""
 
-    _kept: dict[tuple[str, bool], deque[SampledRequest]] = field(default_factory=dict)
+    _kept: dict[tuple[str, tuple[bool, bool]], deque[SampledRequest]] = field(default_factory=dict)
 
     def add(self, requests: Iterable[SampledRequest], now: float) -> None:
         for request in requests:
             attempts = request.record.attempts
-            key = (attempts[0].group if attempts else "", request.record.is_ordinary)
+            key = (attempts[0].group if attempts else "", request.record.stratum)
             self._kept.setdefault(key, deque(maxlen=KEPT_RECORDS)).append(request)
         for key, kept in list(self._kept.items()):
             while kept and now - kept[0].ended_at > KEPT_S:

@@ -36,6 +36,8 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
         "has_substitute": bool(list_other_serving_routers(snapshot.node_name, snapshot)),
         "refused": [request.fingerprint for request in list_deadly_requests(snapshot)],
         "versions": dict(_list_versions(snapshot)),
+        "avoided": sorted(snapshot.avoided_replicas),
+        "watched": [name for name in layout.groups if _is_watched(name, snapshot)],
     }
     if layout.hands_off:
         state["prefill_groups"] = pair_stages(snapshot)
@@ -50,6 +52,11 @@ def _list_versions(snapshot: Snapshot) -> Iterator[tuple[str, GroupVersion]]:
     for name in snapshot.router_layout.groups:
         if record := get_group_record(name, snapshot):
             yield name, GroupVersion(revision=record.rollout.revision, generation=record.generation)
+
+
+def _is_watched(name: str, snapshot: Snapshot) -> bool:
+    record = get_group_record(name, snapshot)
+    return name in snapshot.suspected_groups or (record is not None and record.rollout.may_return)
 
 
 def _list_groups_lacking_stage(snapshot: Snapshot) -> Iterator[str]:

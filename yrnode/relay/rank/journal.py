@@ -26,7 +26,6 @@ _CACHE_COUNTS = re.compile(rb', ?"prompt_tokens_details": ?\{(?:[^{}]|\{[^{}]*\}
 """The parts of `usage` that depend on the rank's cache. Anthropic's `input_tokens` excludes the cached ones."""
 _STEP_MARK = marks.format_mark(b"[%d,[%s]%s]")
 _NOT_REPLAYED = ("logprobs", "prompt_logprobs", "echo", "use_beam_search", "prompt_embeds")
-_SERVER_TOOLS = ("mcp", "web_search_preview", "code_interpreter", "container")
 _STORE_VARIABLE = "VLLM_ENABLE_RESPONSES_API_STORE"
 _DIFFERS = "the rank turns the same tokens into another answer"
 
@@ -206,6 +205,6 @@ def _can_replay(body: dict[str, Any]) -> bool:
 def _can_replay_response(body: dict[str, Any]) -> bool:
     """The tokens give back neither a stored conversation nor the results of tools that the server has called."""
     is_stored = int(os.environ.get(_STORE_VARIABLE, "0")) and body.get("store", True)
-    has_server_tools = any(tool.get("type") in _SERVER_TOOLS for tool in body.get("tools") or ())
+    has_server_tools = any(tool.get("type") in marks.SERVER_TOOLS for tool in body.get("tools") or ())
     has_logprobs = "message.output_text.logprobs" in (body.get("include") or ())
     return not (is_stored or body.get("previous_response_id") or has_server_tools or has_logprobs)

@@ -47,6 +47,8 @@ MESSAGES = "/messages"
 RESPONSES = "/responses"
 APIS = (COMPLETIONS, MESSAGES, RESPONSES)
 """The APIs whose streams can continue, by the end of their paths."""
+SERVER_TOOLS = ("mcp", "web_search_preview", "code_interpreter", "container")
+"""The types of the tools that vLLM calls itself, in a request for a response."""
 ARGUMENTS = "vllm_xargs"
 TICKET = "yrnode_ticket"
 GUARD = "yrnode_needs_replay"

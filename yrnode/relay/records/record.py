@@ -7,6 +7,7 @@ a default.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 COMPLETED = "completed"
 """The client has got the whole response."""
@@ -32,10 +33,13 @@ class AttemptRecord:
     generation: int = 0
     prefill: str = ""
     """The component that has computed the prompt for a decode rank."""
+    prefill_revision: str = ""
     outcome: str = CANCELLED
     """`COMPLETED`, `REJECTED`, `CANCELLED`, or the name of an `AttemptOutcome` in lower case."""
     status: int = 0
     """The status of the rank's response, or 0 without one."""
+    error: str = ""
+    """The kind of a rejection, if `error_kinds.py` has it."""
     load: int = 0
     """How many other requests of this relay the rank had at the beginning."""
     capacity: int = 0
@@ -88,6 +92,8 @@ class RequestRecord:
     prompt_tokens: int | None = None
     completion_tokens: int | None = None
     finish_reason: str = ""
+    digest: str = ""
+    """Only if it was compared: a hash of the body, with a secret of the running relay."""
     attempts: list[AttemptRecord] = field(default_factory=list)
 
     @property
@@ -98,3 +104,16 @@ class RequestRecord:
     def is_ordinary(self) -> bool:
         """Whether one attempt has completed it, or its client has left."""
         return self.outcome in (COMPLETED, CANCELLED) and len(self.attempts) <= 1
+
+    @property
+    def stratum(self) -> tuple[bool, bool]:
+        """The class in which it is sampled and kept, so that a flood in one class displaces nothing in another."""
+        return self.is_ordinary, self.find_dispute() is not None
+
+    def find_dispute(self) -> tuple[AttemptRecord, AttemptRecord] | None:
+        """Find the attempt that a rank has rejected and the next one, if another rank has accepted that."""
+        for first, second in pairwise(self.attempts):
+            is_accepted = second.outcome == COMPLETED or second.events > 0
+            if first.outcome == REJECTED and first.group and is_accepted:
+                return first, second
+        return None

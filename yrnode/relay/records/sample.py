@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from dataclasses import asdict
 from typing import Any, TypedDict
 
@@ -20,16 +21,16 @@ class RecordSample(TypedDict):
 
 
 class RecordSampler:
-    """Keeps a uniform sample of the ordinary records since the last report, and one of all others.
+    """Keeps a uniform sample of each stratum of the records since the last report.
 
     So many good requests cannot hide a few failed ones, nor the other way around.
     """
 
     def __init__(self) -> None:
-        self._reservoirs = {True: _Reservoir(), False: _Reservoir()}
+        self._reservoirs: defaultdict[object, _Reservoir] = defaultdict(_Reservoir)
 
     def add(self, record: RequestRecord) -> None:
-        self._reservoirs[record.is_ordinary].add(record)
+        self._reservoirs[record.stratum].add(record)
 
     def take_samples(self) -> list[RecordSample]:
         return [reservoir.take() for reservoir in self._reservoirs.values() if reservoir.count]
