@@ -7,6 +7,7 @@ import math
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -35,6 +36,7 @@ from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.error_kinds import classify_rejection
 from yrnode.relay.records.trace import classify_status
+from yrnode.relay.silence_watch import CHECK_PERIOD_S, SilenceWatch
 from yrnode.relay.stages import require_carried_path
 from yrnode.relay.state_updates import SILENT_CAUSES
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
@@ -42,7 +44,7 @@ from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 MAX_HELD_BYTES = 16 << 20
 """A longer answer is passed on before its end, and is then not requested again."""
 IDLE_CHECKS = 10
-"""A stream is checked so often within its idle timeout. A timer for each event would cost too much."""
+"""A stream is checked at least so often within its idle timeout. A timer for each event would cost too much."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +138,7 @@ class RelayAttempt:
         self._context.updates.on_silence.add(leave_group)
         try:
             with upstream.track():
-                result = await self._await_exchange(exchange)
+                result = await self._await_exchange(exchange, upstream)
         except RelayError as e:
             upstream.record.outcome = classify_status(e.status)
             upstream.record.status = e.status
@@ -166,21 +168,21 @@ class RelayAttempt:
         return removal["cause"] in SILENT_CAUSES
 
     async def _await_exchange(
-        self, exchange: asyncio.Task[web.StreamResponse | AttemptOutcome]
+        self, exchange: asyncio.Task[web.StreamResponse | AttemptOutcome], upstream: Upstream
     ) -> web.StreamResponse | AttemptOutcome:
         """Wait for its end. A stream has an idle timeout, because the relay's comments defeat that of the client."""
-        client = self._client
-        period_s = self._context.settings.max_wait / IDLE_CHECKS if client.is_stream else None
-        idle_checks = 0
-        while idle_checks < IDLE_CHECKS:
-            writes = client.writes
-            await asyncio.wait([exchange], timeout=period_s)
-            if exchange.done():
-                return AttemptOutcome.RESET if exchange.cancelled() else exchange.result()
-            transport = client.request.transport
-            waits_for_client = transport is not None and transport.get_write_buffer_size() > 0
-            idle_checks = 0 if client.writes > writes or waits_for_client else idle_checks + 1
-        return AttemptOutcome.IDLE_TIMEOUT
+        max_wait = self._context.settings.max_wait
+        period_s = min(CHECK_PERIOD_S, max_wait / IDLE_CHECKS)
+        with closing(SilenceWatch(self._client, upstream.chosen.url, upstream.stream_id, period_s)) as silence:
+            while True:
+                await asyncio.wait([exchange], timeout=period_s if self._client.is_stream else None)
+                if exchange.done():
+                    return AttemptOutcome.RESET if exchange.cancelled() else exchange.result()
+                silence.check()
+                if silence.has_lost_events:
+                    return AttemptOutcome.UNDELIVERED
+                if silence.lasted_s > max_wait - period_s / 2:
+                    return AttemptOutcome.IDLE_TIMEOUT
 
     async def _exchange(self, upstream: Upstream) -> web.StreamResponse | AttemptOutcome:
         try:

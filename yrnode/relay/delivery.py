@@ -275,7 +275,7 @@ class RelayDelivery:
         return self._backoff.is_open(self._choose_target(), time.monotonic())
 
     def _explain_refusal(self, outcome: AttemptOutcome, cause: FailureCause) -> RelayError:
-        if outcome is AttemptOutcome.STUCK:
+        if cause is FailureCause.STUCK:
             return RelayError(504, "request_stuck", outcome.value)
         if outcome in TIMEOUTS:
             return RelayError(504, "answer_timeout", outcome.value)

@@ -33,6 +33,7 @@ CRASH_REPORT_S = 60.0
 STATE_SPREAD_S = 1.0
 """Within this time all processes of the relay have received a state that one of them has."""
 _NOT_TAKEN = (AttemptOutcome.UNAVAILABLE, AttemptOutcome.BUSY, AttemptOutcome.REPLAY_REJECTED)
+_SILENT = (AttemptOutcome.IDLE_TIMEOUT, AttemptOutcome.UNDELIVERED)
 
 
 class AttemptDiagnosis:
@@ -126,7 +127,7 @@ class AttemptDiagnosis:
 
     @property
     def _expects_sign(self) -> bool:
-        if self._outcome in _NOT_TAKEN or self._outcome is AttemptOutcome.IDLE_TIMEOUT:
+        if self._outcome in _NOT_TAKEN or self._outcome in _SILENT:
             return False
         if self._may_be_failed_load or self._may_be_failed_transfer:
             return False

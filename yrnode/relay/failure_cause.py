@@ -68,6 +68,7 @@ _EVIDENT_CAUSES = {
     AttemptOutcome.HANDOFF_EXPIRED: FailureCause.INTERRUPTION,
     AttemptOutcome.HANDOFF_MISMATCH: FailureCause.INCOMPATIBLE_RANK,
     AttemptOutcome.STUCK: FailureCause.STUCK,
+    AttemptOutcome.UNDELIVERED: FailureCause.STUCK,
 }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
@@ -13,7 +14,7 @@ from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.headers import build_request_headers
-from yrnode.relay.rank import handoffs
+from yrnode.relay.rank import handoffs, sent_streams
 from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.prompt_work import Inflow
@@ -23,6 +24,7 @@ from yrnode.relay.request_log import get_request_id
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
 """After these errors the target has not received the request. The relay's session has a timeout only to connect."""
 TRANSFER_ERRORS = (aiohttp.ClientError, ConnectionError)
+_OWN_HEADERS = (*handoffs.REQUEST_HEADERS, NAME_HEADER, sent_streams.ID_HEADER)
 
 
 class Upstream:
@@ -31,6 +33,8 @@ class Upstream:
     def __init__(self, context: RelayContext, client: RelayClient, chosen: Target) -> None:
         self.chosen = chosen
         self.record = AttemptRecord(rank=chosen.name, prefill=chosen.prefill.name if chosen.prefill else "")
+        self.stream_id = secrets.token_hex(16) if client.is_stream and client.may_repeat and chosen.group else ""
+        """With it, the rank can be asked how far the stream has come."""
         self._context = context
         self._client = client
         self._call: HandoffCall | None = None
@@ -103,11 +107,13 @@ class Upstream:
         client = self._client
         chosen = self.chosen
         path = client.request.rel_url.raw_path_qs
-        headers = build_request_headers(client.request, *handoffs.REQUEST_HEADERS, NAME_HEADER, *without_headers)
+        headers = build_request_headers(client.request, *_OWN_HEADERS, *without_headers)
         # Another router may hide why a rank has ended the attempt.
         if client.may_repeat and chosen.group:
             request_id = get_request_id(client.request, client.fingerprint)
             headers.append((NAME_HEADER, f"{client.fingerprint} {request_id}"))
+        if self.stream_id:
+            headers.append((sent_streams.ID_HEADER, self.stream_id))
         headers = client.access.authorize(headers, chosen.group, client.demand.model)
         if chosen.prefill is None:
             return self._context.http.request(

@@ -124,6 +124,8 @@ class Completions:
         earlier = []
         if journal:
             journal.is_handed_off = request.method != "POST"
+        if EXCHANGE in request:
+            request[EXCHANGE].journal = journal
         if journal and journal.is_marked and journal.earlier_steps:
             journal.set_prompt(tokens)
             earlier = [bytes(step).decode() for step in journal.earlier_steps]

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 from aiohttp import web
@@ -29,6 +31,9 @@ class FakeExchanges:
             import_module(f"{RESUMPTION}.{name}")
         self._package = import_module(RESUMPTION)
         self._stalls = self._package.stall_watch.StallWatch(self)
+        # The package of yrnode 0.5.0 does not have this module.
+        streams = f"{RESUMPTION}.sent_streams"
+        self._streams: Any = import_module(streams).SentStreams() if find_spec(streams) else None
 
     def attach(self, app: web.Application, handlers: Mapping[str, Handler]) -> None:
         self._frontend.on_output = self._record_output
@@ -37,6 +42,8 @@ class FakeExchanges:
             app.router.add_get(f"{prefix}{self._package.claims.PATH}{{id}}", self._get_claim)
             app.router.add_get(f"{prefix}{self._package.claims.AWAITED_PATH}", self._get_awaited)
             app.router.add_get(f"{prefix}{self._package.handoffs.SCHEDULER_PATH}", self._get_scheduler)
+            if self._streams:
+                app.router.add_get(f"{prefix}{self._package.sent_streams.PATH}{{id}}", self._get_stream)
             for path, handler in handlers.items():
                 app.router.add_route(self._package.handoffs.METHOD, f"{prefix}{path}", handler)
 
@@ -48,6 +55,16 @@ class FakeExchanges:
 
     async def _get_scheduler(self, _: web.Request) -> web.Response:
         return web.Response()
+
+    async def _get_stream(self, request: web.Request) -> web.Response:
+        progress = self._streams.describe(request.match_info["id"])
+        return web.Response(body=progress, content_type=self._package.sent_streams.CONTENT_TYPE)
+
+    def _include_stream(self, exchange: Any, request: web.Request) -> Any:
+        if self._streams is None:
+            return nullcontext()
+        stream_id = request.headers.get(self._package.sent_streams.ID_HEADER, "")
+        return self._streams.include(exchange, stream_id)
 
     @web.middleware
     async def _serve(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -62,7 +79,7 @@ class FakeExchanges:
             exchange = request[EXCHANGE] = package.exchange.Exchange(self)
         else:
             return await handler(request)
-        with exchange, self._stalls.include(exchange, name):
+        with exchange, self._stalls.include(exchange, name), self._include_stream(exchange, request):
             if stage == "decode":
                 request[CLIENT_BODY] = exchange.take_handoffs(await request.read())
             response = await handler(request)

@@ -32,7 +32,7 @@ HOPELESS_ODDS = 1e-6
 MIN_TOKEN_DIFFERENCE_S = 0.01
 MIN_TIMED_TOKENS = 8
 SHORTER_FACTOR = 2.0
-BROKEN_OUTCOMES = ("reset", "stuck", "idle_timeout", "gateway_timeout")
+BROKEN_OUTCOMES = ("reset", "stuck", "undelivered", "idle_timeout", "gateway_timeout")
 
 
 class Flaw(Enum):

@@ -10,6 +10,7 @@ from typing import Any
 
 from yrnode.relay.rank.engine import RankEngine
 from yrnode.relay.rank.handoffs import Interruption, hash_prompt
+from yrnode.relay.rank.journal import StreamJournal
 from yrnode.relay.rank.stalls import Obstacle
 
 MIN_POLL_PERIOD_S = 0.5
@@ -65,6 +66,7 @@ class Exchange:
         """What a sequence waits for while a connector loads its blocks."""
         self.is_overdue = False
         """A sequence has not moved for the stall limit, although it is not queued."""
+        self.journal: StreamJournal | None = None
         self._engine = engine
         self._began_at = time.monotonic()
         self._is_closed = False

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
 
-from yrnode.relay.rank import asgi, claims, handoffs, marks, switch
+from yrnode.relay.rank import asgi, claims, handoffs, marks, sent_streams, switch
 from yrnode.relay.rank.asgi import Application, Message, Receive, Send
 from yrnode.relay.rank.client_errors import hook_handlers
 from yrnode.relay.rank.decode import DecodeExchange
@@ -29,6 +29,7 @@ class ExchangeLayer:
     def __init__(self, app: Application) -> None:
         self._app = app
         self._engine: HookedEngine | None = None
+        self._streams = sent_streams.SentStreams()
         self._defect = ""
         """Why the hook does not fit this vLLM."""
 
@@ -41,6 +42,9 @@ class ExchangeLayer:
         if method == "GET" and claims.PATH in scope["path"]:
             state = claims.read_claim(scope["path"].rpartition("/")[2])
             await asgi.send_response(send, 200, {"content-type": "text/plain"}, state.value.encode())
+        elif method == "GET" and sent_streams.PATH in scope["path"]:
+            progress = self._streams.describe(scope["path"].rpartition("/")[2])
+            await asgi.send_response(send, 200, {"content-type": sent_streams.CONTENT_TYPE}, progress)
         elif method == "GET" and scope["path"].endswith(claims.AWAITED_PATH):
             await asgi.send_response(send, 200, {"content-type": "text/plain"}, b"%d" % claims.count_awaited())
         elif method == "GET" and scope["path"].endswith(handoffs.SCHEDULER_PATH):
@@ -49,13 +53,20 @@ class ExchangeLayer:
             await asgi.send_response(send, 200 if has_plugin else 501, {}, b"")
         elif method == handoffs.METHOD and asgi.read_header(scope, handoffs.STAGE_HEADER):
             await self._serve_stage(scope, receive, send)
-        elif method == "POST" and self._engine and (name := asgi.read_header(scope, NAME_HEADER)):
+        elif method == "POST" and self._engine and asgi.read_header(scope, NAME_HEADER):
             exchange = Exchange(self._engine)
             CURRENT_EXCHANGE.set(exchange)
-            with exchange, self._stalls.include(exchange, name):
+            with self._watch(exchange, scope):
                 await self._run_interruptibly(exchange, scope, receive, send)
         else:
             await self._app(scope, receive, send)
+
+    @contextlib.contextmanager
+    def _watch(self, exchange: Exchange, scope: Message) -> Iterator[None]:
+        name = asgi.read_header(scope, NAME_HEADER)
+        stream_id = asgi.read_header(scope, sent_streams.ID_HEADER)
+        with exchange, self._stalls.include(exchange, name), self._streams.include(exchange, stream_id):
+            yield
 
     def _hook_engine(self, scope: Message) -> None:
         if self._engine is None and not self._defect:
@@ -76,7 +87,7 @@ class ExchangeLayer:
         exchange: PrefillExchange | DecodeExchange = kind(self._engine, handoff_id, peer_url)
         CURRENT_EXCHANGE.set(exchange)
         scope["method"] = "POST"
-        with exchange, self._stalls.include(exchange, asgi.read_header(scope, NAME_HEADER)):
+        with self._watch(exchange, scope):
             # The first read makes the server send 100 Continue.
             request = await asgi.read_body(receive)
             if request["type"] == "http.disconnect":

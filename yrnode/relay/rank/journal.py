@@ -102,6 +102,11 @@ class StreamJournal:
         """Whether there is an earlier prompt to compare with."""
         return bool(self._origin)
 
+    @property
+    def mark_count(self) -> int:
+        """How many step marks it has produced or replayed."""
+        return self._count
+
     def set_prompt(self, tokens: Sequence[int]) -> None:
         self._has_prompt = True
         # Ranks of earlier releases know only the second form, which is nine times slower.

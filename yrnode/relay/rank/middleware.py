@@ -76,6 +76,8 @@ class _ReplayLayer:
         if journal is None or self._engine is None:
             return None
         journal.is_handed_off = bool(asgi.read_header(scope, STAGE_HEADER))
+        if exchange := CURRENT_EXCHANGE.get():
+            exchange.journal = journal
         return Replay(self._engine, journal, partial(describe_client_error, scope["app"].state))
 
 

@@ -41,6 +41,13 @@ def find_obstacle(state: SequenceState | None, receiving: Obstacle) -> Obstacle 
     return Obstacle.GRAMMAR if state.awaits_grammar else None
 
 
+def read_limits() -> dict[str, float]:
+    try:
+        return dict(json.loads(Path(switch.read_settings()["run_dir"], LIMITS_FILE).read_bytes()))
+    except (OSError, ValueError):
+        return {}
+
+
 class StallWatch:
     """Watches all requests of one API server with one question in each period."""
 
@@ -68,7 +75,7 @@ class StallWatch:
             began_at = time.monotonic()
             await asyncio.sleep(PERIOD_S)
             self._stalls = await self._find_stalls(began_at)
-            limits = self._read_limits() if any(stall.lasted_s for stall in self._stalls.values()) else {}
+            limits = read_limits() if any(stall.lasted_s for stall in self._stalls.values()) else {}
             found = [self._apply_limits(exchange, limits) for exchange in self._names]
             self._write_report([request for request in found if request])
 
@@ -100,12 +107,6 @@ class StallWatch:
             return None
         fingerprint, _, request_id = self._names[exchange].partition(" ")
         return StalledRequest(fingerprint, request_id, longest.obstacle, longest.lasted_s)
-
-    def _read_limits(self) -> dict[str, float]:
-        try:
-            return dict(json.loads((self._run_dir / LIMITS_FILE).read_bytes()))
-        except (OSError, ValueError):
-            return {}
 
     def _write_report(self, requests: list[StalledRequest]) -> None:
         path = self._run_dir / f"{REPORT_PREFIX}{os.getpid()}"
