@@ -183,6 +183,7 @@ def format_labels() -> str:
             f"of a component: {_list_values(ComponentState)}; of a group: {_list_values(GroupState)}; "
             f"of the headline: {_list_values(ServingState)}; of a circuit breaker: {_list_values(BreakerState)}",
         ),
+        ("api`, `model", "a request's path and model, or `other` if yrnode does not know them"),
         ("incident`, `culprit", "as in `yrnode incidents`"),
         ("reason", "the [reason](events.md#reasons) of an event"),
         ("check", "a [check](checks.md#health-checks), without the kind of component"),

@@ -9,7 +9,7 @@ from yrnode.api.scrape_targets import list_scrape_targets
 from yrnode.api.traffic import build_history, build_traffic
 from yrnode.cli.status_tables import format_tables, list_traffic_tables
 from yrnode.config.load import parse_cluster_file
-from yrnode.explain.status.traffic_history import RelayErrorHistory, TrafficHistory, TrafficSample
+from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
 from yrnode.model.traffic import STEPS, Flow, NodeTraffic, RelayCounts, RelayErrors, Traffic
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_latencies
@@ -159,14 +159,6 @@ def test_the_total_has_the_errors_of_the_relays_unless_the_active_one_may_be_mis
 def test_the_relay_with_the_virtual_ip_is_enough():
     active = replace(add_relay(FAILING, RelayErrors(2)), holds_address=True)
     assert build_traffic(CLUSTER, {"a": "is off", "b": active})["error_responses_per_s"] == 2
-
-
-def test_the_error_rate_of_a_relay_that_is_adopted_restarts_and_ends():
-    history = RelayErrorHistory()
-    for at, count in {0: 900, 20: 930, 40: 30, 60: 30}.items():
-        history.add_reading(count, at)
-    assert history.build_report(60) == RelayErrors(1, (1, 1))
-    assert history.build_report(90) is None
 
 
 def test_only_a_prometheus_on_the_node_gets_its_loopback_addresses():

@@ -9,6 +9,7 @@ from tests.api.fake_node_handle import BAD, R0, rank, snapshot, view
 from tests.api.incident_states import PORT_IN_USE, create_restart
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs
+from tests.support.request_records import create_report, create_stream
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.explain.status.restart_timing import RestartStep
 from yrnode.model.cache_breaker import BreakerReport, CallCounts
@@ -56,4 +57,5 @@ async def _scrape(state, certificate):
     metrics.observe_restarts([RestartStep("ready", 1.0, "serve")], state)
     for count in (1, 2):
         metrics.cache_history.add_sample(R0, "r1", CacheCounts(8 * count, count, 4 * count, count), 990.0 + count)
+    metrics.clients.add_reports([create_report(create_stream())], 990.0)
     return metrics.render().decode()

@@ -229,7 +229,9 @@ async def _get_traffic(request: web.Request) -> web.Response:
     def build_response() -> web.Response:
         cluster = request.app[NODE].get_running_cluster()
         history = traffic.build_history(cluster, reports)
-        return web.json_response({**traffic.build_traffic(cluster, reports), "history": history})
+        failed = traffic.build_failed_requests(reports)
+        figures = traffic.build_traffic(cluster, reports)
+        return web.json_response({**figures, "history": history, "failed_requests": failed})
 
     return await request.app[LIMITS].run_in_turn(build_response)
 

@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
+from yrnode.api.timestamps import format_timestamp
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.routed_groups import list_encoders, list_roles
 from yrnode.config.served_models import collect_served_names
 from yrnode.model.grouping import group_pairs
-from yrnode.model.traffic import STEP_S, WINDOW_S, Flow, NodeTraffic, RelayErrors, Traffic, sum_traffic
+from yrnode.model.traffic import (
+    STEP_S,
+    WINDOW_S,
+    ClientTraffic,
+    Flow,
+    NodeTraffic,
+    RelayErrors,
+    Traffic,
+    select_failed_requests,
+    sum_traffic,
+)
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, list_decode_groups
 
 if TYPE_CHECKING:
     from yrnode.interface.traffic import (
         EndpointJson,
+        FailedRequestJson,
         RelayCountsJson,
         Relays,
         TrafficFiguresJson,
@@ -24,6 +36,7 @@ if TYPE_CHECKING:
         TrafficStepJson,
     )
 
+T = TypeVar("T")
 Reports = Mapping[str, NodeTraffic | str]
 """By node: its report, or why there is none."""
 
@@ -56,11 +69,13 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
         for figures in (total, *(groups[name] for name in groups if name in routed)):
             figures["first_token_s"] = None
     errors = _list_error_responses(cluster, reports)
+    clients = [part.rates for part in _list_client_traffic(cluster, reports)]
     return {
         "endpoints": list(_list_endpoints(cluster)),
         "window_s": WINDOW_S,
         "total": total,
         "groups": groups,
+        "clients": _build_client_figures(sum(clients, Flow()), total) if clients else None,
         "error_responses_per_s": _round(sum(part.rate for part in errors)) if errors else None,
         "relays": build_relays(reports),
         "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
@@ -73,22 +88,42 @@ def build_relays(reports: Reports) -> Relays:
 
 
 def _list_error_responses(cluster: Cluster, reports: Reports) -> list[RelayErrors]:
-    """Return the errors of each relay, and of each group that clients call directly.
-
-    Empty if a relay that may have clients has not reported its errors.
-    """
-    known = list(_list_known(reports))
-    parts = [report.relay_errors for report in known if report.relay_errors]
-    has_all = cluster.router is not None and len(parts) >= len(cluster.router.all_nodes)
-    has_active = any(report.holds_address and report.relay_errors for report in known)
-    if not (has_all or has_active):
+    """Return the errors of each relay, and of each group that clients call directly."""
+    parts = _read_relays(cluster, reports, lambda report: report.relay_errors)
+    if not parts:
         return []
-    routed = layout.list_router_groups(cluster)
-    for report in known:
-        for name in report.groups.keys() - routed:
-            history = tuple(errors for _, _, errors in report.history.get(name, ()))
-            parts.append(RelayErrors(report.groups[name].rates.errors, history))
+    for name, report in _list_direct_groups(cluster, reports):
+        history = tuple(errors for _, _, errors in report.history.get(name, ()))
+        parts.append(RelayErrors(report.groups[name].rates.errors, history))
     return parts
+
+
+def _list_client_traffic(cluster: Cluster, reports: Reports) -> list[ClientTraffic]:
+    """Return that of each relay, and the present one of each group that clients call directly."""
+    parts = _read_relays(cluster, reports, lambda report: report.clients)
+    if not parts:
+        return []
+    for name, report in _list_direct_groups(cluster, reports):
+        rates = report.groups[name].rates
+        # During a rollout, another node may run a group that this one does not know.
+        is_earlier_stage = name in cluster.groups and list_later_groups(cluster, name)
+        parts.append(ClientTraffic(Flow(errors=rates.errors) if is_earlier_stage else rates))
+    return parts
+
+
+def _read_relays(cluster: Cluster, reports: Reports, read: Callable[[NodeTraffic], T | None]) -> list[T]:
+    """Return a part of each relay's report. Empty if a relay that may have clients has not reported that part."""
+    known = list(_list_known(reports))
+    parts = [part for report in known if (part := read(report))]
+    has_all = cluster.router is not None and len(parts) >= len(cluster.router.all_nodes)
+    has_active = any(report.holds_address and read(report) for report in known)
+    return parts if has_all or has_active else []
+
+
+def _list_direct_groups(cluster: Cluster, reports: Reports) -> list[tuple[str, NodeTraffic]]:
+    """List the groups that are not in the router, each with every report that has it."""
+    routed = layout.list_router_groups(cluster)
+    return [(name, report) for report in _list_known(reports) for name in report.groups.keys() - routed]
 
 
 def _list_known(reports: Reports) -> Iterator[NodeTraffic]:
@@ -118,8 +153,23 @@ def _build_figures(traffic: Traffic | None, rates: Flow | None) -> TrafficFigure
         "running": traffic.running if traffic else None,
         "waiting": traffic.waiting if traffic else None,
         "first_token_s": _round(rates.estimate_first_token_s()) if rates else None,
-        "per_token_s": _round(rates.token_gaps_s / rates.token_gaps) if rates and rates.token_gaps else None,
+        "per_token_s": _round(rates.mean_token_gap_s) if rates else None,
         "kv_cache_usage": _round(traffic.cache_usage) if traffic else None,
+    }
+
+
+def _build_client_figures(rates: Flow, total: TrafficFiguresJson) -> TrafficFiguresJson:
+    """A relay times the tokens only of streams, and does not always see their number. The ranks give the rest."""
+    first_token_s = rates.estimate_first_token_s()
+    if first_token_s is None and total["first_token_s"] is not None:
+        mean_wait_s = rates.wait_s / rates.requests if rates.requests else 0.0
+        first_token_s = total["first_token_s"] + mean_wait_s
+    return {
+        **total,
+        "requests_per_s": _round(rates.requests),
+        "errors_per_s": _round(rates.errors),
+        "first_token_s": _round(first_token_s),
+        "per_token_s": _round(rates.mean_token_gap_s) if rates.token_gaps else total["per_token_s"],
     }
 
 
@@ -146,11 +196,13 @@ def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
     earlier = {name for name in cluster.groups if list_later_groups(cluster, name)}
     series = [steps for r in _list_known(reports) for name, steps in r.history.items() if name not in earlier]
     responses = [part.history for part in _list_error_responses(cluster, reports)]
+    clients = [part.history for part in _list_client_traffic(cluster, reports)]
     history: list[TrafficStepJson] = []
     for index in range(max(map(len, (*series, *responses)), default=0)):
         parts = [steps[index] for steps in series if index < len(steps)] or [(0.0, 0.0, 0.0)]
         requests, tokens, errors = (round(sum(values), 4) for values in zip(*parts, strict=True))
         error_responses = sum(steps[index] for steps in responses if index < len(steps))
+        relayed = sum((steps[index] for steps in clients if index < len(steps)), Flow())
         history.append(
             {
                 "age_s": (index + 1) * STEP_S,
@@ -158,6 +210,29 @@ def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
                 "tokens_per_s": tokens,
                 "errors_per_s": errors,
                 "error_responses_per_s": _round(error_responses) if responses else None,
+                "first_token_s": _round(relayed.estimate_first_token_s()),
+                "per_token_s": _round(relayed.mean_token_gap_s),
+                "duration_s": _round(relayed.duration_s / relayed.requests) if relayed.requests else None,
             }
         )
     return history
+
+
+def build_failed_requests(reports: Reports) -> list[FailedRequestJson]:
+    known = ((node, report) for node, report in reports.items() if not isinstance(report, str))
+    nodes = {request: node for node, report in known for request in report.failed_requests}
+    return [
+        {
+            "id": request.id,
+            "at": format_timestamp(request.time),
+            "node": nodes[request],
+            "api": request.api,
+            "model": request.model,
+            "status": request.status,
+            "outcome": request.outcome,
+            "code": request.code,
+            "rank": request.rank,
+            "duration_s": round(request.duration_s, 3),
+        }
+        for request in select_failed_requests(nodes)
+    ]

@@ -53,8 +53,10 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
     yield StatusTable(("model", "URL for clients"), [(m, shorten_names(urls)) for m, urls in by_models.items()])
     groups = traffic["groups"]
     rows = [(name, *_format_figures(figures)) for name, figures in groups.items()]
-    # A daemon before 0.5.0 lacks this key.
-    if (errors := traffic.get("error_responses_per_s")) is not None:
+    # Earlier daemons lack these two keys.
+    if clients := traffic.get("clients"):
+        rows.append(("clients", *_format_figures(clients)))
+    elif (errors := traffic.get("error_responses_per_s")) is not None:
         rows.append(("clients", *_format_figures({**traffic["total"], "errors_per_s": errors})))
     elif len(groups) > 1:
         rows.append(("all", *_format_figures(traffic["total"])))

@@ -52,6 +52,13 @@ class TrafficJson(TypedDict):
         TrafficFiguresJson, Doc("the total of all groups. A request through prefill and decode counts once")
     ]
     groups: Annotated[dict[str, TrafficFiguresJson], Doc("the figures of each group")]
+    clients: Annotated[
+        TrafficFiguresJson | None,
+        Doc(
+            "`total` with the requests, errors, TTFT and TPOT that the relays have recorded. Errors are error "
+            "responses to clients. Null unless every active relay runs 0.6.0 or later"
+        ),
+    ]
     error_responses_per_s: ErrorResponses
     relays: Relays
     missing_nodes: Annotated[dict[str, str], Doc("why a node's ranks are not counted, keyed by node")]
@@ -63,10 +70,29 @@ class TrafficStepJson(TypedDict):
     tokens_per_s: Annotated[float, Doc("output tokens per second")]
     errors_per_s: Annotated[float, Doc("requests per second that failed at a rank")]
     error_responses_per_s: ErrorResponses
+    first_token_s: Annotated[float | None, Doc("the median TTFT of the streams through the relays; null without any")]
+    per_token_s: Annotated[float | None, Doc("the mean TPOT of those streams")]
+    duration_s: Annotated[float | None, Doc("the mean duration of the requests that the relays completed")]
+
+
+class FailedRequestJson(TypedDict):
+    id: Annotated[str, Doc("the `X-Request-Id`")]
+    at: Annotated[str, Doc("when the request arrived")]
+    node: Annotated[str, Doc("the node of the relay")]
+    api: Annotated[str, Doc("the path, as the client sent it")]
+    model: Annotated[str, Doc("the model, as the client named it")]
+    status: Annotated[int, Doc("the HTTP status of the response, or of the error that ended the stream")]
+    outcome: Annotated[str, Doc("`rejected` by a rank, `refused` by the relay, or `lost`")]
+    code: Annotated[str, Doc("the relay's error code, if any")]
+    rank: Annotated[str, Doc("the rank or group of the last attempt, if known")]
+    duration_s: Annotated[float, Doc("the time until the request ended")]
 
 
 class TrafficHistoryJson(TrafficJson):
     history: Annotated[list[TrafficStepJson], Doc("the last hour in steps of 30 s, newest first")]
+    failed_requests: Annotated[
+        list[FailedRequestJson], Doc("the latest failed requests of the last hour at all relays, newest first")
+    ]
 
 
 class ScrapeTargetJson(TypedDict):

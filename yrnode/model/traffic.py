@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
+from itertools import zip_longest
 
 MAX_GAP_S = 15.0
 """A busy node may miss a reading, and a queue may be empty for a moment."""
@@ -11,6 +12,8 @@ WINDOW_S = 60.0
 STEP_S = 30.0
 """Of the history."""
 STEPS = 120
+FAILED_REQUESTS = 10
+"""So many errors are shown, and as many rejected requests."""
 
 
 @dataclass(frozen=True)
@@ -19,6 +22,7 @@ class Flow:
 
     `first_tokens`: requests by the upper bound of their time to the first token, as vLLM writes it, such as "+Inf".
     `token_gaps`, `token_gaps_s`: the number and the total length of the times between two tokens.
+    `duration_s`, `wait_s`: the total time that the requests have taken, and waited in the relay. Ranks lack both.
     """
 
     requests: float = 0.0
@@ -28,6 +32,8 @@ class Flow:
     token_gaps_s: float = 0.0
     first_tokens: Mapping[str, float] = field(default_factory=dict)
     prompt_tokens: float = 0.0
+    duration_s: float = 0.0
+    wait_s: float = 0.0
 
     def __add__(self, other: Flow) -> Flow:
         own = self.first_tokens
@@ -39,6 +45,8 @@ class Flow:
             self.token_gaps_s + other.token_gaps_s,
             {**own, **{bound: own.get(bound, 0.0) + count for bound, count in other.first_tokens.items()}},
             self.prompt_tokens + other.prompt_tokens,
+            self.duration_s + other.duration_s,
+            self.wait_s + other.wait_s,
         )
 
     def __mul__(self, factor: float) -> Flow:
@@ -50,6 +58,8 @@ class Flow:
             self.token_gaps_s * factor,
             {bound: count * factor for bound, count in self.first_tokens.items()},
             self.prompt_tokens * factor,
+            self.duration_s * factor,
+            self.wait_s * factor,
         )
 
     def drop_fastest(self, count: float) -> Flow:
@@ -60,6 +70,17 @@ class Flow:
             kept[bound] = self.first_tokens[bound] - dropped
             count -= dropped
         return replace(self, first_tokens=kept)
+
+    def drop_empty_buckets(self) -> Flow:
+        """Keep only the buckets that have requests, and those that give them their lower bound."""
+        counts = self.first_tokens
+        bounds = sorted(counts, key=float)
+        kept = (bound for bound, above in zip_longest(bounds, bounds[1:]) if counts[bound] or counts.get(above))
+        return replace(self, first_tokens={bound: counts[bound] for bound in kept})
+
+    @property
+    def mean_token_gap_s(self) -> float | None:
+        return self.token_gaps_s / self.token_gaps if self.token_gaps else None
 
     def estimate_first_token_s(self) -> float | None:
         """The median, interpolated within its bucket. Beyond the last bound, it is that bound."""
@@ -127,6 +148,38 @@ class RelayErrors:
 
 
 @dataclass(frozen=True)
+class ClientTraffic:
+    """What a relay's clients have got, per second: in the last `WINDOW_S`, and by step, newest first."""
+
+    rates: Flow
+    history: tuple[Flow, ...] = ()
+
+
+@dataclass(frozen=True)
+class FailedRequest:
+    """The part of a `RequestRecord` that any reader of the status may see. So it does not name the client."""
+
+    id: str
+    time: float
+    api: str
+    model: str
+    status: int
+    outcome: str
+    code: str
+    rank: str
+    duration_s: float
+    is_error: bool
+
+
+def select_failed_requests(requests: Iterable[FailedRequest]) -> tuple[FailedRequest, ...]:
+    """Select those that have ended last, newest first. A flood of invalid requests displaces no error."""
+    ordered = sorted(requests, key=lambda request: request.time + request.duration_s, reverse=True)
+    errors = [request for request in ordered if request.is_error][:FAILED_REQUESTS]
+    rejections = [request for request in ordered if not request.is_error][:FAILED_REQUESTS]
+    return tuple(sorted(errors + rejections, key=lambda request: request.time, reverse=True))
+
+
+@dataclass(frozen=True)
 class RelayUsage:
     """How close one process of a relay is to its limits."""
 
@@ -148,3 +201,6 @@ class NodeTraffic:
     """None if the relay does not report, or if it or its daemon is older than 0.5.0."""
     holds_address: bool = False
     """The node holds `router.address`, so its relay has the clients."""
+    clients: ClientTraffic | None = None
+    """None if the relay does not report, or if it or its daemon is older than 0.6.0."""
+    failed_requests: tuple[FailedRequest, ...] = ()

@@ -46,7 +46,7 @@ class RelayClient:
         self.is_stream = fields.get("stream") is True
         self.trace = get_trace(request)
         self.trace.describe_request(
-            self.demand.model, len(body), is_inference=self.is_inference, is_stream=self.is_stream
+            self.demand.model, len(body), is_inference=self.may_repeat, is_stream=self.is_stream
         )
         self.trace.record.max_tokens = read_max_tokens(fields)
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]

@@ -17,13 +17,13 @@ from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
 from yrnode.relay.keep_alive import KeepAlive
-from yrnode.relay.messages import NODE_HEADER, BlockedRequest, RelayReport, RelaySettings
-from yrnode.relay.outcome import is_retriable
+from yrnode.relay.latencies import LatencyTotals
+from yrnode.relay.messages import NO_ROUTER, NODE_HEADER, BlockedRequest, RelayReport, RelaySettings
 from yrnode.relay.permits import Permits
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.record import REFUSED
+from yrnode.relay.records.record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
 from yrnode.relay.records.sample import RecordSampler
 from yrnode.relay.request_log import RequestLog, get_request_id, get_trace, is_test_request
 from yrnode.relay.retry_budget import RetryBudget
@@ -55,6 +55,7 @@ class RelayContext:
     saturation: RelaySaturation = field(default_factory=RelaySaturation)
     answers: RankAnswers = field(default_factory=RankAnswers)
     log: RequestLog = field(default_factory=RequestLog)
+    latencies: LatencyTotals = field(default_factory=LatencyTotals)
     sampler: RecordSampler = field(default_factory=RecordSampler)
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     keep_alive: KeepAlive = field(init=False)
@@ -95,30 +96,37 @@ class RelayContext:
         return next_target is not None and next_target not in client.demand.searched_ranks
 
     def record_refusal(self, request: web.Request, error: RelayError) -> None:
-        """Count and log a request that is refused on arrival."""
-        if not is_test_request(request):
-            self.count_refusal(error.code)
-        self.count_if_error(request, error.status)
+        """Record and log a request that is refused on arrival."""
         get_trace(request).record_end(REFUSED, error.status, error.code)
         self.log.record_request(request, REFUSED, error.status, error.code)
 
     def finish_record(self, request: web.Request) -> None:
         """Pass the record of an ended request to all that read it."""
+        if is_test_request(request):
+            return
+        record = get_trace(request).finish()
+        self._count_outcome(record)
         if _is_from_client(request):
-            self.sampler.add(get_trace(request).finish())
+            self.errors += record.is_error
+            self.latencies.add(record, self.balancer.table.models.values())
+            self.sampler.add(record)
 
-    def count_if_error(self, request: web.Request, status: int, *, is_cut_short: bool = False) -> None:
-        """Count a final response if the service has failed a client."""
-        if _is_from_client(request) and (is_cut_short or is_retriable(status)):
-            self.errors += 1
-
-    def count_refusal(self, code: str) -> None:
-        self.counts["refused"] += 1
-        self.refusals[code] += 1
-        self.saturation.record_refusal(code, time.monotonic())
+    def _count_outcome(self, record: RequestRecord) -> None:
+        """Raise the counters of `RelayCounts`. A health check that finds no router is not a refusal."""
+        if record.outcome == REFUSED and record.code != NO_ROUTER:
+            self.counts["refused"] += 1
+            self.refusals[record.code] += 1
+            self.saturation.record_refusal(record.code, time.monotonic())
+        elif record.is_inference and record.outcome == LOST:
+            self.counts["lost"] += 1
+        elif record.is_inference and record.outcome in (COMPLETED, REJECTED):
+            self.counts["answered"] += 1
+            self.counts["delayed"] += record.was_delayed
+            self.counts["resumed"] += record.was_resumed
 
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
+        reads_records = "versions" in (self.updates.state or {})
         return {
             "counts": {**self.counts, "waiting": len(self.waiting)},
             "errors": self.errors,
@@ -129,7 +137,8 @@ class RelayContext:
             "cpu_s": time.process_time(),
             "refusals": self.refusals,
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
-            "samples": self.sampler.take_samples() if self.balancer.table.versions else [],
+            "samples": self.sampler.take_samples() if reads_records else [],
+            "latencies": self.latencies.build_report() if reads_records else None,
         }
 
 

@@ -60,8 +60,6 @@ class RelayDelivery:
         self._kept_target: Target | None = None
         self._last_failure = ""
         """Its description for the log."""
-        self._counted_as = {"answered"}
-        """The counters that an answer will raise."""
 
     async def run(self) -> web.StreamResponse:
         client = self._client
@@ -93,7 +91,6 @@ class RelayDelivery:
                 )
                 result = await self._send(attempt)
             if not isinstance(result, AttemptOutcome):
-                self._context.counts.update(self._counted_as)
                 last = trace.record.attempts[-1]
                 trace.record_end(last.outcome, last.status)
                 return result
@@ -245,7 +242,7 @@ class RelayDelivery:
         await self._wait.wait_for(self._context.updates.wait_for_change(due_at - time.monotonic()))
 
     async def _await_next_attempt(self) -> None:
-        self._counted_as.add("resumed" if self._client.writes else "delayed")
+        self._client.trace.record_repetition(has_output=self._client.writes > 0)
         await self._wait.wait_for(self._acquire_permit())
 
     async def _acquire_permit(self) -> None:
@@ -319,11 +316,6 @@ class RelayDelivery:
         end = LOST if is_lost else REFUSED
         client.trace.record_end(end, status, code)
         detail = self._last_failure and f"last failure: {self._last_failure}"
-        self._context.count_if_error(client.request, status, is_cut_short=client.writes > 0)
-        if is_lost:
-            self._context.counts["lost"] += 1
-        else:
-            self._context.count_refusal(code)
         self._context.log.record_request(client.request, end, status, code, client.fingerprint, detail)
         self._leave_queues()
 

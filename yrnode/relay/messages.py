@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, TypedDict
 
+from yrnode.relay.latencies import LatencyReport
 from yrnode.relay.records.sample import RecordSample
 
 NO_ROUTER = "router_unavailable"
@@ -223,3 +224,5 @@ class RelayReport(TypedDict):
     refusals: dict[str, int]
     samples: list[RecordSample]
     """The requests that have ended since the last report. A relay of 0.5.0 does not send this."""
+    latencies: LatencyReport | None
+    """Those since its start. It is None for a daemon of 0.5.0, and a relay of 0.5.0 does not send it."""

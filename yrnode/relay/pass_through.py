@@ -30,15 +30,12 @@ async def pass_through(context: RelayContext, client: RelayClient) -> web.Stream
             return await _pass_preflight(context, client)
         await _send_to_reachable_target(context, client)
     except RelayError as e:
-        context.count_if_error(client.request, e.status)
         end = LOST if e.status == 502 else REFUSED
         client.trace.record_end(end, e.status, e.code)
         context.log.record_request(client.request, end, e.status, e.code)
         if not client.response.prepared:
             return e.create_response(client.request.path)
         client.cut_off()
-    else:
-        context.count_if_error(client.request, client.response.status)
     return client.response
 
 

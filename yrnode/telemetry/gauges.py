@@ -11,10 +11,11 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from enum import Enum
+from itertools import accumulate
 from pathlib import Path
 
 import psutil
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from yrnode.explain.incidents import outlook
 from yrnode.explain.incidents.headline import ServingState
@@ -36,6 +37,7 @@ from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckHistory, CheckStatus
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
+from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import KEEPALIVED, ROUTER
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartOutcome
@@ -47,6 +49,7 @@ from yrnode.policy.group import prerequisites
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.spares.automatic import find_unavailability
+from yrnode.relay.latencies import LatencyHistogram
 
 MAX_PENDING_KEYS = 10
 GAUGES = {
@@ -171,6 +174,16 @@ COUNTERS = {
     ),
 }
 """The same for the counters that are read from a snapshot too."""
+
+HISTOGRAMS = {
+    "relay_ttft_seconds": (
+        "api model",
+        "Time to first token (TTFT) of streams, from their arrival at this node's relay. Waits are included.",
+    ),
+    "relay_tpot_seconds": ("api model", "Mean time per output token (TPOT) of each stream that the relay completed."),
+    "relay_duration_seconds": ("api model", "Duration of each inference request that the relay completed."),
+}
+"""The same for the histograms, which the relay fills."""
 STATUS_VALUES = {CheckStatus.OK: 1, CheckStatus.FAIL: 0, CheckStatus.UNKNOWN: -1}
 
 
@@ -184,9 +197,13 @@ class Gauges:
             for family, table in ((GaugeMetricFamily, GAUGES), (CounterMetricFamily, COUNTERS))
             for name, (labels, text) in table.items()
         }
+        self._histograms = {
+            name: HistogramMetricFamily(f"yrnode_{name}", text, labels=("node", *labels.split()))
+            for name, (labels, text) in HISTOGRAMS.items()
+        }
 
     def list_families(self) -> Iterable[Metric]:
-        return self._families.values()
+        return [*self._families.values(), *self._histograms.values()]
 
     def set(self, name: str, value: float, *labels: str) -> None:
         self._families[name].add_metric([self._node, *labels], float(value))
@@ -334,6 +351,17 @@ class Gauges:
         for operation, counts in report.calls.items():
             for result, count in asdict(counts).items():
                 self.set("cache_calls", count, rank, operation, result)
+
+    def set_latencies(self, histograms: Iterable[LatencyHistogram]) -> None:
+        """Add up the histograms of the relay's processes."""
+        series = group_pairs(((each["latency"], each["api"], each["model"]), each) for each in histograms)
+        for (latency, *labels), parts in series.items():
+            bounds = parts[0]["buckets"]
+            counts = accumulate(sum(part["buckets"][bound] for part in parts) for bound in bounds)
+            # A relay of a later release may have further histograms.
+            if family := self._histograms.get(f"relay_{latency}_seconds"):
+                sum_s = sum(part["sum_s"] for part in parts)
+                family.add_metric([self._node, *labels], list(zip(bounds, counts, strict=True)), sum_s)
 
     def set_daemon(self, certificate_expiries: Mapping[Path, float]) -> None:
         daemon = psutil.Process()

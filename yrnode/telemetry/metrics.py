@@ -16,7 +16,8 @@ from yrnode.compat.deprecated.metrics import add_deprecated_metrics
 from yrnode.config.certificates import read_expiry
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheHistory
-from yrnode.explain.status.traffic_history import RelayErrorHistory, TrafficHistory
+from yrnode.explain.status.client_traffic import ClientHistory
+from yrnode.explain.status.traffic_history import TrafficHistory
 from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
@@ -55,7 +56,7 @@ class Metrics:
         self._create_snapshot = create_snapshot
         self.cache_history = CacheHistory()
         self.traffic = TrafficHistory()
-        self.relay_errors = RelayErrorHistory()
+        self.clients = ClientHistory()
         self.requests = RecentRequests()
         self._formatted: dict[str, tuple[list[Sample], bytes]] = {}
         self._registry = registry = CollectorRegistry()
@@ -115,6 +116,7 @@ class Metrics:
             # For the next page: this one must not wait for a file.
             self._certificate_lane.submit(self._read_certificates)
         gauges.set_cache(self.cache_history, snapshot)
+        gauges.set_latencies(self.clients.list_histograms())
         return [*self._registry.collect(), *gauges.list_families()]
 
     def _read_certificates(self) -> None:

@@ -6,8 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 
 from yrnode.model.grouping import group_pairs
-from yrnode.model.layout import RELAY
-from yrnode.model.traffic import STEP_S, STEPS, WINDOW_S, Flow, NodeTraffic, RelayErrors, Traffic, sum_traffic
+from yrnode.model.traffic import STEP_S, STEPS, WINDOW_S, Flow, NodeTraffic, Traffic, sum_traffic
 
 _NO_FLOW = Flow()
 MAX_AGE_S = 25.0
@@ -34,6 +33,8 @@ class TrafficSample:
 
 @dataclass
 class TrafficHistory:
+    keeps_first_tokens: bool = False
+    """Whether the steps have them too."""
     _samples: dict[tuple[str, str], deque[TrafficSample]] = field(default_factory=dict)
     """By group and engine, oldest first."""
     _steps: dict[str, dict[int, Flow]] = field(default_factory=dict)
@@ -46,7 +47,8 @@ class TrafficHistory:
             samples.popleft()
         steps = self._steps.setdefault(group, {})
         number = int(sample.until // STEP_S)
-        steps[number] = steps.get(number, Flow()) + replace(sample.counts, first_tokens={})
+        counts = sample.counts if self.keeps_first_tokens else replace(sample.counts, first_tokens={})
+        steps[number] = steps.get(number, Flow()) + counts
         if len(steps) > STEPS + 1:
             del steps[min(steps)]
 
@@ -55,33 +57,19 @@ class TrafficHistory:
         totals = {group: sum_traffic(map(_compute_rates, found)) for group, found in group_pairs(recent).items()}
         return {group: total for group, total in totals.items() if total}
 
+    def list_steps(self, group: str, now: float) -> tuple[Flow, ...]:
+        """List the rates of each step, newest first. The present step is incomplete, and therefore left out."""
+        steps = self._steps[group]
+        present = int(now // STEP_S)
+        numbers = range(max(min(steps), present - STEPS), present)
+        return tuple(steps.get(number, _NO_FLOW) * (1 / STEP_S) for number in reversed(numbers))
+
     def build_report(self, now: float) -> NodeTraffic:
-        history = {group: _list_steps(steps, int(now // STEP_S)) for group, steps in self._steps.items()}
+        history = {
+            group: tuple((step.requests, step.tokens, step.errors) for step in self.list_steps(group, now))
+            for group in self._steps
+        }
         return NodeTraffic(self.sum_groups(now), history)
-
-
-@dataclass
-class RelayErrorHistory:
-    """Turns the readings of the relay's error counter into rates."""
-
-    _history: TrafficHistory = field(default_factory=TrafficHistory)
-    _count: int = 0
-    _read_at: float | None = None
-
-    def add_reading(self, count: int, now: float) -> None:
-        """The first reading adds no errors, because an adopted relay may have counted them long ago."""
-        if self._read_at is not None and now > self._read_at:
-            has_restarted = count < self._count
-            errors = count if has_restarted else count - self._count
-            self._history.add_sample(RELAY, RELAY, TrafficSample(self._read_at, now, Flow(errors=errors)))
-        self._count = count
-        self._read_at = now
-
-    def build_report(self, now: float) -> RelayErrors | None:
-        report = self._history.build_report(now)
-        if RELAY not in report.groups:
-            return None
-        return RelayErrors(report.groups[RELAY].rates.errors, tuple(errors for _, _, errors in report.history[RELAY]))
 
 
 def _compute_rates(samples: deque[TrafficSample]) -> Traffic:
@@ -90,10 +78,3 @@ def _compute_rates(samples: deque[TrafficSample]) -> Traffic:
     counts = [sample.count_since(begin) for sample in samples if sample.counts != _NO_FLOW]
     rates = sum(counts, _NO_FLOW) * (1 / (last.until - begin)) if counts else _NO_FLOW
     return Traffic(rates, last.running, last.waiting, last.cache_usage)
-
-
-def _list_steps(steps: dict[int, Flow], present: int) -> tuple[tuple[float, float, float], ...]:
-    """The present step is incomplete, and therefore left out."""
-    numbers = range(max(min(steps), present - STEPS), present)
-    counts = (steps.get(number, Flow()) for number in reversed(numbers))
-    return tuple((step.requests / STEP_S, step.tokens / STEP_S, step.errors / STEP_S) for step in counts)

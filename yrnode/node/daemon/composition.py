@@ -346,9 +346,7 @@ def _create_check_context(
     shared = {
         RankContext: _create_rank_context(node, metrics),
         RouterContext: router,
-        RelayOwner: RelayLink(
-            node.state, node.events, node.get_running_cluster, metrics.relay_errors, metrics.requests
-        ),
+        RelayOwner: RelayLink(node.state, node.events, node.get_running_cluster, metrics.clients, metrics.requests),
     }
     return CheckContext(http, node.store, etcd_monitor.get_available_s, redact=node.state.redact, shared=shared)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
+from yrnode.explain.status.client_traffic import list_failed_requests
 from yrnode.model.availability import Timeline
 from yrnode.model.cluster import OperatorCommand
 from yrnode.model.errors import RequestRejected, UsageError
@@ -31,6 +32,7 @@ from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.policy.operator import verbs
 from yrnode.policy.operator.impact import list_groups_to_drain, validate_drained_stop, validate_request
+from yrnode.policy.routing.recent_requests import KEPT_S
 from yrnode.programs.specs import list_output_files
 from yrnode.store.errors import StoreError
 from yrnode.telemetry.events import EventLog
@@ -75,7 +77,9 @@ class NodeHandle:
         return replace(
             self.metrics.traffic.build_report(now),
             relay=self.supervisor.node_state.relay_counts,
-            relay_errors=self.metrics.relay_errors.build_report(now),
+            relay_errors=self.metrics.clients.build_errors(now),
+            clients=self.metrics.clients.build_traffic(now),
+            failed_requests=list_failed_requests(self.metrics.requests.list_since(now - KEPT_S)),
             holds_address=self.supervisor.node_state.holds_router_address,
         )
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.config.cluster import Cluster
-from yrnode.explain.status.traffic_history import RelayErrorHistory
+from yrnode.explain.status.client_traffic import ClientHistory
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
@@ -43,7 +43,7 @@ class RelayLink:
     state: NodeState
     events: EventLog
     get_cluster: Callable[[], Cluster]
-    errors: RelayErrorHistory = field(default_factory=RelayErrorHistory)
+    clients: ClientHistory = field(default_factory=ClientHistory)
     requests: RecentRequests = field(default_factory=RecentRequests)
     _reports: Sequence[RelayReport] = ()
     _late_until: float = 0.0
@@ -79,19 +79,19 @@ class RelayLink:
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
         """Those of all processes. There are none after the end of the relay."""
         state = self.state
-        self._reports = reports
+        self._record_requests(reports)
+        reports = self._reports = _select_latest(reports, self._reports)
         if not reports:
             self._late_until = 0.0
             self._record_router_key(is_outdated=False)
         elif "errors" in reports[0]:
-            self.errors.add_reading(sum(report["errors"] for report in reports), time.monotonic())
+            self.clients.add_reports(reports, time.monotonic())
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
         state.relay_usage = tuple(
             RelayUsage(report["buffered_bytes"], report["cpu_s"], report["refusals"])
             for report in reports
             if "cpu_s" in report
         )
-        self._record_requests(reports)
         self._record_overload()
         found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
         if (requests := tuple(found[-MAX_PUBLISHED:])) != state.deadly_requests:
@@ -133,6 +133,13 @@ class RelayLink:
             self.state.is_relay_busy = "processes" in problems
             report_problems(self.state, self.events, "overload", problems)
             self.state.wake.set()
+
+
+def _select_latest(reports: Sequence[RelayReport], known: Sequence[RelayReport]) -> Sequence[RelayReport]:
+    """A late exchange may end after a later one. Its lower counters would look like a restart."""
+    if len(reports) != len(known):
+        return reports
+    return [max(pair, key=lambda report: report.get("cpu_s", 0.0)) for pair in zip(reports, known, strict=True)]
 
 
 def _explain(request: DeadlyRequest, component: str) -> Cause:

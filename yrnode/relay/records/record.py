@@ -7,6 +7,7 @@ a default.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from itertools import pairwise
 
 COMPLETED = "completed"
@@ -71,6 +72,7 @@ class RequestRecord:
     """The path, without its query."""
     model: str = ""
     is_inference: bool = False
+    """It is false for a response that runs in the background, because the relay does not see its generation."""
     is_stream: bool = False
     size: int = 0
     """The bytes of the request's body."""
@@ -85,6 +87,10 @@ class RequestRecord:
     """The relay's code for a refused or lost request."""
     wait_s: float = 0.0
     """The time in which no rank had the request, after its body had arrived."""
+    was_delayed: bool = False
+    """It has waited for another attempt before its response began."""
+    was_resumed: bool = False
+    """It has waited for another attempt during its stream."""
     ttft_s: float | None = None
     """The time to the first event of a stream."""
     duration_s: float = 0.0
@@ -99,6 +105,12 @@ class RequestRecord:
     @property
     def client(self) -> str:
         return self.address if self.key is None else f"{self.address} (key {self.key})"
+
+    @property
+    def is_error(self) -> bool:
+        """Whether it has failed through a fault or a limit of the service, and not through its own."""
+        is_unavailable = self.outcome == REFUSED and self.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        return self.outcome == LOST or is_unavailable or self.status == HTTPStatus.TOO_MANY_REQUESTS
 
     @property
     def is_ordinary(self) -> bool:

@@ -58,6 +58,13 @@ class RequestTrace:
         self._waiting_since_s = self.age_s
         attempt.duration_s = self._waiting_since_s - attempt.began_s
 
+    def record_repetition(self, *, has_output: bool) -> None:
+        """Record that the request waits for another attempt."""
+        if has_output:
+            self.record.was_resumed = True
+        else:
+            self.record.was_delayed = True
+
     def record_output(self, data: bytes) -> None:
         """Record a part of a successful response. Those between the first and the last ones may be left out."""
         self._last_writes.append(data[-TAIL_BYTES:])
@@ -91,6 +98,6 @@ class RequestTrace:
 
 def classify_status(status: int) -> str:
     """Return the outcome of a response that was passed on as a whole."""
-    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED:
         return LOST
     return REJECTED if status >= HTTPStatus.BAD_REQUEST else COMPLETED

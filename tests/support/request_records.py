@@ -1,0 +1,42 @@
+"""Records of requests, as the relay finishes them."""
+
+from dataclasses import replace
+
+from yrnode.relay.latencies import LatencyTotals
+from yrnode.relay.records.record import COMPLETED, RequestRecord
+
+
+def create_stream(**changes):
+    """A completed stream with its first token after 2 s, and 10 more tokens of 50 ms each."""
+    record = RequestRecord(
+        "id",
+        1_700_000_000.0,
+        "192.0.2.77",
+        method="POST",
+        api="/v1/completions",
+        model="m",
+        is_inference=True,
+        is_stream=True,
+        status=200,
+        outcome=COMPLETED,
+        ttft_s=2.0,
+        duration_s=2.5,
+        completion_tokens=11,
+    )
+    return replace(record, **changes)
+
+
+def create_report(*records, cpu_s=1.0):
+    """The report of a process that has finished these records since its start."""
+    latencies = LatencyTotals()
+    for record in records:
+        latencies.add(record, [["m"]])
+    return {
+        "counts": {},
+        "convictions": [],
+        "errors": sum(record.is_error for record in records),
+        "buffered_bytes": 0,
+        "cpu_s": cpu_s,
+        "refusals": {},
+        "latencies": latencies.build_report(),
+    }

@@ -1,0 +1,84 @@
+"""Turn the reports of this node's relay into what its clients have got."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
+from yrnode.model.layout import RELAY
+from yrnode.model.traffic import ClientTraffic, FailedRequest, Flow, RelayErrors, select_failed_requests
+from yrnode.policy.routing.recent_requests import SampledRequest
+from yrnode.relay.latencies import LatencyHistogram, LatencyReport
+from yrnode.relay.messages import RelayReport
+from yrnode.relay.records.record import CANCELLED, COMPLETED, RequestRecord
+
+
+@dataclass
+class ClientHistory:
+    """Turns the totals of the relay's processes into rates. A relay of 0.5.0 reports only its errors."""
+
+    _history: TrafficHistory = field(default_factory=lambda: TrafficHistory(keeps_first_tokens=True))
+    _total: Flow = field(default_factory=Flow)
+    _read_at: float | None = None
+    _latencies: Sequence[LatencyReport] = ()
+
+    def add_reports(self, reports: Sequence[RelayReport], now: float) -> None:
+        """The first ones add nothing, because an adopted relay may have counted their requests long ago."""
+        latencies = [found for report in reports if (found := report.get("latencies"))]
+        total = sum(map(_convert_latencies, latencies), Flow(errors=sum(report["errors"] for report in reports)))
+        if self._read_at is not None and now > self._read_at:
+            rise = total + self._total * -1
+            has_restarted = min(rise.requests, rise.errors, rise.duration_s, *rise.first_tokens.values()) < 0
+            counts = total if has_restarted else rise
+            self._history.add_sample(RELAY, RELAY, TrafficSample(self._read_at, now, counts.drop_empty_buckets()))
+        self._total = total
+        self._read_at = now
+        self._latencies = latencies
+
+    def list_histograms(self) -> list[LatencyHistogram]:
+        """List those of all processes. They count from the start of the relay, and so outlast the daemon."""
+        return [histogram for report in self._latencies for histogram in report["histograms"]]
+
+    def build_traffic(self, now: float) -> ClientTraffic | None:
+        return self._read_history(now) if self._latencies else None
+
+    def build_errors(self, now: float) -> RelayErrors | None:
+        if (traffic := self._read_history(now)) is None:
+            return None
+        return RelayErrors(traffic.rates.errors, tuple(step.errors for step in traffic.history))
+
+    def _read_history(self, now: float) -> ClientTraffic | None:
+        recent = self._history.sum_groups(now).get(RELAY)
+        return ClientTraffic(recent.rates, self._history.list_steps(RELAY, now)) if recent else None
+
+
+def _convert_latencies(report: LatencyReport) -> Flow:
+    total = Flow(token_gaps=report["token_gaps"], token_gaps_s=report["token_gaps_s"], wait_s=report["wait_s"])
+    for histogram in report["histograms"]:
+        if histogram["latency"] == "ttft":
+            total += Flow(first_tokens=histogram["buckets"])
+        elif histogram["latency"] == "duration":
+            total += Flow(requests=sum(histogram["buckets"].values()), duration_s=histogram["sum_s"])
+    return total
+
+
+def list_failed_requests(requests: Iterable[SampledRequest]) -> tuple[FailedRequest, ...]:
+    failed = (each.record for each in requests if each.record.outcome not in (COMPLETED, CANCELLED))
+    return select_failed_requests(map(_summarize_request, failed))
+
+
+def _summarize_request(record: RequestRecord) -> FailedRequest:
+    last = record.attempts[-1] if record.attempts else None
+    return FailedRequest(
+        id=record.id,
+        time=record.time,
+        api=record.api,
+        model=record.model,
+        status=record.status,
+        outcome=record.outcome,
+        code=record.code,
+        rank=(last.rank or last.group) if last else "",
+        duration_s=record.duration_s,
+        is_error=record.is_error,
+    )

@@ -1,0 +1,99 @@
+"""Add up the latencies of one process since its start. Unlike the daemon's sample, these figures are exact."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Literal, TypedDict
+
+from yrnode.relay.paths import INFERENCE_PATHS, may_reach_engine
+from yrnode.relay.records.record import COMPLETED, RequestRecord
+
+BOUNDS_S = (
+    *(0.001, 0.005, 0.01, 0.02, 0.04, 0.06, 0.08, 0.1, 0.25, 0.5, 0.75),
+    *(1.0, 2.5, 5.0, 7.5, 10.0, 20.0, 40.0, 80.0, 160.0, 640.0, 2560.0),
+)
+"""These are vLLM's buckets for TTFT, so that the medians of clients and of ranks are comparable."""
+BUCKETS = (*map(str, BOUNDS_S), "+Inf")
+OTHER = "other"
+"""The label of an unknown path or model."""
+Latency = Literal["ttft", "tpot", "duration"]
+
+
+class LatencyHistogram(TypedDict):
+    latency: Latency
+    api: str
+    model: str
+    buckets: dict[str, int]
+    """The requests in each bucket alone, by its upper bound."""
+    sum_s: float
+
+
+class LatencyReport(TypedDict):
+    histograms: list[LatencyHistogram]
+    wait_s: float
+    """The time that the completed requests have waited in the relay."""
+    token_gaps: int
+    """The number of the times between two tokens of completed streams."""
+    token_gaps_s: float
+
+
+class LatencyTotals:
+    """The latencies of the clients' inference requests."""
+
+    def __init__(self) -> None:
+        self._histograms: dict[tuple[Latency, str, str], _Histogram] = defaultdict(_Histogram)
+        self._wait_s = 0.0
+        self._token_gaps = 0
+        self._token_gaps_s = 0.0
+
+    def add(self, record: RequestRecord, served_models: Iterable[Sequence[str]]) -> None:
+        """`served_models`: the names of each group. Only these become labels, so that a client cannot create any."""
+        if not (record.is_inference and may_reach_engine(record.method, record.api)):
+            return
+        api = record.api if record.api in INFERENCE_PATHS else OTHER
+        model = record.model if any(record.model in names for names in served_models) else OTHER
+        if record.ttft_s is not None:
+            self._histograms["ttft", api, model].observe(record.ttft_s)
+        if record.outcome != COMPLETED:
+            return
+        self._histograms["duration", api, model].observe(record.duration_s)
+        self._wait_s += record.wait_s
+        if record.ttft_s is not None and (gaps := _count_tokens(record) - 1) > 0:
+            gaps_s = record.duration_s - record.ttft_s
+            self._histograms["tpot", api, model].observe(gaps_s / gaps)
+            self._token_gaps += gaps
+            self._token_gaps_s += gaps_s
+
+    def build_report(self) -> LatencyReport:
+        histograms = [
+            LatencyHistogram(
+                latency=latency,
+                api=api,
+                model=model,
+                buckets=dict(zip(BUCKETS, histogram.counts, strict=True)),
+                sum_s=histogram.sum_s,
+            )
+            for (latency, api, model), histogram in self._histograms.items()
+        ]
+        return LatencyReport(
+            histograms=histograms, wait_s=self._wait_s, token_gaps=self._token_gaps, token_gaps_s=self._token_gaps_s
+        )
+
+
+class _Histogram:
+    def __init__(self) -> None:
+        self.counts = [0] * len(BUCKETS)
+        self.sum_s = 0.0
+
+    def observe(self, seconds: float) -> None:
+        self.counts[bisect_left(BOUNDS_S, seconds)] += 1
+        self.sum_s += seconds
+
+
+def _count_tokens(record: RequestRecord) -> int:
+    """Without a usage, each event counts as a token, except for the closing one and the role of a chat."""
+    if record.completion_tokens is not None:
+        return record.completion_tokens
+    return record.events - (2 if record.api.endswith("/chat/completions") else 1)
