@@ -191,6 +191,30 @@ groups:
             each may abort requests. Run yrnode incidents: it shows the cause of each.
           runbook: docs/runbook.md#yrnoderecoversoften
 
+      - alert: YrnodeRequestsLost
+        expr: sum by (node) (increase(yrnode_relay_requests_total{outcome="lost"}[10m])) > 2.5
+        labels: {severity: warning}
+        annotations:
+          summary: Clients of the relay on {{ $labels.node }} lose requests
+          description: >-
+            Within 10 minutes, {{ $value | printf "%.0f" }} requests have ended with an error that no retry could
+            prevent. The web page lists them with their ranks. Run yrnode incidents on any node to find the cause.
+          runbook: docs/runbook.md#yrnoderequestslost
+
+      # Change the limit of 20 s to what your clients accept.
+      - alert: YrnodeHighLatency
+        expr: >-
+          histogram_quantile(0.9, sum by (node, model, le) (rate(yrnode_relay_ttft_seconds_bucket[5m]))) > 20
+          and sum by (node, model) (increase(yrnode_relay_ttft_seconds_count[5m])) >= 5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Clients wait long for the first token of {{ $labels.model }}
+          description: >-
+            For 10 minutes, the 90th percentile of TTFT at the relay on {{ $labels.node }} has been above its limit. It
+            is now {{ $value | printf "%.0f" }} s. Run yrnode status on any node: it shows where requests are waiting.
+          runbook: docs/runbook.md#yrnodehighlatency
+
       - alert: YrnodeRankHung
         expr: >-
           increase(yrnode_component_restarts_total{reason="hung"}[30m]) > 0

@@ -492,6 +492,45 @@ tests:
         eval_time: 12m
         exp_samples: [{labels: '{alertname="YrnodeResourceLow", component="worker", resource="open-files"}', value: 1}]
 
+  - name: YrnodeRequestsLost, but not for a single request, a restart of the relay, or refusals
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: 1x50}
+      - {series: 'yrnode_relay_requests_total{node="a", outcome="lost"}', values: '40x4 41x9 0x14 3x20'}
+      - {series: 'yrnode_relay_requests_total{node="a", outcome="refused"}', values: 0+100x50}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[29m])', eval_time: 29m, exp_samples: []}
+      - expr: 'count by (alertname, node) (ALERTS{alertstate="firing"})'
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="YrnodeRequestsLost", node="a"}', value: 1}]
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 41m, exp_samples: []}
+
+  - name: YrnodeHighLatency, but not for a few long prompts, a rare request, or a short burst
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: 1x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="slow", le="20.0"}', values: 0+50x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="slow", le="40.0"}', values: 0+100x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="slow", le="+Inf"}', values: 0+100x30}
+      - {series: 'yrnode_relay_ttft_seconds_count{node="a", api="/v1/completions", model="slow"}', values: 0+100x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="few", le="20.0"}', values: 0+95x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="few", le="40.0"}', values: 0+100x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="few", le="+Inf"}', values: 0+100x30}
+      - {series: 'yrnode_relay_ttft_seconds_count{node="a", api="/v1/completions", model="few"}', values: 0+100x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="rare", le="20.0"}', values: 0x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="rare", le="40.0"}', values: '0x2 1x2 2x2 3x2 4x2 5x2 6x2 7x2 8x2 9x3'}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="rare", le="+Inf"}', values: '0x2 1x2 2x2 3x2 4x2 5x2 6x2 7x2 8x2 9x3'}
+      - {series: 'yrnode_relay_ttft_seconds_count{node="a", api="/v1/completions", model="rare"}', values: '0x2 1x2 2x2 3x2 4x2 5x2 6x2 7x2 8x2 9x3'}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="burst", le="20.0"}', values: '0x3 100+100x26'}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="burst", le="40.0"}', values: 0+100x30}
+      - {series: 'yrnode_relay_ttft_seconds_bucket{node="a", api="/v1/completions", model="burst", le="+Inf"}', values: 0+100x30}
+      - {series: 'yrnode_relay_ttft_seconds_count{node="a", api="/v1/completions", model="burst"}', values: 0+100x30}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: []}
+      - expr: 'count by (alertname, model) (count_over_time(ALERTS{alertstate="firing"}[30m]))'
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="YrnodeHighLatency", model="slow"}', value: 1}]
+
   - name: YrnodeNotificationFails, also while the senders try in turn
     interval: 1m
     input_series:

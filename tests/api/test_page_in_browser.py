@@ -9,6 +9,7 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -23,9 +24,11 @@ from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.pages import ROOT
 from tests.support.rank_client import core
+from tests.support.request_records import create_report, create_stream
 from yrnode.api import event_streams
 from yrnode.api.server import ApiServer
 from yrnode.explain.status.cache_stats import CacheCounts
+from yrnode.explain.status.client_traffic import list_failed_requests
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.event import EventType
@@ -33,6 +36,9 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import StartTimes
+from yrnode.model.traffic import NodeTraffic
+from yrnode.policy.routing.recent_requests import SampledRequest
+from yrnode.relay.records.record import LOST, REFUSED, REJECTED, AttemptRecord
 
 pytestmark = [
     pytest.mark.long,
@@ -162,6 +168,45 @@ async def test_texts_of_the_daemon_are_not_html(node, url):
         await tab.until(has_text(".incident", "onerror=window.owned"))
         assert await tab.run("window.owned ?? 0") == 0
         assert await tab.run("document.images.length + document.scripts.length") == 1
+        assert [e for e in tab.errors if "favicon" not in e] == []
+
+
+async def test_the_latency_of_clients_and_their_failed_requests_stay_text(node, url):
+    now = time.monotonic()
+    records = []
+    for step in range(100):
+        records += [create_stream(ttft_s=2 + step % 7, duration_s=2.5 + step % 7)] * (0 if 40 < step < 60 else 9)
+        node.metrics.clients.add_reports([create_report(*records)], now - 30 * (99 - step))
+    hostile = f"{HOSTILE}\r\n\x1b[2J\u202e\ud800"
+    ends = [
+        {"outcome": LOST, "status": 502, "code": "stream_lost", "attempts": [AttemptRecord("rank/serve/0")]},
+        {"outcome": REJECTED, "status": 400, "id": "5f0c2a9be17d4c03", "attempts": [AttemptRecord("rank/serve/0")]},
+        {"outcome": REFUSED, "status": 404, "id": HOSTILE, "api": f"/{hostile}", "model": hostile},
+    ]
+    failed = [SampledRequest(create_stream(time=time.time() - age, **end), now) for age, end in enumerate(ends)]
+    report = NodeTraffic(
+        {},
+        {},
+        relay_errors=node.metrics.clients.build_errors(now),
+        holds_address=True,
+        clients=node.metrics.clients.build_traffic(now),
+        failed_requests=list_failed_requests(failed),
+    )
+    node.collect_traffic = AsyncMock(return_value={"n0": report})
+    async with chromium() as tab:
+        await tab.go(url)
+        await tab.until(has_text(".failures", "stream_lost"))
+        assert await list_texts(tab, "[data-key=per_token_s] .num") == ["peak 50 ms"]
+        # The time without requests interrupts the line.
+        assert len(await list_texts(tab, "[data-key=first_token_s] polyline")) == 2
+        assert "clients" in await list_texts(tab, ".traffic td")
+        shown = f"{HOSTILE}\ufffd\ufffd\ufffd[2J\ufffd\ufffd"
+        assert (await list_texts(tab, ".failures tr:last-child td"))[3:6] == [HOSTILE, f"/{shown}", shown]
+        assert await tab.run("document.images.length + document.scripts.length + (window.owned ?? 0)") == 1
+        assert records[0].address not in await tab.run("fetch('/traffic').then((response) => response.text())")
+        await pictures(tab, "requests")
+        await choose_language(tab, "zh")
+        await tab.until(f"{has_text('.failures', '请求丢失')} && {has_text('.traffic h3', '请求耗时')}")
         assert [e for e in tab.errors if "favicon" not in e] == []
 
 

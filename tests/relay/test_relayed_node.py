@@ -60,6 +60,21 @@ async def losing_nothing(node):
     assert [answer for answer in answers if answer.error or answer.parts["finish"] != "length"] == []
 
 
+async def assert_that_the_records_are_shown(node, earlier_streams):
+    """The histograms count from the start of the relay, and the rates from that of the daemon."""
+
+    def read_traffic():
+        return json.loads(node.get("/traffic")[1])
+
+    async with open_client() as http:
+        await read_stream(http, node.url, REQUEST)
+        await read_stream(http, node.url, {**REQUEST, "prompt": 1}, headers={"X-Request-Id": "invalid"})
+    node.wait("the failed request", lambda: [each["id"] for each in read_traffic()["failed_requests"]] == ["invalid"])
+    assert read_traffic()["clients"]["requests_per_s"] > 0
+    series = 'yrnode_relay_ttft_seconds_count{api="/v1/completions",model="tiny",node="n0"}'
+    assert f"{series} {earlier_streams + 1}.0" in node.get("/metrics")[1]
+
+
 async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
     with relayed({"serve": FAKE}, COMMAND, relay={"processes": 2}) as node:
         node.wait_for_state()
@@ -81,6 +96,7 @@ async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
         assert node.pids()["relay"] == relay
         assert json.loads(node.get("/availability")[1])["relays"] == {"n0": expected}
         assert 'yrnode_relay_requests_total{node="n0",outcome="resumed"} 2.0' in node.get("/metrics")[1]
+        await assert_that_the_records_are_shown(node, earlier_streams=4)
         assert not [path for path in node.dir.rglob("*") if path.is_file() and b"secret prompt" in path.read_bytes()]
         assert node.stop() == 0
         assert node.left() == []

@@ -123,7 +123,6 @@ class RelayDelivery:
         if rejection.code:
             self._record_end(status, rejection.code, is_lost=client.writes > 0)
         else:
-            self._context.counts.update(self._counted_as)
             client.trace.record_end(REJECTED, status)
         return await client.end_with(rejection.response)
 

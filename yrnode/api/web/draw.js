@@ -115,12 +115,12 @@ function drawComponents(s, now) {
       h("span", {class: "facts"}, drawFact("version", s.version)), drawChecks({state: "ready", checks: s.node_checks}))));
 }
 
-/* The last 15 minutes of one column of a series. Points without a value interrupt the line. */
-function drawLine(points, column, style) {
+/* Each point has its place from 0 to 100, and its value from 0 to 1. A value of null interrupts the line. */
+function drawLine(points, style) {
   const parts = [[]];
-  for (const point of points) {
-    if (point[column] === null) parts.push([]);
-    else parts.at(-1).push([(900 - point[0]) / 9, 38 - point[column] * 36].map((n) => n.toFixed(2)));
+  for (const [x, value] of points) {
+    if (value === null) parts.push([]);
+    else parts.at(-1).push([x, 38 - value * 36].map((n) => n.toFixed(2)));
   }
   return parts.filter((part) => part.length).map((part) => {
     const [x, y] = part[0];
@@ -129,12 +129,14 @@ function drawLine(points, column, style) {
   });
 }
 
+/* The hit rates of the last 15 minutes. */
 function drawPlot(name, rank, points) {
+  const drawColumn = (column, style) => drawLine(points.map((point) => [(900 - point[0]) / 9, point[column]]), style);
   const label = name + colon() + t("local") + " " + formatPercent(rank.local_win) + ", " + t("external") + " " +
     formatPercent(rank.ext_win) + " (" + t("in the last minute") + ")";
   return h("svg", {class: "plot", viewBox: "0 0 100 40", preserveAspectRatio: "none", role: "img", "aria-label": label},
     [2, 20, 38].map((y) => h("line", {x1: 0, x2: 100, y1: y, y2: y})),
-    drawLine(points, 3, "c"), drawLine(points, 1, "a"), drawLine(points, 2, "b"));
+    drawColumn(3, "c"), drawColumn(1, "a"), drawColumn(2, "b"));
 }
 
 function drawCache(cache) {

@@ -51,6 +51,7 @@ function draw() {
     drawCards("Repeated faults", "repetition", status, now), drawAlerts(status),
     drawCards("Configuration", "notice", status, now), drawTraffic(traffic, pastIncidents, now),
     drawGroups(status), drawRouters(status), drawNodes(status),
+    drawFailedRequests(traffic?.failed_requests),
     drawAvailability(availability, windowSeconds), drawSinglePoints(status),
     drawComponents(status, now), drawHistory(pastIncidents, timelines, now), drawCache(cache),
     drawRouter(status.router), drawEvents(events)));

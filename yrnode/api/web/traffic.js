@@ -1,4 +1,4 @@
-/* Draws the address for clients, the traffic of each group, and that of the last hour. */
+/* Draws the address for clients, the traffic of each group, that of the last hour, and the failed requests. */
 const HOUR_S = 3600;
 const MAX_LISTED_ENDPOINTS = 4;
 const formatRate = (rate) => String(rate >= 100 ? Math.round(rate) : Number(rate.toPrecision(rate >= 1 ? 3 : 2)));
@@ -8,6 +8,14 @@ const TRAFFIC_COLUMNS = {
   running: ["running", String], waiting: ["waiting", String], first_token_s: ["TTFT", formatLatency],
   per_token_s: ["TPOT", formatLatency], kv_cache_usage: ["KV cache", formatPercent],
 };
+const RATE_PLOTS = Object.fromEntries(["requests_per_s", "tokens_per_s", "errors_per_s"].map((key) => [key, TRAFFIC_COLUMNS[key]]));
+const LATENCY_PLOTS = {
+  first_token_s: ["median TTFT of clients", formatLatency], per_token_s: ["mean TPOT of clients", formatLatency],
+  duration_s: ["mean request duration", formatLatency],
+};
+const FAILURE_COLUMNS = ["arrival", "status", "outcome", "request ID", "API", "model", "relay", "last attempt", "duration"];
+const FAILURE_OUTCOMES = new Map([["lost", ["request lost", "bad"]], ["refused", ["refused by the relay", "warn"]],
+  ["rejected", ["rejected by the rank", "warn"]]]);
 
 const placeInHour = (ageS) => Math.max(0, 100 - ageS / HOUR_S * 100);
 
@@ -18,22 +26,25 @@ function drawIncidentMark({name, state, began_at: beganAt, duration_s: seconds},
   return end > 0 && h("rect", {x: (end - width).toFixed(2), width: width.toFixed(2), y: 0, height: 40}, h("title", {}, name));
 }
 
-function drawTrafficPlot(key, history, incidents, now) {
-  const peak = Math.max(0, ...history.map((step) => step[key]));
-  const points = history.map((step) => [placeInHour(step.age_s), 38 - 36 * step[key] / (peak || 1)].map((n) => n.toFixed(2)));
-  const title = t(TRAFFIC_COLUMNS[key][0]);
-  const scale = t("peak {0}", formatRate(peak));
+function drawTrafficPlot(key, [name, format], history, incidents, now) {
+  const values = history.map((step) => step[key] ?? null);
+  if (key in LATENCY_PLOTS && values.every((value) => value === null)) return null;
+  const peak = Math.max(0, ...values);
+  const points = values.map((value, i) => [placeInHour(history[i].age_s), value && value / peak]);
+  const title = t(name);
+  const scale = t("peak {0}", format(peak));
   return h("li", {"data-key": key}, h("div", {class: "facts"}, h("h3", {}, title), h("span", {class: "num"}, scale)),
     h("svg", {class: "plot", viewBox: "0 0 100 40", preserveAspectRatio: "none", role: "img", "aria-label": title + colon() + scale},
       incidents.map((incident) => drawIncidentMark(incident, now)),
-      [2, 20, 38].map((y) => h("line", {x1: 0, x2: 100, y1: y, y2: y})), h("polyline", {class: "a", points: points.join(" ")})),
+      [2, 20, 38].map((y) => h("line", {x1: 0, x2: 100, y1: y, y2: y})), drawLine(points, "a")),
     h("div", {class: "facts ends"}, h("span", {}, "−60 " + t("minutes")), h("span", {}, t("now"))));
 }
 
-function drawTrafficTable({groups, total, error_responses_per_s: errors = null}) {
+function drawTrafficTable({groups, total, clients, error_responses_per_s: errors = null}) {
   const columns = Object.entries(TRAFFIC_COLUMNS);
   const rows = Object.entries(groups);
-  if (errors !== null) rows.push([t("clients"), {...total, errors_per_s: errors}]);
+  if (clients) rows.push([t("clients"), clients]);
+  else if (errors !== null) rows.push([t("clients"), {...total, errors_per_s: errors}]);
   else if (rows.length > 1) rows.push([t("total"), total]);
   return h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num"},
     h("tr", {}, ["in the last minute", ...columns.map(([, [title]]) => title)].map((title) => h("th", {scope: "col"}, t(title)))),
@@ -56,7 +67,29 @@ function drawTraffic(traffic, incidents, now) {
       ["answered", "delayed", "resumed", "refused", "lost", "waiting"].map((key) => t("{0} " + key, counts[key])).join(comma()))),
     missing.length > 0 && h("p", {class: "warn"}, t("without {0}", names) + colon() +
       [...new Set(Object.values(traffic.missing_nodes))].map((reason) => t(reason)).join("; ")),
-    h("ul", {class: "two"}, ["requests_per_s", "tokens_per_s", "errors_per_s"].map((key) =>
-      drawTrafficPlot(key, history, incidents ?? [], now))),
+    h("ul", {class: "two"}, Object.entries({...RATE_PLOTS, ...LATENCY_PLOTS}).map(([key, plot]) =>
+      drawTrafficPlot(key, plot, history, incidents ?? [], now))),
     incidents?.length > 0 && h("p", {class: "soft"}, t("shaded: incidents"))));
+}
+
+/* A client has chosen this text. It may be long, or have characters that are invisible or change the direction. */
+function drawClientText(text, style = "clipped") {
+  const visible = text.replace(/\p{C}/gu, "\ufffd");
+  return h("td", {class: "mono " + style, title: visible}, visible || "–");
+}
+
+function drawFailedRequest(request) {
+  const [outcome, level] = FAILURE_OUTCOMES.get(request.outcome) ?? [request.outcome, "warn"];
+  return h("tr", {"data-key": request.at + request.id}, h("td", {}, drawTime(request.at)), h("td", {}, request.status || "–"),
+    h("td", {}, drawState(request.outcome, t(outcome), level), request.code && h("p", {class: "mono soft"}, request.code)),
+    drawClientText(request.id, "id"), drawClientText(request.api), drawClientText(request.model),
+    [request.node, request.rank || "–"].map((name) => h("td", {class: "mono"}, name)), h("td", {}, formatLatency(request.duration_s)));
+}
+
+function drawFailedRequests(requests) {
+  if (!requests?.length) return null;
+  return drawSection("Recent failed requests", h("details", {class: "card failures", open: true},
+    h("summary", {}, t("the latest of the last hour, at all relays")),
+    h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num"},
+      h("tr", {}, FAILURE_COLUMNS.map((title) => h("th", {scope: "col"}, t(title)))), requests.map(drawFailedRequest)))));
 }

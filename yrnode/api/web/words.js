@@ -22,6 +22,11 @@ const ZH = {
   "Traffic": "流量", "requests/s": "请求数/秒", "tokens/s": "输出 token/秒", "errors/s": "错误数/秒", "waiting": "等待中",
   "TTFT": "首 token 时延", "TPOT": "token 间隔", "KV cache": "KV cache 使用率", "total": "合计", "clients": "客户端", "model": "模型",
   "peak {0}": "峰值 {0}", "without {0}": "未计入 {0}", "shaded: incidents": "阴影为故障时段", "spare": "备用节点",
+  "median TTFT of clients": "客户端首 token 时延（中位数）", "mean TPOT of clients": "客户端 token 间隔（平均）",
+  "mean request duration": "请求耗时（平均）", "Recent failed requests": "最近失败的请求",
+  "the latest of the last hour, at all relays": "所有中继最近 1 小时内的最新记录", "arrival": "到达时间", "status": "状态码",
+  "outcome": "结果", "request ID": "请求 ID", "last attempt": "最后一次尝试", "duration": "耗时",
+  "request lost": "请求丢失", "refused by the relay": "被中继拒绝", "rejected by the rank": "被 rank 拒绝",
   "other nodes are reached only with the certificates of etcd.tls": "配置 etcd.tls 证书后才能访问其他节点",
   "yrnode does not report there": "该节点的 yrnode 未上报状态",
   // availability
