@@ -27,7 +27,7 @@ from yrnode.store.codec import load_record
 
 def create_settings(router_url: str, run_dir: str, **changes: object) -> messages.RelaySettings:
     own = {"host": "127.0.0.1", "port": allocate_ports(1), "processes": 1, "sends_tickets": True}
-    values = {key: value for key, value in Relay() if key not in ("router_port", "tls")} | own | changes
+    values = {key: value for key, value in Relay() if key not in ("router_port", "tls", "fair_queue")} | own | changes
     return messages.RelaySettings(router_url=router_url, run_dir=run_dir, **values)
 
 

@@ -8,7 +8,8 @@ from pydantic import Field
 
 from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import FilePath, Model, Port, PositiveDuration, Size, require
-from yrnode.model.versions import FOURTH_VERSION
+from yrnode.model.revision import Effect
+from yrnode.model.versions import FOURTH_VERSION, SIXTH_VERSION
 
 _Count = Annotated[int, Field(ge=1, le=1_000_000)]
 _Bytes = Annotated[Size, require(bool, "it is 0; use a larger size")]
@@ -45,6 +46,8 @@ class Relay(Model):
     router_port: Port | None = None
     """The port of the router behind it, which `kind: command` needs. When left out: `router.port` on loopback, or
     the next port for layerwise-proxy and with `args.host`."""
+    fair_queue: Annotated[bool, AddedIn(SIXTH_VERSION), Effect.NOW] = True
+    """While all ranks are full, keep further requests, and begin with the client that has the fewest running."""
     tls: Annotated[RelayTls | None, AddedIn(FOURTH_VERSION)] = None
     """With it, `router.port` serves HTTPS instead of HTTP."""
 

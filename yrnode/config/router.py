@@ -147,6 +147,11 @@ class Router(Model):
         return self.relay.tls if self.relay else None
 
     @property
+    def has_fair_queue(self) -> bool:
+        """Whether the relay may keep requests. Behind it, another router would hide which ranks are full."""
+        return self.is_relay and self.relay is not None and self.relay.fair_queue
+
+    @property
     def scheme(self) -> str:
         """The scheme of the URL for clients."""
         return "https" if self.tls else "http"

@@ -32,6 +32,7 @@ class RelayCountsJson(TypedDict):
     refused: Annotated[int, Doc("requests rejected because of a limit, or as poison requests")]
     lost: Annotated[int, Doc("streams that could not continue, and requests that only got errors")]
     waiting: Annotated[int, Doc("requests that are waiting in the relay")]
+    queued: Annotated[int, Doc("further requests that its fair queue keeps, because all ranks are full")]
 
 
 Relays = Annotated[

@@ -133,6 +133,7 @@ class RelayCounts:
     refused: int = 0
     lost: int = 0
     waiting: int = 0
+    queued: int = 0
 
 
 def sum_relay_counts(parts: Sequence[Mapping[str, int]]) -> RelayCounts:

@@ -18,6 +18,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).absolute().parents[2]))
 
 from yrnode.relay.balancer import Balancer
+from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.heap import keep_spare_memory
 from yrnode.relay.messages import RelaySettings
 from yrnode.relay.progress import ProgressCounters
@@ -44,6 +45,7 @@ def main(settings: RelaySettings) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     quarantine = Quarantine()
     balancer = Balancer(settings)
+    queue = FairQueue(settings, balancer)
     progress = ProgressCounters(settings.processes)
     Path(settings.progress_socket).unlink(missing_ok=True)
     listener = socket.create_server(settings.progress_socket, family=socket.AF_UNIX)
@@ -54,7 +56,7 @@ def main(settings: RelaySettings) -> int:
     def work(number: int) -> None:
         listener.close()
         balancer.loads.select_row(number)
-        asyncio.run(serve(settings, quarantine, balancer, progress, number))
+        asyncio.run(serve(settings, quarantine, balancer, queue, progress, number))
 
     def stop(*_: object) -> None:
         for worker in workers:

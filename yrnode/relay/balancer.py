@@ -50,7 +50,7 @@ class Balancer:
         self.router = Target(settings.router_url) if settings.router_url else None
         """None with `router.kind: relay`."""
         self.loads = SharedLoads(settings.processes)
-        """The open requests of each rank. For a prefill rank, it is the bytes of their bodies."""
+        """The `Demand.load` of each rank's open requests. For a prefill rank, it is the bytes of their bodies."""
         self.prompt_work = PromptWork()
         self._last_ranks = LastRanks()
 
@@ -82,7 +82,7 @@ class Balancer:
             if target is None or target is self.router or not demand.may_reach_engine:
                 yield target
                 return
-            with self.count_load(target):
+            with self.count_load(target, demand.measure_load(target)):
                 # Another process may have filled the rank between the choice and the count.
                 if choices_left and self.loads.read([target])[target] > target.capacity:
                     continue

@@ -16,6 +16,7 @@ from aiohttp import web
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
+from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.keep_alive import KeepAlive
 from yrnode.relay.latencies import LatencyTotals
 from yrnode.relay.messages import NO_ROUTER, NODE_HEADER, BlockedRequest, RelayReport, RelaySettings
@@ -39,6 +40,7 @@ class RelayContext:
     settings: RelaySettings
     quarantine: Quarantine
     balancer: Balancer
+    queue: FairQueue
     http: aiohttp.ClientSession
     updates: StateUpdates = field(default_factory=StateUpdates)
     counts: Counter[str] = field(default_factory=Counter)
@@ -128,7 +130,7 @@ class RelayContext:
         oldest = time.monotonic() - self.settings.refuse_for
         reads_records = "versions" in (self.updates.state or {})
         return {
-            "counts": {**self.counts, "waiting": len(self.waiting)},
+            "counts": {**self.counts, "waiting": len(self.waiting), "queued": self.queue.length},
             "errors": self.errors,
             "is_overloaded": time.monotonic() < self.overloaded_until,
             "has_certificate": self.tls.has_certificate,
@@ -136,6 +138,7 @@ class RelayContext:
             "buffered_bytes": self.buffered_bytes,
             "cpu_s": time.process_time(),
             "refusals": self.refusals,
+            "busiest_clients": self.queue.list_busiest_clients(),
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
             "samples": self.sampler.take_samples() if reads_records else [],
             "latencies": self.latencies.build_report() if reads_records else None,

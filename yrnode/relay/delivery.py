@@ -1,6 +1,6 @@
 """Get one inference request answered: send it, and after a failure send it again or end it.
 
-Each attempt passes these steps:
+A new request may first wait for its turn in `fair_queue.py`. Each attempt then passes these steps:
 
     send       attempt.py         gives the response, or an `AttemptOutcome`
     diagnose   diagnosis.py       waits for a sign of the cause, and gives an `AttemptFailure`
@@ -67,7 +67,9 @@ class RelayDelivery:
         self._context.comparison_budget.record_request()
         with self._context.keep_alive.watch(client, self._context.settings.hold_headers):
             try:
-                return await self._repeat_attempts()
+                self._context.refuse_if_blocked(client)
+                async with self._context.queue.admit(client):
+                    return await self._repeat_attempts()
             except RelayError as e:
                 self._record_end(e.status, e.code, is_lost=client.writes > 0 or e.status in (502, 504))
                 return await client.end_with(e.create_response(client.request.path))
@@ -76,12 +78,13 @@ class RelayDelivery:
 
     async def _repeat_attempts(self) -> web.StreamResponse:
         trace = self._client.trace
+        # A copy of the request may have crashed an engine while this one was kept.
         self._context.refuse_if_blocked(self._client)
         if self._quarantine_state is not QuarantineState.CLEAR:
             self._wait.check_admission()
             await self._await_next_attempt()
         while True:
-            with self._assign_target() as target:
+            with self._assign_target() as target, self._context.queue.watch_attempt(target):
                 attempt = RelayAttempt(
                     self._context,
                     self._client,
@@ -157,6 +160,7 @@ class RelayDelivery:
         """Return None when the next attempt is due, or the error to pass on. Raise RelayError to refuse."""
         client = self._client
         failed_at = time.monotonic()
+        self._context.queue.hold_failed_place(attempt.target, client.demand.load)
         self._last_failure = f"{outcome.value} (group {attempt.group})" if attempt.group else outcome.value
         if attempt.stream.refusal:
             self._history.refusing_groups.add(attempt.group)

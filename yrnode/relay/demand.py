@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ from yrnode.relay.rank_choice import Target
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')
 """Audio is uploaded as a multipart form."""
+MAX_SEQUENCES = 4096
+"""A request counts with at most so many, whatever number its body has."""
 _BY_RESPONSE_ID = re.compile("GET .*/responses/[^/]+|POST .*/responses/[^/]+/cancel")
 _STATE_FIELDS = ("previous_response_id", "conversation", "store", "kv_transfer_params")
 
@@ -36,6 +39,8 @@ class Demand:
     """The bytes of the body, which stand for the length of the prompt."""
     is_later_turn: bool = False
     has_previous_response: bool = False
+    sequences: int = 1
+    """How many of `max-num-seqs` it needs, for all its prompts and choices."""
     searched_ranks: frozenset[Target] = frozenset()
     """The ranks that do not have the stored response which it needs."""
     has_side_effects: bool = False
@@ -44,6 +49,15 @@ class Demand:
     """The rank or the router with which another rank is compared."""
     ignores_avoidance: bool = False
     """It may go to an avoided replica, and so show whether that has recovered."""
+
+    @property
+    def load(self) -> int:
+        """Half of its sequences. They end at different times, and places that seem taken would stay unused."""
+        return math.ceil(self.sequences / 2)
+
+    def measure_load(self, rank: Target) -> int:
+        """Return its load at the rank. A single request leaves room in the rank's queue."""
+        return min(self.load, rank.capacity)
 
     @property
     def has_response_id_in_path(self) -> bool:
@@ -74,7 +88,14 @@ def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) 
         is_later_turn(fields),
         path.endswith(marks.RESPONSES) and bool(fields.get("previous_response_id")),
         has_side_effects=_has_side_effects(path, fields),
+        sequences=_count_sequences(fields),
     )
+
+
+def _count_sequences(fields: Mapping[str, Any]) -> int:
+    prompts = max(1, _count_prompts(fields), _count_items(fields.get("input")))
+    choices = fields.get("n")
+    return min(prompts * max(1, choices if isinstance(choices, int) else 1), MAX_SEQUENCES)
 
 
 def read_max_tokens(fields: Mapping[str, Any]) -> int | None:

@@ -136,6 +136,8 @@ class BackendProperties(TypedDict, total=False):
     """It can load a prompt that another rank has computed."""
     rank: str
     """The name of the component. A daemon of 0.5.0 does not send this."""
+    max_load: int
+    """The relay keeps requests while all their ranks have this load. Absent where the fair queue does not apply."""
 
 
 class RelayBackend(BackendProperties):
@@ -172,6 +174,8 @@ class RelayRoutes(TypedDict, total=False):
     """Those of all ranks that give answers. Empty if any are unknown. A daemon of 0.5.0 does not send this."""
     certificate: str
     """The private key and the certificate chain as PEM. Empty while the daemon has not read usable files."""
+    has_drain: bool
+    """Ranks that leave now may still finish their requests. A daemon of 0.5.0 does not send this."""
     access: AccessRules | None
     """None while the daemon cannot know the API keys."""
     versions: dict[str, GroupVersion]
@@ -222,6 +226,8 @@ class RelayReport(TypedDict):
     buffered_bytes: int
     cpu_s: float
     refusals: dict[str, int]
+    busiest_clients: dict[str, int]
+    """Their open requests, while the fair queue keeps any. A relay of 0.5.0 does not send this."""
     samples: list[RecordSample]
     """The requests that have ended since the last report. A relay of 0.5.0 does not send this."""
     latencies: LatencyReport | None

@@ -14,9 +14,13 @@ from yrnode.relay.routes import RouteTable
 def leave_out_avoided(
     table: RouteTable, ranks: Sequence[Target], loads: Mapping[Target, int], failed: Collection[Target]
 ) -> Sequence[Target]:
-    """Keep the ranks that are not avoided, unless each of them is full or has failed the request."""
+    """Keep the ranks that are not avoided, unless each of them is full or has failed the request.
+
+    With the fair queue, requests wait for a place instead, so its ranks do not count as full.
+    """
     preferred = [rank for rank in ranks if not rank.is_among(table.avoided)]
-    has_room = any(rank not in failed and loads.get(rank, 0) < rank.capacity for rank in preferred)
+    usable = (rank for rank in preferred if rank not in failed)
+    has_room = any(rank.max_load is not None or loads.get(rank, 0) < rank.capacity for rank in usable)
     return preferred if has_room else ranks
 
 

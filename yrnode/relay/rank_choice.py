@@ -42,6 +42,8 @@ class Target:
     has_external_cache: bool = field(default=False, compare=False)
     name: str = field(default="", compare=False)
     """The rank's component."""
+    max_load: int | None = field(default=None, compare=False)
+    """At this load it has no place for a kept request. None if the fair queue does not apply to it."""
 
     def is_among(self, names: Collection[str]) -> bool:
         """Whether these names of groups and ranks include it."""

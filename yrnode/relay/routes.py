@@ -55,6 +55,7 @@ def _read_rank(backend: RelayBackend) -> Target:
         capacity=backend.get("capacity", DEFAULT_CAPACITY),
         has_external_cache=backend.get("has_external_cache", False),
         name=backend.get("rank", ""),
+        max_load=backend.get("max_load"),
     )
 
 

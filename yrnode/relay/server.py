@@ -23,6 +23,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.cors import add_cors_headers
 from yrnode.relay.delivery import RelayDelivery
 from yrnode.relay.errors import RelayError
+from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.guard import EntryGuard
 from yrnode.relay.headers import MAX_HEADER_BYTES
 from yrnode.relay.heap import trim_heap
@@ -79,6 +80,7 @@ class RelayServer:
         tls = self._context.tls if self._context.settings.has_tls else None
         listener = self._progress.create_socket_class(self._number)(fileno=_listen(self._context.settings).detach())
         site = web.SockSite(runner, listener, backlog=ACCEPTS_PER_ITERATION, ssl_context=tls)
+        self._context.queue.start(self._number)
         control_socket = self._context.settings.list_sockets()[self._number]
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, setattr, self, "_is_stopping", True)
         async with await asyncio.start_unix_server(self._answer_daemon, control_socket, limit=MAX_MESSAGE_BYTES):
@@ -93,6 +95,7 @@ class RelayServer:
             while not self._is_stopping:
                 await self._sample_load(listener)
                 self._return_memory()
+            self._context.queue.stop()
             await site.stop()
             while self._active or time.monotonic() - self._answered_at < LINGER_S:  # noqa: ASYNC110
                 await asyncio.sleep(PERIOD_S)
@@ -167,6 +170,7 @@ class RelayServer:
     async def _answer_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError):
             state = json.loads(await reader.readline())
+            await self._context.queue.prepare_drain(state)
             self._guard.update(state.get("access"))
             self._context.balancer.update(state)
             self._context.updates.update(state)
@@ -211,7 +215,12 @@ def _listen(settings: RelaySettings) -> socket.socket:
 
 
 async def serve(
-    settings: RelaySettings, quarantine: Quarantine, balancer: Balancer, progress: ProgressCounters, number: int
+    settings: RelaySettings,
+    quarantine: Quarantine,
+    balancer: Balancer,
+    queue: FairQueue,
+    progress: ProgressCounters,
+    number: int,
 ) -> None:
     socket_class = progress.create_socket_class(number)
 
@@ -230,4 +239,4 @@ async def serve(
         max_field_size=MAX_HEADER_BYTES,
         read_bufsize=READ_BUFFER_BYTES,
     ) as http:
-        await RelayServer(RelayContext(settings, quarantine, balancer, http), progress, number).run()
+        await RelayServer(RelayContext(settings, quarantine, balancer, queue, http), progress, number).run()

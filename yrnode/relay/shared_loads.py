@@ -42,9 +42,9 @@ class SharedLoads:
 
 class _LoadRow:
     def __init__(self) -> None:
-        self.rank_ids = _allocate_words()
+        self.rank_ids = allocate_words(ROW_ENTRIES)
         """The entries that have ever been used come first. The others have the ID 0."""
-        self.loads = _allocate_words()
+        self.loads = allocate_words(ROW_ENTRIES)
         self._positions: dict[int, int] = {}
         self._free: list[int] = []
 
@@ -61,9 +61,9 @@ class _LoadRow:
         return True
 
 
-def _allocate_words() -> memoryview:
+def allocate_words(count: int) -> memoryview:
     """An aligned word is written at once, so a reader never gets half of a number."""
-    return memoryview(mmap.mmap(-1, ROW_ENTRIES * _WORD_BYTES)).cast("q")
+    return memoryview(mmap.mmap(-1, count * _WORD_BYTES)).cast("q")
 
 
 def _identify_rank(rank: Target) -> int:

@@ -56,7 +56,8 @@ class Upstream:
         """Add the attempt to the request's record, and count the load of its prefill rank."""
         balancer = self._context.balancer
         self.record_group(self.chosen.group)
-        self.record.load = max(0, balancer.loads.read([self.chosen])[self.chosen] - 1)
+        own_load = self._client.demand.measure_load(self.chosen)
+        self.record.load = max(0, balancer.loads.read([self.chosen])[self.chosen] - own_load)
         self.record.capacity = self.chosen.capacity if self.chosen.group else 0
         inflow = self._record_prompt()
         self._client.trace.begin_attempt(self.record)

@@ -66,6 +66,7 @@ GAUGES = {
         "1 while this node holds the virtual IP (`router.address`), otherwise 0. Only with keepalived.",
     ),
     "relay_waiting_requests": ("", "Number of requests waiting in this node's relay."),
+    "relay_queued_requests": ("", "Number of requests that this node's relay keeps because all ranks are full."),
     "relay_buffered_bytes": ("process", "Size of the request bodies buffered in a process of this node's relay."),
     "node_ready": ("", "1 while every component that should run on this node is ready, otherwise 0."),
     "component_ready": ("component tier", "1 while the component is ready, otherwise 0."),
@@ -256,6 +257,7 @@ class Gauges:
         if snapshot.relay_counts is not None:
             counts = asdict(snapshot.relay_counts)
             self.set("relay_waiting_requests", counts.pop("waiting"))
+            self.set("relay_queued_requests", counts.pop("queued"))
             for outcome, count in counts.items():
                 self.set("relay_requests", count, outcome)
         refusals: Counter[str] = Counter()

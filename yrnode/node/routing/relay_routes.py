@@ -12,7 +12,7 @@ from yrnode.config.router import Router
 from yrnode.config.served_models import list_request_names
 from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
-from yrnode.programs.vllm.spec.capacity import compute_capacity
+from yrnode.programs.vllm.spec.capacity import compute_capacity, compute_max_load
 from yrnode.programs.vllm.spec.cors import read_cors_rules
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
 from yrnode.relay.messages import CorsRules, RelayBackend, RelayRoutes
@@ -50,13 +50,19 @@ def _describe_servers(cluster: Cluster) -> dict[tuple[str, str], RelayBackend]:
 def _describe_server(cluster: Cluster, server: Server) -> RelayBackend:
     group = cluster.groups[server.group]
     stores = (connector for connector in list_group_connectors(group) if connector.kind is ConnectorKind.STORE)
-    return {
+    backend: RelayBackend = {
         "url": get_server_url(cluster, server),
         "group": server.group,
         "rank": server.name,
         "capacity": compute_capacity(server, group),
         "has_external_cache": any(store.reads_cache for store in stores),
     }
+    router = cluster.router
+    if router is not None and router.has_fair_queue:
+        max_load = compute_max_load(server, group, follows_prefill=server.group in (router.decode or ()))
+        if max_load is not None:
+            backend["max_load"] = max_load
+    return backend
 
 
 @derive_once

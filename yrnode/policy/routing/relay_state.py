@@ -12,7 +12,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import BackendStatus, Desired
 from yrnode.model.snapshot import Connection, Snapshot
-from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.cluster.operator_requests import find_draining_targets, find_pending_restarts, get_group_record
 from yrnode.policy.components.routers import list_other_serving_routers, list_present_routers
 from yrnode.policy.routing.backends import find_fault
 from yrnode.policy.routing.route import is_ready, list_routes
@@ -31,6 +31,7 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
         "groups": groups,
         "is_complete": layout.can_serve_with(groups) and not has_fault,
         "has_fault": bool(has_fault),
+        "has_drain": _has_drain(snapshot),
         "has_prefill": bool(layout.decode),
         "lacking_stage": list(_list_groups_lacking_stage(snapshot)),
         "has_substitute": bool(list_other_serving_routers(snapshot.node_name, snapshot)),
@@ -46,6 +47,12 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
 
 def list_deadly_requests(snapshot: Snapshot) -> list[DeadlyRequest]:
     return [request for node in list_present_routers(snapshot).values() for request in node.health.deadly_requests]
+
+
+def _has_drain(snapshot: Snapshot) -> bool:
+    requests = snapshot.operator_requests
+    is_restart_drained = any(restart.drain_s for restart in find_pending_restarts(snapshot).values())
+    return is_restart_drained or bool(find_draining_targets(requests, requests))
 
 
 def _list_versions(snapshot: Snapshot) -> Iterator[tuple[str, GroupVersion]]:

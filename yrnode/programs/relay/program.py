@@ -58,7 +58,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         has_tls=router.tls is not None,
         awaits_rules=True,
         sends_tickets=router.resumes_streams,
-        **{key: value for key, value in router.relay if key not in ("processes", "router_port", "tls")},
+        **{key: value for key, value in router.relay if key not in ("processes", "router_port", "tls", "fair_queue")},
     )
     tls_files = [str(router.tls.cert), str(router.tls.key)] if router.tls else []
     params = RelayParams(

@@ -1,6 +1,9 @@
-"""How many requests the servers of a group compute at once."""
+"""How many requests the servers of a group compute at once, and how many the relay sends them."""
 
 from __future__ import annotations
+
+import math
+from typing import Any
 
 from yrnode.config.arguments import merge_rank_args
 from yrnode.config.group import Group
@@ -8,15 +11,43 @@ from yrnode.config.layout import Server, list_group_servers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.relay.messages import DEFAULT_CAPACITY
 
+QUEUE_SHARE = 0.25
+"""A rank's own queue, as a share of its capacity. It refills the batch while the next requests are on their way, and
+delays a request by this share of a response."""
+DECODE_QUEUE_SHARE = 1.0
+"""A request counts at its decode rank while prefill still has it."""
+_ARRIVAL_ORDER = "fcfs"
+
 
 def compute_capacity(server: Server, group: Group) -> int:
-    """Return the sum of `max-num-seqs` over the engines behind the server's port."""
+    """Return the sum of `max-num-seqs` over the engines behind the server's port. It may be a guess."""
+    engines = _list_engines(server, group)
+    return sum(count * (_read_max_sequences(flags) or DEFAULT_CAPACITY) for count, flags in engines)
+
+
+def compute_max_load(server: Server, group: Group, *, follows_prefill: bool) -> int | None:
+    """Return the load at which the relay keeps further requests, or None if it must leave their order to vLLM."""
+    engines = _list_engines(server, group)
+    if not all(_read_max_sequences(flags) and _schedules_by_arrival(flags) for _, flags in engines):
+        return None
+    capacity = compute_capacity(server, group)
+    return capacity + math.ceil(capacity * (DECODE_QUEUE_SHARE if follows_prefill else QUEUE_SHARE))
+
+
+def _list_engines(server: Server, group: Group) -> list[tuple[int, dict[str, Any]]]:
+    """List the number and the flags of the engines of each server behind the port."""
     servers = list_group_servers(server.group, group) if group.mode == "headless" else (server,)
-    return sum(each.rank_count * _read_max_sequences(each, group) for each in servers if each.part == 0)
+    heads = (each for each in servers if each.part == 0)
+    return [(each.rank_count, parse_flags(merge_rank_args(group, each.node, each.first_rank))) for each in heads]
 
 
-def _read_max_sequences(server: Server, group: Group) -> int:
-    """A file of `--config` is not read, because it may exist only on the rank's node."""
-    flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
+def _read_max_sequences(flags: dict[str, Any]) -> int:
+    """Return 0 if it is unknown. A file of `--config` is not read, because it may exist only on the rank's node."""
     value = str(flags.get("max-num-seqs"))
-    return int(value) if value.isdecimal() and int(value) else DEFAULT_CAPACITY
+    return int(value) if value.isdecimal() else 0
+
+
+def _schedules_by_arrival(flags: dict[str, Any]) -> bool:
+    """The file of `--config` may have a policy, unless a flag overrides it."""
+    default = None if "config" in flags else _ARRIVAL_ORDER
+    return bool(flags.get("scheduling-policy", default) == _ARRIVAL_ORDER)

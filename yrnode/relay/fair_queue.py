@@ -1,0 +1,237 @@
+"""Keep new requests while all their ranks are full, and give each free place to the client with the fewest running.
+
+The queue decides only when a request begins. The balancer then chooses its rank as for any other request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+
+from yrnode.relay.balancer import Balancer
+from yrnode.relay.client import RelayClient
+from yrnode.relay.messages import RelayClusterState, RelaySettings
+from yrnode.relay.rank_choice import Target
+from yrnode.relay.routes import read_ranks, select_groups
+from yrnode.relay.shared_turns import ClientTurn, SharedTurns
+from yrnode.relay.waiting_line import QueuedRequest, WaitingLine
+
+PERIOD_S = 0.25
+"""While requests are kept, the process renews its turns so often, and finds the places that nothing has announced."""
+FAILED_PLACE_S = 1.0
+"""A rank that fails at once would otherwise always have room, and draw all kept requests before it is removed."""
+STANDSTILL_S = 20.0
+STANDSTILL_PLACES = 2
+"""A full rank gets these further places once no attempt has begun or ended there for `STANDSTILL_S`. Its requests may
+be stuck, and the daemon finds that sooner if new ones stall too."""
+REPORTED_CLIENTS = 8
+
+
+class FairQueue:
+    """The queue of one process. It is created before the processes fork, so that they share their turns."""
+
+    def __init__(self, settings: RelaySettings, balancer: Balancer) -> None:
+        self.length = 0
+        """How many requests this process keeps."""
+        self._max_wait_s = settings.max_wait
+        self._balancer = balancer
+        self._shared = SharedTurns(settings.processes)
+        self._lines: dict[tuple[str, ...], WaitingLine] = {}
+        self._published: dict[str, ClientTurn] = {}
+        self._open_requests: Counter[str] = Counter()
+        """The kept and the running ones, by client."""
+        self._next_dispatch: asyncio.Handle | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._must_wake_others = False
+        self._is_stopped = False
+
+    def start(self, process: int) -> None:
+        self._shared.select_row(process)
+        asyncio.get_running_loop().add_reader(self._shared.wake_socket, self._handle_wake)
+
+    def stop(self) -> None:
+        """Send all requests to the ranks, so that they end before the relay does."""
+        self._is_stopped = True
+        self._dispatch()
+
+    @asynccontextmanager
+    async def admit(self, client: RelayClient) -> AsyncIterator[None]:
+        """Wait for the request's turn, and count it as running meanwhile. Its first attempt must begin at once."""
+        groups = select_groups(self._balancer.table, client.demand, client.access.may_use)
+        request = QueuedRequest(tuple(groups), client.trace.record.client, client.demand.load)
+        self._open_requests[request.client] += 1
+        try:
+            if self._must_wait(request):
+                await self._keep(request)
+            else:
+                self._count_running(request)
+            yield
+        finally:
+            if request.is_running:
+                self._shared.add_running(request.account, -request.load)
+            self._open_requests[request.client] -= 1
+            if not self._open_requests[request.client]:
+                del self._open_requests[request.client]
+
+    @contextmanager
+    def watch_attempt(self, target: Target | None) -> Iterator[None]:
+        """Offer the attempt's place to the kept requests at its end."""
+        if target is None or target.max_load is None:
+            yield
+            return
+        self._shared.record_movement(target)
+        try:
+            yield
+        finally:
+            self._shared.record_movement(target)
+            self._announce_place()
+
+    def hold_failed_place(self, target: Target | None, load: int) -> None:
+        """Keep the place of a failed attempt taken for a moment."""
+        if target is not None and target.max_load is not None and self._has_waiting:
+            place = ExitStack()
+            place.enter_context(self._balancer.count_load(target, load))
+            asyncio.get_running_loop().call_later(FAILED_PLACE_S, place.close)
+
+    async def prepare_drain(self, state: RelayClusterState) -> None:
+        """Before the balancer gets this state, send off the requests whose last ranks it takes away for a drain.
+
+        The drain then finishes them, as it would have without the queue.
+        """
+        if not (self._lines and state.get("has_drain") and "backends" in state):
+            return
+        ranks, _ = read_ranks(state)
+        remaining = {rank.group for rank in ranks}
+        for groups in [groups for groups in self._lines if remaining.isdisjoint(groups)]:
+            self._release_line(groups)
+        # Their tasks run first, and choose from the present table.
+        await asyncio.sleep(0)
+
+    def list_busiest_clients(self) -> dict[str, int]:
+        """Return the clients with the most open requests, but only while any process keeps requests."""
+        return dict(self._open_requests.most_common(REPORTED_CLIENTS)) if self._has_waiting else {}
+
+    @property
+    def _has_waiting(self) -> bool:
+        return bool(self._lines) or self._shared.has_waiting_others
+
+    def _must_wait(self, request: QueuedRequest) -> bool:
+        ranks = self._list_limited_ranks(request.groups)
+        # A free place may be due to a request that already waits.
+        return bool(ranks) and (self._has_waiting or not self._select_free(ranks))
+
+    async def _keep(self, request: QueuedRequest) -> None:
+        loop = asyncio.get_running_loop()
+        request.released = loop.create_future()
+        self._lines.setdefault(request.groups, WaitingLine()).add(request)
+        self.length += 1
+        deadline = loop.call_later(self._max_wait_s, self._release, request)
+        self._schedule_dispatch()
+        try:
+            await request.released
+        finally:
+            deadline.cancel()
+            if not request.is_running:
+                self._remove(request)
+            # The balancer may choose another rank, or the client may have left.
+            request.reservation.close()
+            self._must_wake_others = True
+            self._schedule_dispatch()
+
+    def _release(self, request: QueuedRequest) -> None:
+        if request.is_running:
+            return
+        self._remove(request)
+        self._count_running(request)
+        if request.released is not None and not request.released.cancelled():
+            request.released.set_result(None)
+
+    def _release_line(self, groups: tuple[str, ...]) -> None:
+        for request in self._lines[groups].list_requests():
+            self._release(request)
+
+    def _remove(self, request: QueuedRequest) -> None:
+        line = self._lines[request.groups]
+        line.remove(request)
+        self.length -= 1
+        if line.is_empty:
+            del self._lines[request.groups]
+
+    def _count_running(self, request: QueuedRequest) -> None:
+        request.is_running = True
+        self._shared.add_running(request.account, request.load)
+
+    def _announce_place(self) -> None:
+        if self._has_waiting:
+            self._must_wake_others = True
+            self._schedule_dispatch()
+
+    def _handle_wake(self) -> None:
+        self._shared.clear_wake()
+        self._schedule_dispatch()
+
+    def _schedule_dispatch(self) -> None:
+        """Dispatch after the current task has counted or freed its load."""
+        if self._next_dispatch is None:
+            self._next_dispatch = asyncio.get_running_loop().call_soon(self._dispatch)
+
+    def _dispatch(self) -> None:
+        """Release the requests that are due, and publish the next turns."""
+        self._next_dispatch = None
+        ranks = {groups: self._list_limited_ranks(groups) for groups in self._lines}
+        for groups, limited in ranks.items():
+            if not limited:
+                self._release_line(groups)
+        heads = self._list_heads()
+        # These turns stay published until the released requests have begun, or another process could take their
+        # places between the reservation and the attempt. Where lines share a group, the best turn is written last.
+        turns = {rank.group: turn for turn, request in reversed(heads) for rank in ranks[request.groups]}
+        while any(self._take_place(request, turn, ranks[request.groups]) for turn, request in heads):
+            heads = self._list_heads()
+        self._publish(turns)
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._lines:
+            self._timer = asyncio.get_running_loop().call_later(PERIOD_S, self._schedule_dispatch)
+
+    def _list_heads(self) -> list[tuple[ClientTurn, QueuedRequest]]:
+        """List the next request of each line, in the order of their turns."""
+        heads = (line.find_next(self._shared.count_running) for line in self._lines.values())
+        return sorted(heads, key=lambda head: head[0])
+
+    def _take_place(self, request: QueuedRequest, turn: ClientTurn, ranks: Sequence[Target]) -> bool:
+        """Release the request if a place is free for which no other process has a better turn."""
+        others = self._shared.read_others()
+        for rank in self._select_free(ranks):
+            if all(turn <= turns.get(hash(rank.group), turn) for turns in others):
+                request.reservation.enter_context(self._balancer.count_load(rank, request.load))
+                self._lines[request.groups].end_turn(request)
+                self._release(request)
+                return True
+        return False
+
+    def _publish(self, turns: dict[str, ClientTurn]) -> None:
+        self._shared.publish(turns)
+        if self._must_wake_others or turns != self._published:
+            self._shared.wake_others()
+        self._published = turns
+        self._must_wake_others = False
+
+    def _list_limited_ranks(self, groups: Collection[str]) -> Sequence[Target]:
+        """List the ranks whose places a request waits for. Without any, nothing is kept, as in an outage."""
+        table = self._balancer.table
+        permitted = [rank for rank in table.ranks if rank.group in groups]
+        ranks = [rank for rank in permitted if not rank.is_among(table.avoided)] or permitted
+        has_limits = all(rank.max_load is not None for rank in ranks)
+        return ranks if has_limits and not self._is_stopped else ()
+
+    def _select_free(self, ranks: Sequence[Target]) -> list[Target]:
+        loads = self._balancer.loads.read(ranks)
+        return [rank for rank, load in loads.items() if self._has_room(rank, load)]
+
+    def _has_room(self, rank: Target, load: int) -> bool:
+        if rank.max_load is None or load < rank.max_load:
+            return True
+        return load < rank.max_load + STANDSTILL_PLACES and self._shared.measure_standstill_s(rank) > STANDSTILL_S

@@ -1,0 +1,80 @@
+"""The requests that one process keeps for the same groups, by client."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+
+from yrnode.relay.shared_turns import ClientTurn
+
+
+@dataclass(eq=False)
+class QueuedRequest:
+    """A request on its way through the queue."""
+
+    groups: tuple[str, ...]
+    """Those that may answer it."""
+    client: str
+    load: int
+    is_running: bool = False
+    released: asyncio.Future[None] | None = None
+    """None unless it is kept."""
+    reservation: ExitStack = field(default_factory=ExitStack)
+    """It holds a place from the request's release until its task runs."""
+
+    @property
+    def account(self) -> int:
+        """What its load is counted under. A client's use of one model does not set it back at another."""
+        return hash((self.client, self.groups))
+
+
+@dataclass
+class _WaitingClient:
+    since_ns: int = field(default_factory=time.monotonic_ns)
+    requests: OrderedDict[QueuedRequest, None] = field(default_factory=OrderedDict)
+
+
+class WaitingLine:
+    """Each client's requests keep their order. Clients with equally many running ones take turns."""
+
+    def __init__(self) -> None:
+        self._clients: OrderedDict[int, _WaitingClient] = OrderedDict()
+        """By account, in the order of `since_ns`."""
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._clients
+
+    def add(self, request: QueuedRequest) -> None:
+        self._clients.setdefault(request.account, _WaitingClient()).requests[request] = None
+
+    def remove(self, request: QueuedRequest) -> None:
+        requests = self._clients[request.account].requests
+        del requests[request]
+        if not requests:
+            del self._clients[request.account]
+
+    def end_turn(self, request: QueuedRequest) -> None:
+        """Move the request's client behind the others."""
+        self._clients[request.account].since_ns = time.monotonic_ns()
+        self._clients.move_to_end(request.account)
+
+    def find_next(self, count_running: Callable[[int], int]) -> tuple[ClientTurn, QueuedRequest]:
+        """Return the oldest request of the client with the fewest running ones. The line must not be empty."""
+        turns: dict[int, ClientTurn] = {}
+        for account, client in self._clients.items():
+            turns[account] = ClientTurn(count_running(account), client.since_ns)
+            # So the search passes only clients that have a place, however many others wait.
+            if not turns[account].running:
+                break
+        account = min(turns, key=turns.__getitem__)
+        return turns[account], next(iter(self._clients[account].requests))
+
+    def list_requests(self) -> list[QueuedRequest]:
+        """List all, beginning with the clients that have the fewest."""
+        clients = sorted(self._clients.values(), key=lambda client: len(client.requests))
+        return [request for client in clients for request in client.requests]
