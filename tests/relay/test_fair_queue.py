@@ -45,14 +45,15 @@ class HeldRanks:
         self.arrivals = []
         self.groups = {}
         self.requests = {}
+        self.quick_groups = set()
+        """These respond at once."""
         self._responses = {}
-        self._is_holding = True
 
     async def respond(self, request):
         name = (await request.json())["prompt"]
         self.arrivals.append(name)
         self.groups[name] = request.path.split("/")[1]
-        if not self._is_holding:
+        if self.groups[name] in self.quick_groups:
             return web.json_response({})
         self._responses[name] = asyncio.get_running_loop().create_future()
         return await self._responses[name]
@@ -93,7 +94,7 @@ class HeldRanks:
 
     async def finish_all(self):
         """Return how many requests have got each status."""
-        self._is_holding = False
+        self.quick_groups.update(self.relay.state["models"])
         for response in self._responses.values():
             if not response.done():
                 response.set_result(web.json_response({}))
@@ -237,14 +238,26 @@ async def test_the_queue_ends_when_any_rank_has_no_limit():
         await ranks.wait_for(arrivals=8, kept=0)
 
 
-async def test_an_avoided_replica_gets_no_kept_request_unless_it_is_the_last():
+async def test_the_free_places_of_an_avoided_replica_do_not_draw_the_kept_requests():
     async with held_ranks({"blue": ["m"], "green": ["m"]}) as ranks:
-        await ranks.relay.publish(avoided=["green"])
-        await ranks.flood(6, kept=4)
-        await ranks.finish(ranks.arrivals[0])
-        assert set(ranks.groups.values()) == {"blue"}
+        await ranks.relay.publish(backends=ranks.describe("blue"))
+        await ranks.flood(40, kept=38)
+        ranks.quick_groups.add("green")
+        await ranks.relay.publish(backends=ranks.describe("blue", "green"), avoided=["green"])
+        ranks.end(ranks.arrivals[0])
+        await until(lambda: Counter(ranks.groups.values())["blue"] == 3)
+        # A few requests go there anyway, to show whether it has recovered.
+        assert (await ranks.relay.read_counts()).queued > 30
         await ranks.relay.publish(backends=ranks.describe("green"))
-        await ranks.wait_for(arrivals=5, kept=1)
+        await ranks.wait_for(arrivals=40, kept=0)
+
+
+async def test_a_rank_that_joins_gets_only_its_places():
+    async with held_ranks({"blue": ["m"], "green": ["m"]}) as ranks:
+        await ranks.relay.publish(backends=ranks.describe("blue"))
+        await ranks.flood(8, kept=6)
+        await ranks.relay.publish(backends=ranks.describe("blue", "green"))
+        await ranks.wait_for(arrivals=4, kept=4)
 
 
 async def test_a_dead_rank_does_not_draw_all_kept_requests():

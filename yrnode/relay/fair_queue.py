@@ -207,6 +207,7 @@ class FairQueue:
         for rank in self._select_free(ranks):
             if all(turn <= turns.get(hash(rank.group), turn) for turns in others):
                 request.reservation.enter_context(self._balancer.count_load(rank, request.load))
+                self._shared.record_movement(rank)
                 self._lines[request.groups].end_turn(request)
                 self._release(request)
                 return True
