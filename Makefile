@@ -213,6 +213,10 @@ else ifeq ($(ONLY),bodies)
 # The cost of a large request, beside vllm-router and nginx.
 bench: $(VENV)/.dev parts $(ROUTER)/bin/vllm-router
 	@$(PY) -m bench.bodies $(ROUTER)/bin/vllm-router $(PARTS)/../sbin/nginx $(ARGS)
+else ifeq ($(ONLY),records)
+# The cost of the records and the access log, beside 0.5.0. `ARGS=--help` lists the options.
+bench: $(VENV)/.dev
+	@$(PY) -m bench.request_cost $(ARGS)
 else ifeq ($(ONLY),stages)
 # A turn through prefill and decode, beside the sample proxy.
 bench: $(VENV)/.dev etcd $(NEWEST_LAB)

@@ -31,6 +31,7 @@ ARGUMENTS = {
     "incidents": ("incidents",),
     "events": ("events",),
     "logs": ("logs", "etcd", "-n", "1"),
+    "requests": ("requests",),
     "start": ("start", "serve"),
     "stop": ("stop", "nothing", "--yes"),
     "restart": ("restart", "nothing", "--yes"),

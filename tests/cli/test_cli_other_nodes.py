@@ -24,7 +24,7 @@ from yrnode.api import command_stream, peer_listener, peer_routes
 from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
 from yrnode.api.server import ApiServer
-from yrnode.cli import logs, peer_client
+from yrnode.cli import peer_client, running_config
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.remote_files import fetch_files
 from yrnode.cli.verify import RemoteRank, list_remote_ranks
@@ -49,7 +49,7 @@ SECRET = "hush-of-the-group"
 class PeerApis:
     """The APIs of n0 and n1, whose state is fixed. n2 is dead."""
 
-    def __init__(self, where: Path) -> None:
+    def __init__(self, where: Path, further_lines: str = "") -> None:
         self.where = where
         first = allocate_ports(3, list(ADDRESSES.values()))
         self.api_port, self.peer_port, etcd_port = range(first, first + 3)
@@ -63,7 +63,7 @@ class PeerApis:
         self.file = where / "cluster.yaml"
         self.file.write_text(
             f"cluster: lab\nnodes:\n{nodes}etcd: {{tls: ./ca/all, client_port: {etcd_port}}}\n"
-            f"groups: {{serve: {{ranks: {{n0: 1, n1: 1}}, model: m, env: {{HF_TOKEN: {SECRET}}}}}}}\n"
+            f"groups: {{serve: {{ranks: {{n0: 1, n1: 1}}, model: m, env: {{HF_TOKEN: {SECRET}}}}}}}\n{further_lines}"
         )
         self.cluster = load_cluster(self.file)
         self.on_n0 = ("--config", self.file, "--node", "n0")
@@ -137,7 +137,7 @@ async def test_the_log_of_another_node_is_filtered_and_redacted_there(lab):
 
 async def test_node_selects_a_node_on_another_host(lab, monkeypatch):
     monkeypatch.setenv("YRNODE_NODE", "n0")
-    monkeypatch.setattr(logs, "find_interface", lambda _: None)
+    monkeypatch.setattr(running_config, "find_interface", lambda _: None)
     options = ("--config", lab.file, "--node")
     assert (await run_command("logs", "worker", *options, "n1"))[:2] == (0, "first of n1\nwith ***\n")
     code, _, err = await run_command("logs", "../../cluster.yaml", *options, "n1")

@@ -35,6 +35,7 @@ def list_snapshots():
         notify=NotifyStatus(attempts={("ops", "sent"): 1}),
         relay_counts=RelayCounts(),
         relay_usage=(RelayUsage(1024, 1.5, {"too_many_bytes": 1}),),
+        dropped_access_lines={"flood": 0, "disk": 1},
         weights={"serve": WeightStatus(1024, 512)},
         start_times=StartTimes(ranks={R0: (RankStart("r1", position=StartMarker(StartPhase.WEIGHTS, 50)),)}),
     )

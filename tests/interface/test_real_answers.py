@@ -58,8 +58,8 @@ def test_the_answers_have_their_deprecated_keys(scenario):
 
 
 def test_the_scenario_has_reached_every_command_and_the_rare_states(scenario):
-    # tests/deploy compares these with their schemas.
-    assert COMMAND_OUTPUTS.keys() - {"init", "deploy", "files"} <= scenario.answers.keys()
+    # tests/deploy and tests/node/test_request_lookup.py compare these with their schemas.
+    assert COMMAND_OUTPUTS.keys() - {"init", "deploy", "files", "requests"} <= scenario.answers.keys()
     lines = describe_scenario(scenario)
     for path in (".incidents[].advice object", ".operator_requests.* object", ".config.targets[].changes[] object"):
         assert f"json status {path}" in lines

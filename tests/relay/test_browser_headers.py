@@ -111,10 +111,10 @@ async def test_a_held_stream_has_its_id_and_the_grant_of_the_current_rules():
         assert (await read_headers(**PAGE))[0] is None
 
 
-async def test_the_log_has_a_held_stream_under_its_id(capfd):
+async def test_the_log_has_a_held_stream_under_its_id():
     async with relay_in_outage([], max_wait=1) as relay, relay.http.post(relay.url + TEXT, json=STREAM) as response:
         assert "wait_exceeded" in await response.text()
-        assert f"request {response.headers['X-Request-Id']} of client" in capfd.readouterr().out
+        await relay.wait_for_log(f"request {response.headers['X-Request-Id']} of client")
 
 
 async def test_without_rules_a_browser_waits_for_the_headers_of_a_rank():

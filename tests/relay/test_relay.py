@@ -262,10 +262,10 @@ async def test_a_stop_finishes_the_requests_and_announces_the_end_of_connections
         await until(lambda: relay.process.poll() == 0)
 
 
-async def test_a_malformed_request_is_not_logged(capfd):
+async def test_a_malformed_request_is_not_logged():
     async with relay_before(count_up) as relay:
         reader, writer = await asyncio.open_connection("127.0.0.1", relay.settings.port)
         with contextlib.closing(writer):
             writer.write(b"POST /v1/completions HTTP/1.1\r\nmy secret prompt\r\n\r\n")
             assert b" 400 " in await reader.readline()
-    assert "secret" not in "".join(capfd.readouterr())
+        assert "secret" not in await relay.wait_for_log("ERROR aiohttp")

@@ -7,12 +7,10 @@ from collections import Counter
 
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import make_mocked_request
 
 from tests.relay.test_relay import SERVING, WHOLE, count_up, remove
 from tests.support.relay import relay_before
 from tests.support.waiting import until
-from yrnode.relay import request_log
 from yrnode.relay.rank import marks
 from yrnode.relay.retry_budget import MAX_BURST
 
@@ -85,7 +83,7 @@ async def test_a_request_waits_for_busy_ranks_and_the_relay_reports_an_overload(
         assert (await relay.read_counts()).waiting == 0
 
 
-async def test_retry_after_closes_only_the_rank_that_has_sent_it(capfd):
+async def test_retry_after_closes_only_the_rank_that_has_sent_it():
     seen = []
 
     async def rank(request):
@@ -94,8 +92,8 @@ async def test_retry_after_closes_only_the_rank_that_has_sent_it(capfd):
 
     async with relay_before_ranks(rank, max_wait=3) as relay:
         assert (await post(relay, "a")).status == 503
+        await relay.wait_for_log("refused: 503 wait_exceeded; last failure: the rank was busy")
     assert sorted(seen) == ["blue", "green"]
-    assert "refused: 503 wait_exceeded; last failure: the rank was busy" in capfd.readouterr().out
 
 
 async def test_too_long_a_context_gets_400_after_one_comparison_although_the_rank_gives_500():
@@ -141,7 +139,7 @@ async def test_an_empty_answer_to_a_test_does_not_make_requests_bad():
 
 
 @pytest.mark.parametrize("query", ["", "?probe=yrnode"], ids=["another request", "a test"])
-async def test_the_second_error_is_passed_on_when_its_rank_answers(query, capfd):
+async def test_the_second_error_is_passed_on_when_its_rank_answers(query):
     seen = []
 
     async def rank(request):
@@ -159,9 +157,8 @@ async def test_the_second_error_is_passed_on_when_its_rank_answers(query, capfd)
         await relay.publish(is_complete=False)
         bad = asyncio.create_task(post(relay, "secret"))
         await until(send_others)
+        log = await relay.wait_for_log("request job_7 of client 127.0.0.1 lost: 500 upstream_error")
     assert (bad.result().status, sorted(seen)) == (500, ["blue", "green"])
-    log = capfd.readouterr().out
-    assert "request job_7 of client 127.0.0.1 lost: 500 upstream_error" in log
     assert "secret" not in log
 
 
@@ -286,26 +283,15 @@ async def test_an_engine_that_was_dead_already_makes_no_suspect():
         assert (await relay.stream()).parts == WHOLE
 
 
-async def test_a_refusal_has_the_id_of_its_line_in_the_log(capfd):
+async def test_a_refusal_has_the_id_of_its_line_in_the_log():
     async with relay_before(count_up) as relay, relay.http.post(f"{relay.url}/v1/completions", data="{") as answer:
-        assert f"request {answer.headers['X-Request-Id']} of client 127.0.0.1 refused: 400" in capfd.readouterr().out
+        await relay.wait_for_log(f"request {answer.headers['X-Request-Id']} of client 127.0.0.1 refused: 400")
 
 
 async def test_a_blocked_request_does_not_pass_as_a_test():
     async with relay_before(count_up) as relay:
         await relay.publish(refused=[hashlib.sha256(b'{"prompt": "a"}').hexdigest()[:32]])
         assert (await post(relay, "a", "?probe=yrnode")).status == 422
-
-
-async def test_the_log_is_bounded_for_each_code(monkeypatch, capsys):
-    monkeypatch.setattr(request_log, "BURST_LINES", 2.5)
-    monkeypatch.setattr(request_log, "LINES_PER_S", 0.001)
-    log = request_log.RequestLog()
-    for code in ["invalid_api_key"] * 50 + ["stream_lost"]:
-        log.record_request(make_mocked_request("POST", "/"), "refused", 400, code)
-    codes = [line.split()[-1] for line in capsys.readouterr().out.splitlines()]
-    assert codes == ["invalid_api_key"] * 3 + ["stream_lost"]
-    await until(lambda: "not logged: 47 invalid_api_key" in capsys.readouterr().out)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 from collections import defaultdict
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import aiohttp
 from aiohttp import web
@@ -97,6 +98,7 @@ class RunningRelay:
     process: subprocess.Popen
     http: aiohttp.ClientSession
     upstream_url: str = ""
+    log: Path | None = None
     state: dict = field(
         default_factory=lambda: {
             "departures": {},
@@ -133,6 +135,11 @@ class RunningRelay:
         await until(have_arrived)
         return self.records
 
+    async def wait_for_log(self, text):
+        """Return its own log, once that has the text."""
+        await until(lambda: text in self.log.read_text())
+        return self.log.read_text()
+
     async def read_counts(self):
         return sum_relay_counts([report["counts"] for report in await self.publish()])
 
@@ -143,8 +150,8 @@ def accepts_connections(path):
 
 
 @contextlib.asynccontextmanager
-async def relay_before(handler, **changes):
-    """`handler` plays the router."""
+async def relay_before(handler, log=None, **changes):
+    """`handler` plays the router. `log`: the path of the relay's own log, which is printed at the end."""
     app = web.Application(client_max_size=1 << 30)
     app.router.add_route("*", "/{path:.*}", handler)
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)
@@ -153,13 +160,16 @@ async def relay_before(handler, **changes):
     url = f"http://127.0.0.1:{runner.addresses[0][1]}"
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         settings = create_settings(run_dir=directory, **{"router_url": url, **changes})
-        process = subprocess.Popen(build_command(settings), start_new_session=True)
+        log = log or Path(directory, "relay.log")
+        with log.open("ab") as output:
+            process = subprocess.Popen(build_command(settings), stdout=output, stderr=output, start_new_session=True)
         try:
             await until(lambda: all(map(accepts_connections, settings.list_sockets())))
             async with open_client() as http:
-                yield RunningRelay(settings, process, http, url)
+                yield RunningRelay(settings, process, http, url, log)
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
+            print(log.read_text())
             await runner.cleanup()

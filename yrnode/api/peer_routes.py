@@ -1,6 +1,7 @@
 """The peer API, with which commands and daemons on other nodes reach this one. It changes nothing.
 
 GET  /logs?name=&lines=&follow=&probes=     the output of `yrnode logs`, as JSON lines
+GET  /requests?query=                       the result of `yrnode requests` for its access log, as one JSON line
 GET  /collect?log_bytes=                    the files of `yrnode collect`, as JSON lines
 GET  /status, /cache?window=                as on the node's own port
 GET  /traffic                               its `NodeTraffic`
@@ -28,6 +29,7 @@ from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.spec.verified_rank import describe_rank
 
 MAX_LOG_READERS = 8
+MAX_SEARCHES = 4
 MAX_COLLECTIONS = 1
 
 
@@ -42,6 +44,7 @@ class PeerRoutes:
         self._options = ("-o", "json", "--config", file, "--node", node.identity.node)
         self._redact = redact
         self._log_readers = CommandStreams("logs", MAX_LOG_READERS)
+        self._searches = CommandStreams("requests", MAX_SEARCHES)
         self._collections = CommandStreams("collect", MAX_COLLECTIONS)
         self._checked: dict[str, RankToVerify] = {}
         """By name. The check finds out the kind of a rank's server, on which the later steps depend."""
@@ -55,6 +58,7 @@ class PeerRoutes:
 
         app = create_empty_app(self._node, require_node)
         app.router.add_get("/logs", self._get_logs, allow_head=False)
+        app.router.add_get("/requests", self._search_requests, allow_head=False)
         app.router.add_get("/collect", self._get_files, allow_head=False)
         for path in ("/status", "/cache"):
             app.router.add_get(path, READ_ROUTES[f"GET {path}"].handler)
@@ -82,6 +86,13 @@ class PeerRoutes:
         flags = [f"--{flag}" for flag in ("follow", "probes") if parse_number(request, flag)]
         arguments = (name, "-n", str(parse_number(request, "lines")), *flags)
         return await self._log_readers.send_output(request, build_yrnode_command("logs", *arguments, *self._options))
+
+    async def _search_requests(self, request: web.Request) -> web.StreamResponse:
+        query = request.query.get("query", "")
+        if not query.isprintable():
+            raise UsageError("the query has control characters")
+        command = build_yrnode_command("requests", f"--query={query}", *self._options)
+        return await self._searches.send_output(request, command)
 
     async def _get_files(self, request: web.Request) -> web.StreamResponse:
         arguments = ("--stream", "--log-size", f"{parse_number(request, 'log_bytes')}B")

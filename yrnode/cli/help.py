@@ -25,6 +25,7 @@ TASKS = {
         "status": "--watch",
         "incidents": "serve/5",
         "logs": "rank/serve/0 -f",
+        "requests": "--since 10m",
         "events": "serve --since 10m",
         "availability": "--since 7d",
         "cache": "--all",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import itertools
 import json
 import os
@@ -20,9 +19,8 @@ from yrnode.cli.argument_types import parse_count
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable, locate_daemon
 from yrnode.cli.log_follower import LogFollower
 from yrnode.cli.peer_client import PeerClient, PeerRejection
-from yrnode.cli.running_config import find_running_config, list_configured_secrets
+from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config, list_configured_secrets
 from yrnode.config.cluster import Cluster
-from yrnode.config.local_node import find_interface
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
 from yrnode.model.text import shorten_names
@@ -66,7 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print the lines with secrets redacted, as text or one JSON object each."""
-    if cluster := _find_cluster_of_other_node(args):
+    if cluster := find_cluster_of_other_node(args):
         _print_remote_lines(args, cluster, args.node)
         return 0
     location = locate_daemon(args)
@@ -78,17 +76,6 @@ def run(args: argparse.Namespace) -> int:
             raise
         _print_remote_lines(args, find_running_config(args).cluster, node)
     return 0
-
-
-def _find_cluster_of_other_node(args: argparse.Namespace) -> Cluster | None:
-    """The running cluster, if this host is one of its nodes and `--node` names a node on another host."""
-    own = argparse.Namespace(config=args.config, node=None)
-    with contextlib.suppress(UsageError):
-        if args.node and args.node != locate_daemon(own, must_run=False, warn=False).node:
-            cluster = find_running_config(own).cluster
-            if args.node in cluster.nodes and find_interface(cluster.nodes[args.node].address) is None:
-                return cluster
-    return None
 
 
 def _find_other_node(name: str, client: DaemonClient) -> str:

@@ -37,6 +37,7 @@ COMMANDS = {
     "starts": ("starts", "show the startup time of the ranks by phase, compared with previous starts"),
     "events": ("events", "show what happened on this node, and why"),
     "logs": ("logs", "show the output of a component"),
+    "requests": ("requests", "find a request by its ID, or list failed and slow requests and the busiest clients"),
     "apply": ("apply", "make a cluster file the current revision on all nodes; most changes then need a rollout"),
     "rollout": ("rollout", "run a rolling update of groups, cache, router or etcd to the current revision"),
     "config": ("config", "show the revisions of the cluster file: history, text and differences"),

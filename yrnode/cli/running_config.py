@@ -19,7 +19,7 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, load_cluster, parse_leniently, read_file_to_run, read_text
-from yrnode.config.local_node import identify_node
+from yrnode.config.local_node import find_interface, identify_node
 from yrnode.config.paths import find_file
 from yrnode.config.running_cluster import combine_revisions
 from yrnode.config.yaml import parse_yaml
@@ -110,6 +110,17 @@ def find_running_config(args: argparse.Namespace) -> RunningConfig:
     targets |= {name: revision for name, revision in used.items() if revision in clusters}
     is_complete = set(saved.installed.values()) <= {r.id for r in revisions if r.id in clusters}
     return RunningConfig(location, current, clusters, targets, revisions, is_complete)
+
+
+def find_cluster_of_other_node(args: argparse.Namespace) -> Cluster | None:
+    """The running cluster, if this host is one of its nodes and `--node` names a node on another host."""
+    own = argparse.Namespace(config=args.config, node=None)
+    with contextlib.suppress(UsageError):
+        if args.node and args.node != locate_daemon(own, must_run=False, warn=False).node:
+            cluster = find_running_config(own).cluster
+            if args.node in cluster.nodes and find_interface(cluster.nodes[args.node].address) is None:
+                return cluster
+    return None
 
 
 def _query_target_revisions(location: DaemonLocation, files: RevisionFiles) -> dict[str, str]:

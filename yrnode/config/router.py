@@ -7,9 +7,10 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema, model_validator
 
 from yrnode.config.declarations import AddedIn
-from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User, require
+from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, Size, User, require
 from yrnode.config.relay import Relay, RelayTls, parse_switch
 from yrnode.model.revision import Effect
+from yrnode.model.units import MB
 from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, SIXTH_VERSION, THIRD_VERSION
 from yrnode.relay.paths import PathKind, classify_path
 
@@ -63,6 +64,9 @@ _Network = Annotated[
 ]
 
 
+_LogSize = Annotated[Size, require(lambda size: not 0 < size < MB, "it is too small; use at least 1MB, or 0")]
+
+
 class Router(Model):
     """The process that distributes requests to the ranks."""
 
@@ -112,6 +116,10 @@ class Router(Model):
     gateways: Annotated[Seq[_Network], AddedIn(SIXTH_VERSION), Effect.NOW] = ()
     """The addresses or networks of your gateways in front of the relay, such as nginx. Only from these does the
     relay take a client's address from `X-Forwarded-For`."""
+    access_log_size: Annotated[_LogSize, AddedIn(SIXTH_VERSION), Effect.NOW] = Field(
+        default="256MB", validate_default=True
+    )
+    """How much of `log_dir` each relay uses for its access log, with the rotated files. 0 turns the log off."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root
     and can switch to it, otherwise the user that runs yrnode."""

@@ -7,6 +7,7 @@ from yrnode.interface.availability import AvailabilityJson
 from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson
 from yrnode.interface.etcd_recovery import EtcdRecoveryJson
 from yrnode.interface.notify import NotifyJson
+from yrnode.interface.requests import RequestSummary
 from yrnode.interface.revisions import RevisionJson
 from yrnode.interface.spares import ReplacementPlanJson
 from yrnode.interface.starts import RankStartsJson
@@ -57,6 +58,7 @@ COMMAND_OUTPUTS: dict[str, Any] = {
     "starts": Starts,
     "events": Event,
     "logs": commands.LogLineJson,
+    "requests": RequestSummary,
     "apply": commands.AppliedFileJson | commands.ComparedFileJson,
     "apply --local": commands.LocalApplyJson,
     "rollout": commands.RolloutJson,

@@ -426,6 +426,8 @@ class NodeView:
     relay_counts: RelayCounts | None = None
     relay_usage: tuple[RelayUsage, ...] = ()
     """One for each process. A relay of 0.4.0 reports none."""
+    dropped_access_lines: Mapping[str, int] = field(default_factory=dict)
+    """By cause, how many requests this node's relay has left out of its access log."""
     is_relay_busy: bool = False
     """A process of this node's relay transfers data, but has too little CPU time for its load."""
     is_overloaded: bool = False

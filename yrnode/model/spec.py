@@ -172,6 +172,8 @@ class ComponentSpec:
     account: Account | None = None
     clients: tuple[int, ...] = ()
     private_key: Path | None = None
+    access_log_dir: Path | None = None
+    """It belongs to the component's user. The component also starts without it."""
     program_length: int = 1
     """For a rank, the worker and etcd: how many words of `argv` are those of `bin`."""
     program_choices: tuple[str, ...] = ()

@@ -29,13 +29,9 @@ _SEARCH = 1
 
 def prepare_directories(spec: ComponentSpec) -> None:
     """Create the component's directories, give them to its user, and let its clients connect to its sockets."""
-    directories = (spec.working_dir, *spec.created_dirs)
-    for directory in directories:
-        make_passable(directory)
-        info = directory.parent.stat()
-        if spec.account is not None and info.st_uid == os.geteuid() and not info.st_mode & stat.S_IXOTH:
-            # `state_dir` or `run_dir`, whose mode an operator may have changed.
-            directory.parent.chmod(stat.S_IMODE(info.st_mode) | stat.S_IXGRP | stat.S_IXOTH)
+    for directory in (spec.working_dir, *spec.created_dirs):
+        _create_directory(directory, spec)
+    prepare_access_log(spec)
     if spec.account is not None:
         _give_directories(spec, spec.account.uid, spec.account.gid)
         renew_key_access(spec)
@@ -47,6 +43,25 @@ def prepare_directories(spec: ComponentSpec) -> None:
     if spec.clients:
         for directory in spec.created_dirs:
             allow_connecting(directory, spec.clients)
+
+
+def prepare_access_log(spec: ComponentSpec) -> None:
+    """Give the component its directory for that log. Called again and again, because an operator may remove it."""
+    if spec.access_log_dir is None:
+        return
+    # The component reports the lines that it cannot write.
+    with contextlib.suppress(OSError):
+        _create_directory(spec.access_log_dir, spec)
+        owner = (spec.account.uid, spec.account.gid) if spec.account else (os.geteuid(), os.getegid())
+        give_tree(spec.access_log_dir, *owner)
+
+
+def _create_directory(directory: Path, spec: ComponentSpec) -> None:
+    make_passable(directory)
+    info = directory.parent.stat()
+    if spec.account is not None and info.st_uid == os.geteuid() and not info.st_mode & stat.S_IXOTH:
+        # One of the node's directories, whose mode an operator may have changed.
+        directory.parent.chmod(stat.S_IMODE(info.st_mode) | stat.S_IXGRP | stat.S_IXOTH)
 
 
 def renew_key_access(spec: ComponentSpec) -> None:

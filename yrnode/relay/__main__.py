@@ -23,22 +23,27 @@ from yrnode.relay.heap import keep_spare_memory
 from yrnode.relay.messages import RelaySettings
 from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.quarantine import Quarantine
+from yrnode.relay.records.line_writer import open_output
 from yrnode.relay.server import serve
 from yrnode.relay.tls import share_tls_buffer
 
 
-class _PlacesOnly(logging.Formatter):
-    """The messages of aiohttp and of exceptions may quote a request."""
+class _PlacesOnly(logging.Handler):
+    """Logs where an error has occurred. The messages of aiohttp and of exceptions may quote a request."""
 
-    def format(self, record: logging.LogRecord) -> str:
+    def __init__(self) -> None:
+        super().__init__()
+        self._output = open_output(sys.stderr.fileno())
+        self._clock = logging.Formatter()
+
+    def emit(self, record: logging.LogRecord) -> None:
         kind, _, trace = record.exc_info or (None, None, None)
-        place = f"{self.formatTime(record)} {record.levelname} {record.name}:{record.lineno}"
-        return f"{place} {kind.__name__ if kind else ''}\n{''.join(traceback.format_tb(trace))}".rstrip()
+        place = f"{self._clock.formatTime(record)} {record.levelname} {record.name}:{record.lineno}"
+        text = f"{place} {kind.__name__ if kind else ''}\n{''.join(traceback.format_tb(trace))}"
+        self._output.add(text.rstrip().encode(errors="replace"))
 
 
 def main(settings: RelaySettings) -> int:
-    logging.basicConfig()
-    logging.root.handlers[0].setFormatter(_PlacesOnly())
     warnings.simplefilter("ignore")
     # A core dump would have prompts.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -55,6 +60,7 @@ def main(settings: RelaySettings) -> int:
 
     def work(number: int) -> None:
         listener.close()
+        logging.root.addHandler(_PlacesOnly())
         balancer.loads.select_row(number)
         asyncio.run(serve(settings, quarantine, balancer, queue, progress, number))
 

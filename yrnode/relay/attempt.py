@@ -152,6 +152,7 @@ class RelayAttempt:
             result = self._refine(result)
             upstream.record.outcome = result.name.lower()
         else:
+            upstream.record.status = self.stream.passed_status or upstream.record.status
             upstream.record.outcome = classify_status(upstream.record.status)
         return result
 

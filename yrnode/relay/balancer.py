@@ -24,7 +24,7 @@ from yrnode.relay.rank_choice import (
     estimate_replica_waits,
 )
 from yrnode.relay.records.prompt_work import PromptWork
-from yrnode.relay.records.trace import MAX_NAME_LENGTH
+from yrnode.relay.records.request_id import MAX_NAME_LENGTH
 from yrnode.relay.routes import (
     RouteTable,
     can_router_deliver,

@@ -21,7 +21,8 @@ from yrnode.relay.json_body import encode_body, parse_body
 from yrnode.relay.messages import CorsRules
 from yrnode.relay.paths import is_inference
 from yrnode.relay.rank import marks
-from yrnode.relay.request_log import assign_request_id, get_trace, is_test_request
+from yrnode.relay.records.request_id import shorten_id
+from yrnode.relay.records.trace import get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"
 UNAVOIDED_SHARE = 1 / 16
@@ -81,6 +82,10 @@ class RelayClient:
         self._open_arguments = opening + b"," if arguments else opening
 
     @property
+    def short_id(self) -> str:
+        return shorten_id(self.trace.record.id)
+
+    @property
     def can_continue(self) -> bool:
         # A rank of 0.5.0 marks a stream with `bad_words`, but would complete a banned sequence after a cut.
         return (bool(self.steps) and not self._has_bad_words) or not self.writes
@@ -125,7 +130,6 @@ class RelayClient:
                 # A browser would discard the stream, so it waits for the headers of a rank.
                 return
             self.response.headers.update(cors_headers)
-            assign_request_id(self.request)
         if self.response.content_type == EVENT_STREAM:
             with contextlib.suppress(ConnectionError):
                 await self.response.prepare(self.request)

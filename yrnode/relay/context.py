@@ -26,7 +26,8 @@ from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
 from yrnode.relay.records.sample import RecordSampler
-from yrnode.relay.request_log import RequestLog, get_request_id, get_trace, is_test_request
+from yrnode.relay.records.trace import get_trace, is_test_request
+from yrnode.relay.request_log import RequestLog
 from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.saturation import LIMITS_BY_CODE, RelaySaturation
 from yrnode.relay.state_updates import StateUpdates
@@ -84,8 +85,7 @@ class RelayContext:
         state = self.updates.state
         is_blocked_here = self.quarantine.get_state(client.fingerprint) is QuarantineState.BLOCKED
         if is_blocked_here or (state and client.fingerprint in state["refused"]):
-            name = get_request_id(client.request, client.fingerprint)
-            message = f"request {name} is refused: it has crashed the engine repeatedly"
+            message = f"request {client.short_id} is refused: it has crashed the engine repeatedly"
             raise RelayError(422, "deadly_request", message)
 
     def continue_search(self, client: RelayClient, target: Target, status: int) -> bool:
@@ -98,15 +98,16 @@ class RelayContext:
         return next_target is not None and next_target not in client.demand.searched_ranks
 
     def record_refusal(self, request: web.Request, error: RelayError) -> None:
-        """Record and log a request that is refused on arrival."""
+        """Record a request that is refused on arrival."""
         get_trace(request).record_end(REFUSED, error.status, error.code)
-        self.log.record_request(request, REFUSED, error.status, error.code)
 
     def finish_record(self, request: web.Request) -> None:
         """Pass the record of an ended request to all that read it."""
+        trace = get_trace(request)
+        record = trace.finish()
+        self.log.add(record, is_routine=trace.is_routine)
         if is_test_request(request):
             return
-        record = get_trace(request).finish()
         self._count_outcome(record)
         if _is_from_client(request):
             self.errors += record.is_error
@@ -139,6 +140,7 @@ class RelayContext:
             "cpu_s": time.process_time(),
             "refusals": self.refusals,
             "busiest_clients": self.queue.list_busiest_clients(),
+            "dropped_lines": self.log.report_drops(),
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
             "samples": self.sampler.take_samples() if reads_records else [],
             "latencies": self.latencies.build_report() if reads_records else None,

@@ -39,6 +39,12 @@ def add_cors_headers(request: web.BaseRequest, response: web.StreamResponse, rul
         response.headers.update(build_cors_headers(request, rules) or {})
 
 
+def expose_header(response: web.StreamResponse, name: str) -> None:
+    """Let a page that may read the response also read this header."""
+    if _ALLOW_ORIGIN in response.headers:
+        response.headers.add("Access-Control-Expose-Headers", name)
+
+
 def answer_preflight(request: web.BaseRequest, rules: Sequence[CorsRules]) -> web.Response | None:
     headers = build_cors_headers(request, rules)
     if headers is None:

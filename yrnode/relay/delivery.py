@@ -58,8 +58,6 @@ class RelayDelivery:
         self._dying_group = ""
         """See `AttemptDiagnosis`."""
         self._kept_target: Target | None = None
-        self._last_failure = ""
-        """Its description for the log."""
 
     async def run(self) -> web.StreamResponse:
         client = self._client
@@ -161,7 +159,8 @@ class RelayDelivery:
         client = self._client
         failed_at = time.monotonic()
         self._context.queue.hold_failed_place(attempt.target, client.demand.load)
-        self._last_failure = f"{outcome.value} (group {attempt.group})" if attempt.group else outcome.value
+        place = f" (group {attempt.group})" if attempt.group else ""
+        client.trace.record.last_failure = outcome.value + place
         if attempt.stream.refusal:
             self._history.refusing_groups.add(attempt.group)
             self._require_another_group(attempt.stream.refusal)
@@ -318,8 +317,6 @@ class RelayDelivery:
         client = self._client
         end = LOST if is_lost else REFUSED
         client.trace.record_end(end, status, code)
-        detail = self._last_failure and f"last failure: {self._last_failure}"
-        self._context.log.record_request(client.request, end, status, code, client.fingerprint, detail)
         self._leave_queues()
 
     def _leave_queues(self) -> None:

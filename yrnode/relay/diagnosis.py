@@ -18,7 +18,6 @@ from yrnode.relay.messages import BlockedRequest, RemovalCause, RemovedBackend
 from yrnode.relay.outcome import INTERRUPTIONS, TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
 from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
-from yrnode.relay.request_log import get_request_id
 
 START_S = 2.0
 """A request without a stream shows no progress, so it counts as begun after this time."""
@@ -205,8 +204,8 @@ class AttemptDiagnosis:
         client = self._client
         request = BlockedRequest(
             fingerprint=client.fingerprint,
-            request_id=get_request_id(client.request, client.fingerprint),
-            client=client.request.remote or "",
+            request_id=client.short_id,
+            client=client.trace.record.address,
             incident=crash["incident"],
         )
         self._context.blocked_requests.append((time.monotonic(), request))

@@ -28,6 +28,8 @@ class EventStreamReader:
         """The group that the marks name. It is empty for a stream without marks."""
         self.error: web.Response | None = None
         """The error that has ended the stream, unless it is the request's own."""
+        self.passed_status = 0
+        """The status of an error event that is the request's own, and is therefore passed on."""
         self.is_replay_ignored = False
         """The rank has begun a new answer instead of continuing the old one."""
         self.refusal = ""
@@ -133,6 +135,7 @@ class EventStreamReader:
             if marks.is_server_error(event) or error.status == _BUSY:
                 self.error = error
                 return
+            self.passed_status = error.status
         is_empty = not (self._is_marked or self._has_output or self._is_complete)
         if is_empty and event.startswith((marks.DONE, marks.MESSAGE_STOP)):
             self.has_generation_error = True

@@ -13,10 +13,11 @@ from yrnode.relay.gateways import TrustedGateways
 from yrnode.relay.key_ring import KeyRing, find_secret
 from yrnode.relay.messages import NODE_HEADER, AccessRules
 from yrnode.relay.paths import PathKind, classify_path
-from yrnode.relay.request_log import get_trace
+from yrnode.relay.records.trace import get_trace, is_test_request
 
 RULES_TIMEOUT_S = 10.0
 """How long a request waits for the first rules of a new relay."""
+_LOOPBACK = ("127.0.0.1", "::1")
 
 
 class EntryGuard:
@@ -60,10 +61,26 @@ class EntryGuard:
         return Access(self._ring, keys, groups, is_restricted=True)
 
     def _identify_client(self, request: web.BaseRequest, keys: tuple[str, ...]) -> None:
-        record = get_trace(request).record
+        trace = get_trace(request)
         forwarded = request.headers.getall("X-Forwarded-For", [])
-        record.address = self._gateways.find_client(request.remote or "", forwarded)
-        record.key = self._ring.find_position(keys)
+        trace.record.address = self._gateways.find_client(request.remote or "", forwarded)
+        trace.record.key = self._ring.find_position(keys)
+        trace.is_routine = self._is_health_check(request) or self._is_from_daemon(request)
+
+    def _is_health_check(self, request: web.BaseRequest) -> bool:
+        health_path = self._rules["health_path"] if self._rules else ""
+        return not request.body_exists and classify_path(request.rel_url.raw_path, health_path) is PathKind.HEALTH
+
+    def _is_from_daemon(self, request: web.BaseRequest) -> bool:
+        """Any client can send the query of a test, so that counts only from this host."""
+        if NODE_HEADER in request.headers and self._has_node_secret(request):
+            return True
+        if not is_test_request(request) or "X-Forwarded-For" in request.headers:
+            return False
+        return request.remote in (request.get_extra_info("sockname", [""])[0], *_LOOPBACK)
+
+    def _has_node_secret(self, request: web.BaseRequest) -> bool:
+        return bool(find_secret([request.headers.get(NODE_HEADER, "")], self._node_secrets))
 
     async def _wait_for_rules(self) -> AccessRules | None:
         if self._rules is None and self._awaits_rules:
@@ -76,7 +93,7 @@ class EntryGuard:
         return self._rules
 
     def _is_from_node(self, request: web.BaseRequest, rules: AccessRules) -> bool:
-        if find_secret([request.headers.get(NODE_HEADER, "")], self._node_secrets):
+        if self._has_node_secret(request):
             return True
         return request.remote in rules["node_addresses"] and bool(self._ring.find_groups(_read_keys(request)))
 

@@ -152,6 +152,12 @@ class GroupVersion(TypedDict):
     generation: int
 
 
+class AccessLogSettings(TypedDict):
+    directory: str
+    max_bytes: int
+    """For all its files together. 0 turns the log off."""
+
+
 class RelayRoutes(TypedDict, total=False):
     """The part of the state by which the relay admits and routes requests. A daemon of 0.3.0 does not send it."""
 
@@ -176,6 +182,8 @@ class RelayRoutes(TypedDict, total=False):
     """The private key and the certificate chain as PEM. Empty while the daemon has not read usable files."""
     has_drain: bool
     """Ranks that leave now may still finish their requests. A daemon of 0.5.0 does not send this."""
+    access_log: AccessLogSettings
+    """A daemon of 0.5.0 does not send this."""
     access: AccessRules | None
     """None while the daemon cannot know the API keys."""
     versions: dict[str, GroupVersion]
@@ -212,11 +220,22 @@ class BlockedRequest(TypedDict):
     incident: str
 
 
+class DroppedLines(TypedDict):
+    """How many requests a process has left out of the access log since its start, by cause."""
+
+    flood: int
+    disk: int
+    error: str
+    """Why the disk has last not taken a line."""
+
+
 class RelayReport(TypedDict):
     counts: dict[str, int]
     """See `RelayCounts`."""
     errors: int
     """The errors that clients have got since its start. A relay of 0.4.0 does not send this."""
+    dropped_lines: DroppedLines
+    """A relay of 0.5.0 does not send this."""
     convictions: list[BlockedRequest]
     is_overloaded: bool
     """Requests wait because the ranks are full. A relay of 0.3.0 does not send this."""

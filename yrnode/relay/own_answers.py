@@ -22,7 +22,7 @@ from yrnode.relay.routes import list_model_names
 
 MODELS_PATH = "/v1/models"
 MODELS_TIMEOUT = aiohttp.ClientTimeout(total=2.0)
-_KEPT_HEADERS = ("access-control-", "vary", "x-request-id")
+_KEPT_HEADERS = ("access-control-", "vary")
 
 
 @dataclass

@@ -16,8 +16,7 @@ from yrnode.relay.outcome import AttemptOutcome
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.record import LOST, REFUSED
-from yrnode.relay.records.trace import classify_status
-from yrnode.relay.request_log import is_test_request
+from yrnode.relay.records.trace import classify_status, is_test_request
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 
 PREFLIGHT_RETRY_S = 1.0
@@ -32,7 +31,6 @@ async def pass_through(context: RelayContext, client: RelayClient) -> web.Stream
     except RelayError as e:
         end = LOST if e.status == 502 else REFUSED
         client.trace.record_end(end, e.status, e.code)
-        context.log.record_request(client.request, end, e.status, e.code)
         if not client.response.prepared:
             return e.create_response(client.request.path)
         client.cut_off()

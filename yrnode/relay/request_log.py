@@ -1,95 +1,92 @@
-"""Log the requests that the relay has lost or refused: at a bounded rate, and without their text."""
+"""Write each ended request to the access log, and to the relay's own log if it was lost or refused."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import re
-import secrets
+import sys
 import time
 from collections import Counter
+from http import HTTPStatus
+from pathlib import Path
 
-from aiohttp import web
+from pydantic_core import to_json
 
-from yrnode.relay.records.trace import RequestTrace
+from yrnode.relay.messages import AccessLogSettings, DroppedLines
+from yrnode.relay.records.access_log import append_lines
+from yrnode.relay.records.line_writer import LineWriter, open_output
+from yrnode.relay.records.record import RequestRecord
+from yrnode.relay.records.request_id import shorten_id
 
 BURST_LINES = 2048
 """An outage ends all waiting requests at once, and each of them should get its line."""
 LINES_PER_S = 5.0
 SUMMARY_PERIOD_S = 1.0
-MAX_ID_LENGTH = 64
-ID_HEADER = "X-Request-Id"
-_GIVEN_ID = web.RequestKey("given_id", str)
-_TRACE = web.RequestKey("trace", RequestTrace)
-
-
-def get_trace(request: web.BaseRequest) -> RequestTrace:
-    """Return the request's trace. The first call begins it."""
-    if _TRACE not in request:
-        request[_TRACE] = RequestTrace(request, get_request_id(request))
-    return request[_TRACE]
-
-
-def get_request_id(request: web.BaseRequest, fingerprint: str = "") -> str:
-    """Return a printable form of the client's own ID, else the assigned one, the fingerprint, or a new one."""
-    name = request.headers.get(ID_HEADER) or request.get(_GIVEN_ID) or fingerprint or secrets.token_hex(8)
-    return re.sub(r"[^\w.:-]", "_", name[:MAX_ID_LENGTH], flags=re.ASCII)
-
-
-def assign_request_id(request: web.BaseRequest, fingerprint: str = "") -> str:
-    """Return the ID for the log, and keep it for the response."""
-    name = request[_GIVEN_ID] = get_request_id(request, fingerprint)
-    return name
-
-
-async def add_request_id(request: web.Request, response: web.StreamResponse) -> None:
-    """Give the client its own ID back, or the one that the relay has assigned."""
-    if _GIVEN_ID in request:
-        response.headers[ID_HEADER] = request.headers.get(ID_HEADER) or request[_GIVEN_ID]
-
-
-def is_test_request(request: web.BaseRequest) -> bool:
-    """Return whether it is a test of the daemon."""
-    return request.query.get("probe") == "yrnode"
+ACCESS_BATCH_S = 0.1
+"""Opening the file and waking the thread would cost too much for each request."""
+_NOT_ADMITTED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
 class RequestLog:
-    """Writes one line for each request. Beyond the limit, it writes only their number.
+    """The logs of one process. The relay's own log has a rate limit, beyond which it only counts the requests.
 
-    Each code has a limit of its own, so that a flood of wrong keys cannot hide a lost stream.
+    Each code has a limit of its own, so that a flood of wrong keys cannot hide a lost stream. Such a flood is also
+    left out of the access log, or anyone without a key could push all other requests out of it.
     """
 
     def __init__(self) -> None:
+        self._settings = AccessLogSettings(directory="", max_bytes=0)
+        self._access_log = LineWriter(self._append_to_access_log, ACCESS_BATCH_S)
+        self._output = open_output(sys.stdout.fileno())
+        self._flood_lines = 0
         self._backlog_ends_at: dict[str, float] = {}
         """By code: when all its lines would have been written at the steady rate."""
         self._omitted: Counter[str] = Counter()
 
-    def record_request(
-        self, request: web.BaseRequest, end: str, status: int, code: str, fingerprint: str = "", detail: str = ""
-    ) -> None:
-        """`end` is "lost" or "refused". The message of an error is never logged, because it may quote the request."""
-        name = assign_request_id(request, fingerprint)
-        line = f"request {name} of client {request.remote} {end}: {status} {code}"
-        self._write(code, f"{line}; {detail}" if detail else line)
+    def update(self, settings: AccessLogSettings | None) -> None:
+        """`settings`: None from a daemon of 0.5.0, which leaves the previous ones in force."""
+        self._settings = settings or self._settings
 
-    def _write(self, code: str, line: str) -> None:
-        now = time.monotonic()
-        ends_at = max(now, self._backlog_ends_at.get(code, now))
-        if (ends_at - now) * LINES_PER_S < BURST_LINES:
-            self._backlog_ends_at[code] = ends_at + 1 / LINES_PER_S
-            _print_line(line)
+    def add(self, record: RequestRecord, *, is_routine: bool = False) -> None:
+        """`is_routine`: it is a health check, or a request of yrnode itself."""
+        is_over_limit = bool(record.code) and not self._print_failure(record)
+        if is_routine or not self._settings["max_bytes"]:
             return
-        if not self._omitted:
-            asyncio.get_running_loop().call_later(SUMMARY_PERIOD_S, self._write_summary)
-        self._omitted[code] += 1
+        if is_over_limit and record.status in _NOT_ADMITTED:
+            self._flood_lines += 1
+        else:
+            self._access_log.add(to_json(record))
 
-    def _write_summary(self) -> None:
+    def report_drops(self) -> DroppedLines:
+        return DroppedLines(flood=self._flood_lines, disk=self._access_log.dropped, error=self._access_log.error)
+
+    def _append_to_access_log(self, data: bytes) -> None:
+        settings = self._settings
+        if settings["max_bytes"]:
+            append_lines(Path(settings["directory"]), settings["max_bytes"], data)
+
+    def _print_failure(self, record: RequestRecord) -> bool:
+        """Return whether it is within the limit. The error's message is never logged, as it may quote the request."""
+        now = time.monotonic()
+        ends_at = max(now, self._backlog_ends_at.get(record.code, now))
+        if (ends_at - now) * LINES_PER_S < BURST_LINES:
+            self._backlog_ends_at[record.code] = ends_at + 1 / LINES_PER_S
+            self._print_line(_describe_failure(record))
+            return True
+        if not self._omitted:
+            asyncio.get_running_loop().call_later(SUMMARY_PERIOD_S, self._print_summary)
+        self._omitted[record.code] += 1
+        return False
+
+    def _print_summary(self) -> None:
         counts = ", ".join(f"{count} {code}" for code, count in self._omitted.items())
-        _print_line(f"further requests were not logged: {counts}")
+        self._print_line(f"further requests were not logged: {counts}")
         self._omitted.clear()
 
+    def _print_line(self, line: str) -> None:
+        self._output.add(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}".encode())
 
-def _print_line(line: str) -> None:
-    # A full disk must not change the answer to a request.
-    with contextlib.suppress(OSError):
-        print(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}", flush=True)
+
+def _describe_failure(record: RequestRecord) -> str:
+    name = shorten_id(record.id)
+    line = f"request {name} of client {record.address} {record.outcome}: {record.status} {record.code}"
+    return f"{line}; last failure: {record.last_failure}" if record.last_failure else line

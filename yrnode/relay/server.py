@@ -20,7 +20,7 @@ from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.connector import LagTolerantConnector
 from yrnode.relay.context import RelayContext
-from yrnode.relay.cors import add_cors_headers
+from yrnode.relay.cors import add_cors_headers, expose_header
 from yrnode.relay.delivery import RelayDelivery
 from yrnode.relay.errors import RelayError
 from yrnode.relay.fair_queue import FairQueue
@@ -32,8 +32,9 @@ from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.progress import ProgressCounters
 from yrnode.relay.quarantine import Quarantine
-from yrnode.relay.records.trace import classify_status
-from yrnode.relay.request_log import add_request_id, get_trace, is_test_request
+from yrnode.relay.records.record import LOST
+from yrnode.relay.records.request_id import ID_HEADER
+from yrnode.relay.records.trace import get_trace, is_test_request
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -69,9 +70,9 @@ class RelayServer:
     async def run(self) -> None:
         """Until SIGTERM, and then until the last request has ended."""
         app = web.Application()
-        app.router.add_route("*", "/{path:.*}", self._handle_request, expect_handler=_postpone_continue)
-        app.on_response_prepare.append(add_request_id)
+        app.router.add_route("*", "/{path:(?s:.*)}", self._record_request, expect_handler=_postpone_continue)
         app.on_response_prepare.append(self._add_cors_to_error)
+        app.on_response_prepare.append(_add_request_id)
         app.on_response_prepare.append(self._close_if_leaving)
         runner = web.AppRunner(
             app, access_log=None, handler_cancellation=True, auto_decompress=False, max_field_size=MAX_HEADER_BYTES
@@ -110,16 +111,29 @@ class RelayServer:
         progress = self._progress.get_count(self._number)
         self._context.saturation.record_sample(now, now - due_at, progress, has_backlog=bool(pending))
 
+    async def _record_request(self, request: web.Request) -> web.StreamResponse:
+        """Handle the request, and finish its record exactly once, however it ends."""
+        trace = get_trace(request)
+        try:
+            response = await self._handle_request(request)
+        except Exception:
+            trace.record_end(LOST, HTTPStatus.INTERNAL_SERVER_ERROR.value, "internal_error")
+            raise
+        else:
+            if isinstance(response, web.Response):
+                trace.record_whole_response(response)
+            return response
+        finally:
+            self._context.finish_record(request)
+
     async def _handle_request(self, request: web.Request) -> web.StreamResponse:
         context = self._context
         self._active += 1
-        trace = get_trace(request)
         sizes: list[int] = []
         try:
             access = await self._guard.admit(request)
             if (answer := await answer_itself(context, request, access)) is not None:
                 add_cors_headers(request, answer, context.balancer.table.cors_rules)
-                trace.record_end(classify_status(answer.status), answer.status)
                 return answer
             body = await self._read_body(request, sizes)
             client = RelayClient(request, body, access, sends_tickets=context.settings.sends_tickets)
@@ -136,7 +150,6 @@ class RelayServer:
             self._active -= 1
             context.buffered_bytes -= sum(sizes)
             self._answered_at = time.monotonic()
-            context.finish_record(request)
 
     async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
         """`sizes` gets what has been added to the buffered bytes."""
@@ -172,6 +185,7 @@ class RelayServer:
             state = json.loads(await reader.readline())
             await self._context.queue.prepare_drain(state)
             self._guard.update(state.get("access"))
+            self._context.log.update(state.get("access_log"))
             self._context.balancer.update(state)
             self._context.updates.update(state)
             self._context.tls.renew(state.get("certificate", ""))
@@ -183,6 +197,13 @@ class RelayServer:
         if self._peak >= max(MIN_PEAK, 10 * self._active):
             self._peak = 0
             asyncio.get_running_loop().call_later(2 * ROUTER_IDLE_S + 1, trim_heap)
+
+
+async def _add_request_id(request: web.Request, response: web.StreamResponse) -> None:
+    trace = get_trace(request)
+    trace.record_headers(response.status, response.headers)
+    response.headers[ID_HEADER] = trace.record.id
+    expose_header(response, ID_HEADER)
 
 
 async def _await_data(request: web.Request) -> bytes:

@@ -19,7 +19,6 @@ from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.prompt_work import Inflow
 from yrnode.relay.records.record import AttemptRecord
-from yrnode.relay.request_log import get_request_id
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
 """After these errors the target has not received the request. The relay's session has a timeout only to connect."""
@@ -111,8 +110,7 @@ class Upstream:
         headers = build_request_headers(client.request, *_OWN_HEADERS, *without_headers)
         # Another router may hide why a rank has ended the attempt.
         if client.may_repeat and chosen.group:
-            request_id = get_request_id(client.request, client.fingerprint)
-            headers.append((NAME_HEADER, f"{client.fingerprint} {request_id}"))
+            headers.append((NAME_HEADER, f"{client.fingerprint} {client.short_id}"))
         if self.stream_id:
             headers.append((sent_streams.ID_HEADER, self.stream_id))
         headers = client.access.authorize(headers, chosen.group, client.demand.model)

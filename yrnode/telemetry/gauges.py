@@ -168,6 +168,10 @@ COUNTERS = {
         "process",
         "CPU time of a process of this node's relay. A rate of 1 means that it is saturated.",
     ),
+    "relay_dropped_log_lines": (
+        "reason",
+        "Requests that are missing from the access log of this node's relay, because of a flood or of the disk.",
+    ),
     "relay_refusals": ("reason", "Requests that this node's relay has rejected, by error code."),
     "relay_requests": (
         "outcome",
@@ -267,6 +271,8 @@ class Gauges:
             refusals.update(usage.refusals)
         for reason, count in refusals.items():
             self.set("relay_refusals", count, reason)
+        for reason, count in snapshot.dropped_access_lines.items():
+            self.set("relay_dropped_log_lines", count, reason)
         if KEEPALIVED in snapshot.components:
             self.set("router_address_held", snapshot.holds_router_address)
         for summary in overview.incidents:

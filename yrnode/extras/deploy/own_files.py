@@ -14,6 +14,7 @@ from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
 from yrnode.extras.deploy.connection import AgentConnection
 from yrnode.extras.deploy.on_host import undo
 from yrnode.model.layout import KEEPALIVED, name_service
+from yrnode.relay.records import access_log
 
 _STATE_FILES = (
     *("answers.json", "availability.json", "cluster-version.json", "etcd-data.json", "etcd-member.json"),
@@ -61,6 +62,7 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
     own = get_node_directories(cluster, node)
     components = _match_components(cluster)
     return [
+        OwnEntries(own.log_dir / access_log.DIRECTORY, re.escape(access_log.FILE), is_own_directory=True),
         OwnEntries(own.log_dir, rf"({components}|etcd|yrnode|datasystem-probe)\.log|datasystem-probe"),
         OwnEntries(own.state_dir / "compiled", _COMPILED, is_own_directory=True),
         OwnEntries(own.etcd_data_dir, r"member(\.aside-\d+)?|yrnode\.json"),

@@ -13,6 +13,7 @@ from yrnode.model.incident import DeadlyRequest
 from yrnode.model.layout import ROUTER
 from yrnode.model.traffic import RelayUsage, sum_relay_counts
 from yrnode.node.problems import report_problems
+from yrnode.node.routing.access_log_link import build_log_settings, record_dropped_lines
 from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
@@ -56,6 +57,7 @@ class RelayLink:
             **build_relay_state(snapshot),
             **build_routes(self.get_cluster(), snapshot.relay_backends),
             "access": rules,
+            "access_log": build_log_settings(self.get_cluster(), snapshot),
         }
 
     def record_delivery(self, delivered: RelayClusterState | None) -> None:
@@ -92,6 +94,7 @@ class RelayLink:
             for report in reports
             if "cpu_s" in report
         )
+        record_dropped_lines(state, reports)
         self._record_overload()
         found = [codec.load_record(DeadlyRequest, each) for report in reports for each in report["convictions"]]
         if (requests := tuple(found[-MAX_PUBLISHED:])) != state.deadly_requests:

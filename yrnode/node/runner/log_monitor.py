@@ -16,7 +16,7 @@ from yrnode.node.node_checks import record_node_check
 from yrnode.node.runner.component_runner import Runners
 from yrnode.node.state import NodeState
 from yrnode.process import log_rotation
-from yrnode.process.directories import renew_key_access
+from yrnode.process.directories import prepare_access_log, renew_key_access
 from yrnode.process.instance import Instance
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.base.checks import disk
@@ -49,6 +49,7 @@ def _maintain_logs(spec: ComponentSpec, instance: Instance | None) -> Iterable[s
     with use_rights_of(spec.account):
         problems = [_rotate_log(path) for path in list_client_logs(spec)]
     problems.append(_rotate_log(spec.log_file))
+    prepare_access_log(spec)
     with contextlib.suppress(OSError):
         # The next start reports what is wrong with the key.
         renew_key_access(spec)

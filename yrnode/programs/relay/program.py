@@ -29,6 +29,7 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router.relay_health import RelayHealthCheck
 from yrnode.programs.router.router_spec import DEFAULT_USER, build_request_checks, find_node_router
 from yrnode.relay import messages
+from yrnode.relay.records import access_log
 
 CORES_PER_PROCESS = 16
 MAX_DEFAULT_PROCESSES = 4
@@ -76,6 +77,7 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
         required_ports=(RequiredPort(settings.host, router.port, "router.port"),),
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
+        access_log_dir=host.directories.log_dir / access_log.DIRECTORY,
         url=get_router_url(host.cluster, host.node),
         starts_without=tuple(Tier),
         account=find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir),

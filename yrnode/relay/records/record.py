@@ -62,11 +62,14 @@ class RequestRecord:
     """One request as its client has seen it. Its times are seconds since the arrival."""
 
     id: str
+    """The `X-Request-Id` of its response."""
     time: float
     """The arrival, in seconds since the epoch."""
     address: str
     key: int | None = None
     """The position of the client's API key among the configured ones, beginning with 1."""
+    traceparent: str = ""
+    """The header of W3C Trace Context, if it is valid."""
     method: str = ""
     api: str = ""
     """The path, without its query."""
@@ -85,6 +88,8 @@ class RequestRecord:
     """One of the constants of this module."""
     code: str = ""
     """The relay's code for a refused or lost request."""
+    last_failure: str = ""
+    """How the last failed attempt has ended, in the relay's words."""
     wait_s: float = 0.0
     """The time in which no rank had the request, after its body had arrived."""
     was_delayed: bool = False
@@ -104,7 +109,7 @@ class RequestRecord:
 
     @property
     def client(self) -> str:
-        return self.address if self.key is None else f"{self.address} (key {self.key})"
+        return name_client(self.address, self.key)
 
     @property
     def is_error(self) -> bool:
@@ -129,3 +134,7 @@ class RequestRecord:
             if first.outcome == REJECTED and first.group and is_accepted:
                 return first, second
         return None
+
+
+def name_client(address: str, key: int | None) -> str:
+    return address if key is None else f"{address} (key {key})"

@@ -2,33 +2,41 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections import deque
+from collections.abc import Mapping
 from http import HTTPStatus
 
 from aiohttp import web
 
-from yrnode.relay.records.record import COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.records.record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.records.request_id import ID_HEADER, TRACE_HEADER, clean_name, read_traceparent
 from yrnode.relay.records.response_end import TAIL_BYTES, read_response_end
 
-MAX_NAME_LENGTH = 200
 MAX_ATTEMPTS = 16
 """A request may make hundreds during an outage. Its record has the first and the last ones."""
 LAST_WRITES = 3
 """A stream may end with an event for the finish reason, one for the usage, and one that closes it."""
+TIME_DIGITS = 6
 
 
 class RequestTrace:
     """The record of a running request, with the clock that its times count from."""
 
-    def __init__(self, request: web.BaseRequest, request_id: str) -> None:
+    def __init__(self, request: web.BaseRequest) -> None:
+        own_id = clean_name(request.headers.get(ID_HEADER, ""))
         self.record = RequestRecord(
-            request_id,
-            time.time(),
+            own_id or secrets.token_hex(8),
+            round(time.time(), TIME_DIGITS),
             request.remote or "",
-            method=request.method,
-            api=request.path[:MAX_NAME_LENGTH],
+            traceparent=read_traceparent(request.headers.get(TRACE_HEADER, "")),
+            method=clean_name(request.method),
+            api=clean_name(request.path),
         )
+        self.is_routine = False
+        """It is a health check, or a request of yrnode itself."""
+        self._is_id_final = bool(own_id)
         self._arrived_at = time.monotonic()
         self._waiting_since_s: float | None = None
         self._last_writes: deque[bytes] = deque(maxlen=LAST_WRITES)
@@ -39,7 +47,7 @@ class RequestTrace:
 
     def describe_request(self, model: str, size: int, *, is_inference: bool, is_stream: bool) -> None:
         """Record what the body shows. The request then waits for its first attempt."""
-        self.record.model = model[:MAX_NAME_LENGTH]
+        self.record.model = clean_name(model)
         self.record.size = size
         self.record.is_inference = is_inference
         self.record.is_stream = is_stream
@@ -75,6 +83,19 @@ class RequestTrace:
             if record.ttft_s is None:
                 record.ttft_s = age_s
 
+    def record_headers(self, status: int, headers: Mapping[str, str]) -> None:
+        """Record the beginning of the response. An ID from a rank or a router is kept, because their logs have it."""
+        if not self._is_id_final:
+            self.record.id = clean_name(headers.get(ID_HEADER, "")) or self.record.id
+            self._is_id_final = True
+        self.record.status = self.record.status or status
+
+    def record_whole_response(self, response: web.Response) -> None:
+        """Record a response that is sent only after the record has ended."""
+        self.record_headers(response.status, response.headers)
+        if self.record.outcome == CANCELLED:
+            self.record_end(classify_status(response.status), response.status)
+
     def record_end(self, outcome: str, status: int, code: str = "") -> None:
         self.record.outcome = outcome
         self.record.status = status
@@ -88,12 +109,38 @@ class RequestTrace:
         record.events += sum(attempt.events for attempt in record.attempts)
         if record.outcome == COMPLETED:
             read_response_end(b"".join(self._last_writes), record)
+        _round_times(record)
         return record
 
     def _end_wait(self, age_s: float) -> None:
         if self._waiting_since_s is not None:
             self.record.wait_s += age_s - self._waiting_since_s
         self._waiting_since_s = None
+
+
+_TRACE = web.RequestKey("trace", RequestTrace)
+
+
+def get_trace(request: web.BaseRequest) -> RequestTrace:
+    """Return the request's trace. The first call begins it."""
+    if _TRACE not in request:
+        request[_TRACE] = RequestTrace(request)
+    return request[_TRACE]
+
+
+def is_test_request(request: web.BaseRequest) -> bool:
+    """Return whether it is a test of the daemon."""
+    return request.query.get("probe") == "yrnode"
+
+
+def _round_times(record: RequestRecord) -> None:
+    record.wait_s = round(record.wait_s, TIME_DIGITS)
+    for attempt in record.attempts:
+        attempt.began_s = round(attempt.began_s, TIME_DIGITS)
+    parts: list[RequestRecord | AttemptRecord] = [record, *record.attempts]
+    for part in parts:
+        part.duration_s = round(part.duration_s, TIME_DIGITS)
+        part.ttft_s = part.ttft_s and round(part.ttft_s, TIME_DIGITS)
 
 
 def classify_status(status: int) -> str:

@@ -1,0 +1,159 @@
+"""`yrnode requests`: search the access logs of all relays. Each node searches its own one."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future, wait
+from dataclasses import asdict
+
+from pydantic import TypeAdapter, ValidationError
+
+from yrnode import threads
+from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
+from yrnode.cli.client import DaemonLocation, locate_daemon
+from yrnode.cli.peer_client import PeerClient, PeerError
+from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
+from yrnode.cli.request_text import format_matches, format_overview
+from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config, list_configured_secrets
+from yrnode.cli.table import print_json, print_result, print_warnings
+from yrnode.config.cluster import Cluster
+from yrnode.interface.requests import RequestSummary
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.redaction import Redactor
+from yrnode.programs.known_secrets import list_running_secrets
+from yrnode.relay.records import access_log
+from yrnode.relay.records.request_id import clean_name
+
+DEFAULT_LIMIT = 10
+DEFAULT_WINDOW_S = 3600.0
+TIMEOUT_S = 60.0
+"""For the search on a node, whose `log_dir` may not respond."""
+_QUERY = TypeAdapter(RequestQuery)
+_SUMMARY = TypeAdapter(RequestSummary)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("id", nargs="?", type=_parse_name, metavar="ID", help="an X-Request-Id, or a trace ID")
+    since = f"{MOMENT_HELP} (default: 1h before the end, or no limit with an ID)"
+    parser.add_argument("--since", type=parse_moment, metavar="TIME", help=since)
+    parser.add_argument("--until", type=parse_moment, metavar="TIME", help="the end, in the same form (default: now)")
+    parser.add_argument("--client", type=_parse_name, metavar="ADDRESS", help="only the requests from this address")
+    limit = f"the length of each list (default: {DEFAULT_LIMIT})"
+    parser.add_argument("-n", type=parse_count, default=DEFAULT_LIMIT, metavar="N", help=limit)
+    # For the peer API: search only this node's log.
+    parser.add_argument("--query", type=_parse_query, help=argparse.SUPPRESS)
+    parser.epilog = (
+        "Without an ID, it lists the failed requests, the slowest ones, and the busiest clients. A request appears "
+        "when it has ended. Other nodes are reached only with the certificates of etcd.tls."
+    )
+
+
+def run(args: argparse.Namespace) -> int:
+    """Return 1 if no request has the ID, or if the lists lack the requests of a node."""
+    if args.query:
+        print_json(args, asdict(_search_own_log(locate_daemon(args), args.query)))
+        return 0
+    query = _build_query(args)
+    summary = join_summaries(_search_relays(args, query), query.limit)
+    for node, error in summary.missing_nodes.items():
+        print_warnings([f"the requests of {node} are missing: {error}"])
+    if not query.id:
+        print_result(args, asdict(summary), format_overview(summary, query.since))
+        return 1 if summary.missing_nodes else 0
+    if not summary.count:
+        causes = "it may still run, be too old, or have passed a relay that has not restarted since yrnode 0.5.0"
+        raise CommandFailed(f"request {query.id} is not in the access log; {causes}")
+    print_result(args, asdict(summary), format_matches(summary))
+    return 0
+
+
+def _parse_name(text: str) -> str:
+    """Return the text as a record would have it."""
+    if name := clean_name(text):
+        return name
+    raise argparse.ArgumentTypeError("it is empty")
+
+
+def _parse_query(text: str) -> RequestQuery:
+    try:
+        return _QUERY.validate_json(text)
+    except ValidationError:
+        raise argparse.ArgumentTypeError("it is not a valid query") from None
+
+
+def _build_query(args: argparse.Namespace) -> RequestQuery:
+    until = math.inf if args.until is None else args.until
+    since = args.since
+    if since is None:
+        since = 0.0 if args.id else max(0.0, min(until, time.time()) - DEFAULT_WINDOW_S)
+    if since > until:
+        raise UsageError("requests: --since is after --until")
+    return RequestQuery(args.n, args.id or "", args.client or "", since, until)
+
+
+def _search_relays(args: argparse.Namespace, query: RequestQuery) -> list[RequestSummary]:
+    if find_cluster_of_other_node(args):
+        # All nodes give the same result.
+        args = argparse.Namespace(config=args.config, node=None)
+    running = find_running_config(args)
+    cluster = running.cluster
+    own = running.location.node
+    searches = {
+        node: threads.POOL.submit(_search_own_log, running.location, query)
+        if node == own
+        else threads.POOL.submit(_search_other_node, cluster, node, query)
+        for node in _list_relay_nodes(cluster)
+    }
+    wait(searches.values(), TIMEOUT_S)
+    summaries = [_get_summary(node, search) for node, search in searches.items()]
+    if all(summary.missing_nodes for summary in summaries):
+        [(node, error)] = summaries[0].missing_nodes.items()
+        raise CommandFailed(f"no access log can be read; that of {node}: {error}")
+    return summaries
+
+
+def _list_relay_nodes(cluster: Cluster) -> Sequence[str]:
+    router = cluster.router
+    if router is None or router.relay is None:
+        raise UsageError("requests: only a relay records requests; set router.kind: relay, or router.relay: true")
+    if not router.access_log_size:
+        print_warnings(["new requests are not logged, because router.access_log_size is 0"])
+    return router.all_nodes
+
+
+def _get_summary(node: str, search: Future[RequestSummary]) -> RequestSummary:
+    if not search.done():
+        return RequestSummary(missing_nodes={node: f"no result after {TIMEOUT_S:g} s; see yrnode status {node}"})
+    try:
+        return search.result()
+    except PeerError as e:
+        return RequestSummary(missing_nodes={node: e.reason})
+    except (CommandFailed, UsageError) as e:
+        return RequestSummary(missing_nodes={node: str(e)})
+
+
+def _search_own_log(location: DaemonLocation, query: RequestQuery) -> RequestSummary:
+    try:
+        summary = search_log(location.log_dir / access_log.DIRECTORY, location.node, query)
+    except OSError as e:
+        advice = "; use sudo" if isinstance(e, PermissionError) else ""
+        raise CommandFailed(f"{e.filename or location.log_dir}: {e.strerror or e}{advice}") from None
+    # A client may have put its key in the wrong place.
+    redact = Redactor([*list_configured_secrets(location), *list_running_secrets(location.run_dir)])
+    for request in (*summary.latest, *summary.failed, *summary.slowest):
+        request.id, request.api, request.model = map(redact, (request.id, request.api, request.model))
+    return summary
+
+
+def _search_other_node(cluster: Cluster, node: str, query: RequestQuery) -> RequestSummary:
+    client = PeerClient(cluster, "requests", f"run this command on {node}")
+    entries = list(client.stream(node, "/requests", query=json.dumps(asdict(query))))
+    try:
+        [summary] = map(_SUMMARY.validate_python, entries)
+    except ValueError:
+        raise PeerError(node, "its response is invalid; run the command there") from None
+    return summary

@@ -1,0 +1,73 @@
+"""The files of the access log, which has each `RequestRecord` as a line of JSON.
+
+All processes of a relay append to one file, and rotate it themselves, so its size is also limited without a daemon.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from itertools import pairwise
+from pathlib import Path
+
+from yrnode.relay.records.line_writer import write_all
+
+DIRECTORY = "requests"
+"""Its name below `log_dir`. It belongs to the relay's user."""
+FILE = "access.jsonl"
+_NAMES = (FILE, f"{FILE}.1", f"{FILE}.2", f"{FILE}.3")
+_MODE = 0o640
+_MAX_OPENINGS = 8
+
+
+def list_log_files(directory: Path) -> list[Path]:
+    """List the possible files, newest first."""
+    return [directory / name for name in _NAMES]
+
+
+def append_lines(directory: Path, max_bytes: int, data: bytes) -> None:
+    """Append all lines or none. `max_bytes` is for all files together. This blocks, and may raise OSError.
+
+    The file is opened for each call, so an operator may move or remove it at any time.
+    """
+    files = list_log_files(directory)
+    for _ in range(_MAX_OPENINGS):
+        fd = os.open(files[0], os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, _MODE)
+        try:
+            # Some network file systems have no locks. A rotation may then cost the oldest file too early.
+            with contextlib.suppress(OSError):
+                fcntl.flock(fd, fcntl.LOCK_EX)
+            info = os.fstat(fd)
+            if not _is_named(files[0], info):
+                # Another process has rotated it meanwhile.
+                continue
+            if not info.st_size or info.st_size + len(data) <= max_bytes // len(files):
+                _append_whole(fd, data, info.st_size)
+                return
+            _rotate(files)
+        finally:
+            os.close(fd)
+    raise OSError(f"{files[0]} is replaced again and again")
+
+
+def _is_named(path: Path, info: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(path.stat(), info)
+    except FileNotFoundError:
+        return False
+
+
+def _append_whole(fd: int, data: bytes, size: int) -> None:
+    try:
+        write_all(fd, data)
+    except OSError:
+        # Half a line would also spoil the next one.
+        os.ftruncate(fd, size)
+        raise
+
+
+def _rotate(files: list[Path]) -> None:
+    for older, newer in pairwise(reversed(files)):
+        with contextlib.suppress(FileNotFoundError):
+            newer.replace(older)

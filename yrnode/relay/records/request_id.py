@@ -1,0 +1,29 @@
+"""The names of a request: its ID, and the trace that it belongs to. A client may choose both."""
+
+from __future__ import annotations
+
+import re
+
+ID_HEADER = "X-Request-Id"
+TRACE_HEADER = "traceparent"
+MAX_NAME_LENGTH = 200
+MAX_SHORT_ID_LENGTH = 64
+_TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=$|-)")
+"""The form of W3C Trace Context. A later version may append fields."""
+
+
+def clean_name(text: str) -> str:
+    """Return a client's text in a bounded length, and without characters that control a terminal or end a line."""
+    name = text[:MAX_NAME_LENGTH].strip(" ")
+    return name if name.isprintable() else "".join(c if c.isprintable() else "_" for c in name)
+
+
+def shorten_id(request_id: str) -> str:
+    """Return the ID as one plain word, for messages."""
+    return re.sub(r"[^\w.:-]", "_", request_id[:MAX_SHORT_ID_LENGTH], flags=re.ASCII)
+
+
+def read_traceparent(header: str) -> str:
+    """Return its known fields, or an empty string if it is invalid."""
+    found = _TRACEPARENT.match(header)
+    return found[0] if found else ""
