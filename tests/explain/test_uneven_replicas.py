@@ -54,6 +54,15 @@ def test_the_comparison(green, other, s, kinds):
     assert [(cause.reason.value, cause.component) for cause in found] == [(kind, "green") for kind in kinds]
 
 
+def test_the_speed_of_a_replica_has_one_source():
+    slow = {"green": traffic(0.08), "serve": traffic()}
+    [cause] = find_uneven_replicas(slow, EQUAL)
+    assert cause.detail == "TPOT 80 ms, but 20 ms on serve"
+    assert list(find_uneven_replicas(slow, EQUAL, recorded=["green"])) == []
+    idle = {"green": traffic(requests=0), "serve": traffic(waiting=5)}
+    assert [each.reason.value for each in find_uneven_replicas(idle, EQUAL, recorded=["green"])] == ["idle-replica"]
+
+
 REPLICAS = b"""
 cluster: c
 nodes: {g: {address: 192.0.2.1}, n0: {address: 192.0.2.2}}

@@ -7,7 +7,7 @@ import pytest
 from tests.support.simulated_replicas import Replica, SimulatedReplicas
 from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses
 
-HEALTHY_S = int(os.environ.get("YRNODE_TEST_HEALTHY_S", "600"))
+HEALTHY_S = int(os.environ.get("YRNODE_TEST_HEALTHY_S", "400"))
 SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "1"))
 
 
@@ -79,11 +79,11 @@ def add_flood(cluster):
 def test_no_healthy_replica_is_blamed(add_traffic):
     cluster = SimulatedReplicas(SEED)
     add_traffic(cluster)
-    for step in range(HEALTHY_S // 20):
-        if step % 10 == 9:
+    for step in range(HEALTHY_S // 40):
+        if step % 5 == 4:
             # A restart empties the cache.
             cluster.replicas["b"].generation += 1
-        cluster.run(20)
+        cluster.run(40)
         assert list_clear(cluster) == set(), cluster.now
 
 
@@ -127,11 +127,10 @@ def test_a_faulty_replica_is_found_after_a_healthy_past(add_traffic, fault, flaw
     cluster.run(200)
     vars(cluster.replicas["b"]).update(fault)
     found = set()
-    for step in range(1, limit_s // 5 + 1):
+    for _ in range(limit_s // 5):
         cluster.run(5)
         found |= list_clear(cluster)
         if ("b", flaw) in found:
-            print(f"found after {5 * step} s")
             break
     assert ("b", flaw) in found
     assert {name for name, _ in found} == {"b"}

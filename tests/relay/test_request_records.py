@@ -135,3 +135,18 @@ async def test_a_later_turn_is_cached_only_at_the_same_instance_of_its_rank():
     assert first.conversation == second.conversation == third.conversation != 0
     assert third.attempts[0].prompt_rate > second.attempts[0].prompt_rate > 0
     assert first.max_tokens == 5
+
+
+@pytest.mark.parametrize(
+    ("message", "is_blank"),
+    [
+        ({"content": ""}, True),
+        ({"content": None, "tool_calls": []}, True),
+        ({"content": None, "tool_calls": [{"function": {"arguments": "{}"}}]}, False),
+        ({"content": '{"content": ""}'}, False),
+    ],
+)
+def test_a_response_without_any_output_is_blank(message, is_blank):
+    record = create_record()
+    read_response_end(json.dumps({"choices": [{"message": message}]}).encode(), record)
+    assert record.is_blank is is_blank

@@ -8,9 +8,12 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from yrnode.relay.client import UNAVOIDED_SHARE
+from yrnode.relay.preferences import leave_out_avoided
 from yrnode.relay.rank_choice import CachedPrompt, Target, choose_rank
 from yrnode.relay.records.prompt_work import PromptWork
 from yrnode.relay.records.record import COMPLETED, AttemptRecord, RequestRecord
+from yrnode.relay.routes import RouteTable
 
 PREFILL_BYTES_PER_S = 32_000
 
@@ -42,8 +45,13 @@ class Replica:
     ends: list[float] = field(default_factory=list)
 
     @property
+    def group(self):
+        """Its name is that of its group, or `GROUP/RANK`."""
+        return self.name.partition("/")[0]
+
+    @property
     def target(self):
-        return Target(self.name, self.name, capacity=self.capacity)
+        return Target(self.name, self.group, capacity=self.capacity, name=self.name)
 
 
 class SimulatedReplicas:
@@ -51,6 +59,7 @@ class SimulatedReplicas:
         self.random = random.Random(seed)
         self.replicas = {replica.name: replica for replica in replicas or map(Replica, "abc")}
         self.records = []
+        self.avoided = frozenset()
         self.now = 1000.0
         self._work = PromptWork()
         self._last_ranks = {}
@@ -105,15 +114,18 @@ class SimulatedReplicas:
         loads = {replica.target: replica.load for replica in self.replicas.values()}
         last = self._last_ranks.get(prompt.conversation)
         cached = last and CachedPrompt(last, prompt.size)
-        target = choose_rank(str(prompt.conversation).encode(), list(loads), loads, cached=cached)
-        replica = self.replicas[prompt.only_at or target.group]
+        ranks = list(loads)
+        if self.avoided and self.random.random() >= UNAVOIDED_SHARE:
+            ranks = leave_out_avoided(RouteTable(avoided=self.avoided), ranks, loads, ())
+        target = choose_rank(str(prompt.conversation).encode(), ranks, loads, cached=cached)
+        replica = self.replicas[prompt.only_at or target.name]
         self._last_ranks[prompt.conversation] = replica.target
         return replica
 
     def _send(self, prompt, on_end):
         replica = self._choose(prompt)
         previous = self._work.record_turn(prompt.conversation, replica.name, replica.generation, prompt.size)
-        attempt = AttemptRecord(replica.name, replica.name, generation=replica.generation, outcome=COMPLETED)
+        attempt = AttemptRecord(replica.name, replica.group, generation=replica.generation, outcome=COMPLETED)
         attempt.load, attempt.capacity = replica.load, replica.capacity
         attempt.cached_size = previous if previous <= prompt.size else 0
         record = RequestRecord("id", self.now, "127.0.0.1", is_inference=True, outcome=COMPLETED, attempts=[attempt])

@@ -205,3 +205,5 @@ class NodeTraffic:
     clients: ClientTraffic | None = None
     """None if the relay does not report, or if it or its daemon is older than 0.6.0."""
     failed_requests: tuple[FailedRequest, ...] = ()
+    recorded_groups: tuple[str, ...] = ()
+    """The node compares their speed by the records of its relay."""

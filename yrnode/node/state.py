@@ -41,6 +41,8 @@ class NodeState(NodeView):
     rejected_writes: RejectedWrites = field(default_factory=RejectedWrites)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     """Set to request a reconcile, after a change that a decision may depend on."""
+    recorded_groups: tuple[str, ...] = ()
+    """See `NodeTraffic`."""
     clock_changes: int = 0
     """How often the wall clock was set."""
 

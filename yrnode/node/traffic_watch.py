@@ -42,6 +42,7 @@ class TrafficWatch:
     history: TrafficHistory
     peers: PeerTraffic
     _others: Reports = field(default_factory=dict)
+    _recorded_elsewhere: frozenset[str] = frozenset()
     _busy_at: dict[str, float] = field(default_factory=dict)
     _asked_at: float = -math.inf
     _uneven: Mapping[str, tuple[NodeProblem, float]] = field(default_factory=dict)
@@ -82,12 +83,15 @@ class TrafficWatch:
         """Later nodes ask less often, or the requests would grow with the square of the cluster's size."""
         if time.monotonic() - self._asked_at >= compute_period_s(count) * max(1, position):
             reports = await self.peers.read_reports(cluster, self.state.absent_nodes)
-            self._others = {node: report.groups for node, report in reports.items() if not isinstance(report, str)}
+            known = {node: report for node, report in reports.items() if not isinstance(report, str)}
+            self._others = {node: report.groups for node, report in known.items()}
+            self._recorded_elsewhere = frozenset(name for each in known.values() for name in each.recorded_groups)
             self._asked_at = time.monotonic()
 
     def _compare_replicas(self, traffic: Mapping[str, Traffic]) -> None:
         now = time.monotonic()
-        causes = find_uneven_replicas(traffic, self.state.create_snapshot(now)) if traffic else ()
+        recorded = self._recorded_elsewhere.union(self.state.recorded_groups)
+        causes = find_uneven_replicas(traffic, self.state.create_snapshot(now), recorded) if traffic else ()
         found = {f"{cause.reason.value} {cause.component}": NodeProblem(cause, now) for cause in causes}
         # Each keeps its first figures, because every new text would be written to etcd.
         seen = {key: (self._uneven.get(key, (new,))[0], now) for key, new in found.items()}

@@ -197,9 +197,16 @@ ADVICE = {
     ),
     Reason.SLOW_REPLICA: _watch(
         "副本过慢",
-        "compare the NPUs, CPUs and flags of {target} with those of its replicas; nothing restarts",
-        "如持续如此，请对比 {target} 与其他副本的 NPU、CPU 和启动参数；不会因此重启。",
+        "check the network to {target}, and compare its NPUs, CPUs and flags with those of its replicas; "
+        "nothing restarts",
+        "如持续如此，请检查到 {target} 的网络，并对比它与其他副本的 NPU、CPU 和启动参数；不会因此重启。",
         _UNEVEN,
+    ),
+    Reason.POOR_RESPONSES: _act(
+        "副本响应异常",
+        "check the log and the model's files of {target}, and for broken streams the network to it; nothing restarts",
+        "需要处理：请检查 {target} 的日志和模型文件；若流式响应中断，还需检查到它的网络。不会因此重启。",
+        "A replica has poor responses",
     ),
     Reason.IDLE_REPLICA: _watch(
         "副本空闲",

@@ -18,6 +18,7 @@ WORDS_ZH = {
     "Why did it restart?": "为什么重启了？",
     "How do I take a node out?": "如何将节点下线？",
     "A replica is slow or idle": "副本过慢或空闲",
+    "A replica has poor responses": "副本响应异常",
     "The router has a foreign backend": "路由中有未知的后端",
     "The service is overloaded": "服务过载",
     "A request crashes the engine": "某个请求导致引擎崩溃",

@@ -1,36 +1,39 @@
-"""Compare the traffic of replicas. A finding restarts nothing."""
+"""Compare replicas by the metrics of vLLM, which also exist without a relay. A finding restarts nothing."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import GroupLayout
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import WINDOW_S, Flow, Traffic
 from yrnode.policy.components.routers import list_present_routers
-from yrnode.policy.ranks.speed import SLOW_FACTOR
+from yrnode.policy.routing.response_comparison import Flaw, is_much_slower
 
 MIN_TOKEN_GAPS = 100
 """Fewer in a minute say little about the speed."""
-MIN_DIFFERENCE_S = 0.01
 LIKE_LOAD_FACTOR = 1.5
 SHORT_PROMPT = 256
 """Shorter prompts count as equal. The mean length includes the prompts of tests."""
 MIN_QUEUE = 2
 
 
-def find_uneven_replicas(traffic: Mapping[str, Traffic], snapshot: Snapshot) -> Iterator[Cause]:
-    """`traffic`: of the groups whose ranks have all been read. Only replicas in a router are compared."""
+def find_uneven_replicas(
+    traffic: Mapping[str, Traffic], snapshot: Snapshot, recorded: Collection[str] = ()
+) -> Iterator[Cause]:
+    """Only replicas in a router are compared.
+
+    `traffic`: of the groups whose ranks have all been read. `recorded`: a relay's records decide about their speed.
+    """
     routed = {name for found in list_present_routers(snapshot).values() for name in found.health.routed_groups or ()}
     layouts = snapshot.group_layouts
     for pool in snapshot.router_layout.replica_sets:
         known = {name: traffic[name] for name in pool if name in traffic and name in routed and name in layouts}
         for name, own in known.items():
             others = {other: found for other, found in known.items() if other != name}
-            equals = {
-                n: found.rates for n, found in others.items() if _get_size(layouts[n]) == _get_size(layouts[name])
-            }
+            size = None if name in recorded else _get_size(layouts[name])
+            equals = {other: found.rates for other, found in others.items() if _get_size(layouts[other]) == size}
             if cause := _find_idle(name, own, others) or _find_slow(name, own.rates, equals):
                 yield cause
 
@@ -54,10 +57,10 @@ def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None
         return None
     own_s = own.token_gaps_s / own.token_gaps
     other, other_s = max(times.items(), key=lambda item: item[1])
-    if own_s < max(SLOW_FACTOR * other_s, other_s + MIN_DIFFERENCE_S):
+    if not is_much_slower(Flaw.TPOT, own_s, other_s):
         return None
-    detail = f"{1000 * own_s:.0f} ms per token, but {1000 * other_s:.0f} ms on {other}"
-    return Cause(Reason.SLOW_REPLICA, "is much slower than its replicas under a similar load", detail, name)
+    detail = Flaw.TPOT.describe_figures(own_s, other_s, f"on {other}")
+    return Cause(Flaw.TPOT.reason, f"has {Flaw.TPOT.value}", detail, name)
 
 
 def _is_timed(rates: Flow) -> bool:

@@ -81,6 +81,7 @@ class NodeHandle:
             clients=self.metrics.clients.build_traffic(now),
             failed_requests=list_failed_requests(self.metrics.requests.list_since(now - KEPT_S)),
             holds_address=self.supervisor.node_state.holds_router_address,
+            recorded_groups=self.supervisor.node_state.recorded_groups,
         )
 
     def create_snapshot(self) -> Snapshot:

@@ -29,6 +29,8 @@ class ReplicaEvidence:
     """The latest records of this node's relay, oldest first."""
     settings: Mapping[str, Mapping[str, object]] = field(default_factory=dict)
     """By rank: the running settings that may decide which requests it accepts."""
+    speed_settings: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """By group and rank: a text that is equal for ranks that should respond alike."""
 
 
 @dataclass(frozen=True)

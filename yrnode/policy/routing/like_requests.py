@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 
 from yrnode.relay.records.record import COMPLETED, AttemptRecord, RequestRecord
 
@@ -26,6 +27,13 @@ class Work:
     request: RequestRecord
     attempt: AttemptRecord
 
+    @cached_property
+    def kind(self) -> tuple[object, ...]:
+        """Only requests of one kind are compared."""
+        request = self.request
+        size_class = int(math.log(max(SMALL_SIZE, request.size), SIZE_FACTOR))
+        return request.api, request.model, request.is_stream, self.attempt.cached_size > 0, size_class
+
     @property
     def began_at(self) -> float:
         return self.request.time + self.attempt.began_s
@@ -38,12 +46,21 @@ class Work:
     def is_complete(self) -> bool:
         return self.attempt.outcome == COMPLETED
 
-    @property
+    @cached_property
     def tokens(self) -> int | None:
         """The length of the attempt's output. Without a usage, each event of a stream stands for a token."""
         if self.is_complete and self.request.completion_tokens is not None:
             return self.request.completion_tokens
         return max(0, self.attempt.events - FRAMING_EVENTS) if self.request.is_stream else None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no output, whatever its usage claims. The token that ends a response counts as one."""
+        if not self.is_complete or self.token_limit <= 1:
+            return False
+        if self.request.is_stream:
+            return self.attempt.events <= FRAMING_EVENTS + 1
+        return self.request.is_blank or self.tokens in (0, 1)
 
     @property
     def token_limit(self) -> float:
@@ -72,9 +89,9 @@ def pair_requests(own: Iterable[Work], reference: Iterable[Work], is_like: Liken
     """Give each request the first free partner that is like it. The result of a request never affects the choice."""
     free = defaultdict(list)
     for work in reference:
-        free[_get_kind(work)].append(work)
+        free[work.kind].append(work)
     for work in own:
-        candidates = free[_get_kind(work)]
+        candidates = free[work.kind]
         for position, partner in enumerate(candidates[:SEARCHED_PARTNERS]):
             if is_like(work, partner):
                 yield work, candidates.pop(position)
@@ -96,6 +113,9 @@ def has_like_neighbors(own: Work, partner: Work) -> bool:
 
 
 def has_like_prefill(own: Work, partner: Work) -> bool:
+    if partner.is_empty and not own.is_empty:
+        # Its rank may have computed nothing, and would make a healthy one look slow.
+        return False
     has_like_queue = own.queue_share <= MARGIN * partner.queue_share
     has_like_cache = _is_at_most(own.uncached_size, partner.uncached_size)
     return has_like_queue and has_like_cache and has_like_neighbors(own, partner)
@@ -109,9 +129,3 @@ def has_like_generation(own: Work, partner: Work) -> bool:
 
 def _is_at_most(own: int, partner: int) -> bool:
     return own <= MARGIN * max(SMALL_SIZE, partner)
-
-
-def _get_kind(work: Work) -> tuple[object, ...]:
-    request = work.request
-    size_class = int(math.log(max(SMALL_SIZE, request.size), SIZE_FACTOR))
-    return request.api, request.model, request.is_stream, work.attempt.cached_size > 0, size_class

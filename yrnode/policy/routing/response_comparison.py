@@ -11,12 +11,15 @@ each second counts once, and each conversation only a few times. A clear differe
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from itertools import islice
 from statistics import mean, median
 
+from yrnode.model.cause import Reason
 from yrnode.policy.ranks.speed import MIN_DIFFERENCE_S, SLOW_FACTOR
 from yrnode.policy.routing import like_requests
 from yrnode.policy.routing.like_requests import MARGIN, Likeness, Work, list_work, pair_requests
@@ -29,6 +32,9 @@ LOST_SHARE = 0.9
 """The test assumes that a faulty replica loses this share of the pairs. It finds any that loses three quarters."""
 HOPELESS_ODDS = 1e-6
 """The test ends here, because the newest pairs show that any fault is over."""
+RECOVERY_ERROR = 0.01
+"""So often does a replica pass for recovered although it is not."""
+MIN_RECOVERED_PAIRS = 6
 MIN_TOKEN_DIFFERENCE_S = 0.01
 MIN_TIMED_TOKENS = 8
 SHORTER_FACTOR = 2.0
@@ -50,6 +56,14 @@ class Flaw(Enum):
     def is_slowness(self) -> bool:
         return self in (Flaw.TTFT, Flaw.TPOT, Flaw.DURATION)
 
+    @property
+    def reason(self) -> Reason:
+        return Reason.SLOW_REPLICA if self.is_slowness else Reason.POOR_RESPONSES
+
+    def describe_figures(self, own: float, reference: float, reference_name: str) -> str:
+        measure = _MEASURES[self]
+        return f"{measure.label} {measure.format(own)}, but {measure.format(reference)} {reference_name}"
+
 
 @dataclass(frozen=True)
 class Difference:
@@ -63,6 +77,8 @@ class Difference:
     pairs: int
     """How many pairs the test has read."""
     odds: float
+    min_size: int = 0
+    """The test has left out smaller requests."""
 
     @property
     def is_clear(self) -> bool:
@@ -70,9 +86,8 @@ class Difference:
 
     def describe(self, reference_name: str) -> str:
         """Return the figures. `reference_name` is a phrase such as "on replica-a" or "before the rollout"."""
-        measure = _MEASURES[self.flaw]
-        figures = f"{measure.format(self.own)}, but {measure.format(self.reference)} {reference_name}"
-        return f"{measure.label} {figures} ({self.worse} of {self.pairs} comparable requests)"
+        figures = self.flaw.describe_figures(self.own, self.reference, reference_name)
+        return f"{figures} ({self.worse} of {self.pairs} comparable requests)"
 
 
 def compare_responses(own: Iterable[RequestRecord], reference: Iterable[RequestRecord]) -> list[Difference]:
@@ -87,9 +102,27 @@ def compare_responses(own: Iterable[RequestRecord], reference: Iterable[RequestR
     return [difference for difference in found if difference and difference.odds >= NOTABLE_ODDS]
 
 
-def is_much_slower(own_s: float, reference_s: float, min_difference_s: float, load_ratio: float = 1.0) -> bool:
-    """The rule for all sources. The balancer keeps a slow replica's `load_ratio` too low to excuse it."""
-    return own_s >= max(SLOW_FACTOR * reference_s, MARGIN * load_ratio * reference_s, reference_s + min_difference_s)
+def has_recovered(
+    difference: Difference, own: Iterable[RequestRecord], reference: Iterable[RequestRecord], *, accepts_few: bool
+) -> bool:
+    """Return whether so many of the newest pairs lack the flaw that it is probably over. A rare flaw needs more."""
+    share = min(LOST_SHARE, difference.worse / difference.pairs)
+    needed = max(MIN_RECOVERED_PAIRS, math.ceil(math.log(RECOVERY_ERROR, 1 - share)))
+    flaw = difference.flaw
+    own_work = _select_newest_first(flaw, list_work(own))
+    large = [work for work in own_work if work.request.size >= difference.min_size]
+    pairs = pair_requests(large, _select_newest_first(flaw, list_work(reference)), _MEASURES[flaw].is_like)
+    newest = [_grade_pair(flaw, *pair) for pair in islice(pairs, needed)]
+    return (accepts_few or len(newest) == needed) and not any(pair.is_worse for pair in newest)
+
+
+def is_much_slower(flaw: Flaw, own_s: float, reference_s: float, load_ratio: float = 1.0) -> bool:
+    """The rule for the relay's records and for vLLM's metrics.
+
+    A larger batch excuses a slower step. The balancer keeps the `load_ratio` of a slow replica too low for that.
+    """
+    factor = max(SLOW_FACTOR, MARGIN * load_ratio)
+    return own_s >= max(factor * reference_s, reference_s + _MEASURES[flaw].min_difference_s)
 
 
 @dataclass(frozen=True)
@@ -116,13 +149,14 @@ class _Pair:
 
 def _compare_flaw(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work]) -> Difference | None:
     own = _select_newest_first(flaw, own)
+    if flaw in (Flaw.EMPTY, Flaw.TRUNCATED, Flaw.BROKEN) and not any(map(_MEASURES[flaw].read, own)):
+        return None
     reference = _select_newest_first(flaw, reference)
-    selections = [own]
+    min_sizes = [0]
     if own and flaw in (Flaw.TTFT, Flaw.DURATION):
         # A slow network or prefill may show only with long prompts.
-        upper_quartile = sorted(work.request.size for work in own)[len(own) * 3 // 4]
-        selections.append([work for work in own if work.request.size >= upper_quartile])
-    found = (_test_pairs(flaw, _list_pairs(flaw, selection, reference)) for selection in selections)
+        min_sizes.append(sorted(work.request.size for work in own)[len(own) * 3 // 4])
+    found = (_test_pairs(flaw, own, reference, min_size) for min_size in min_sizes)
     return max(filter(None, found), key=lambda difference: difference.odds, default=None)
 
 
@@ -162,7 +196,7 @@ def _grade_pair(flaw: Flaw, work: Work, partner: Work) -> _Pair:
     reference = measure.read(partner) or 0.0
     if flaw.is_slowness:
         load_ratio = (work.attempt.load + SMALL_BATCH) / (partner.attempt.load + SMALL_BATCH)
-        is_worse = is_much_slower(own, reference, measure.min_difference_s, load_ratio)
+        is_worse = is_much_slower(flaw, own, reference, load_ratio)
         return _Pair(own, reference, is_worse, is_better=MARGIN * own < reference)
     if flaw is Flaw.SHORTER:
         is_worse = reference >= max(SHORTER_FACTOR * own, own + like_requests.FRAMING_EVENTS)
@@ -170,12 +204,12 @@ def _grade_pair(flaw: Flaw, work: Work, partner: Work) -> _Pair:
     return _Pair(own, reference, is_worse=own > reference, is_better=own < reference)
 
 
-def _test_pairs(flaw: Flaw, pairs: Iterable[_Pair]) -> Difference | None:
+def _test_pairs(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work], min_size: int) -> Difference | None:
     """Return the difference in those newest pairs that give the highest odds."""
     read: list[_Pair] = []
     odds = best_odds = 1.0
     best_count = 0
-    for pair in pairs:
+    for pair in _list_pairs(flaw, [work for work in own if work.request.size >= min_size], reference):
         read.append(pair)
         if pair.is_worse:
             odds *= 2 * LOST_SHARE
@@ -185,10 +219,10 @@ def _test_pairs(flaw: Flaw, pairs: Iterable[_Pair]) -> Difference | None:
             best_odds, best_count = odds, len(read)
         if not HOPELESS_ODDS < odds < CLEAR_ODDS:
             break
-    return _summarize_pairs(flaw, read[:best_count], best_odds) if best_count else None
+    return _summarize_pairs(flaw, read[:best_count], best_odds, min_size) if best_count else None
 
 
-def _summarize_pairs(flaw: Flaw, pairs: Sequence[_Pair], odds: float) -> Difference:
+def _summarize_pairs(flaw: Flaw, pairs: Sequence[_Pair], odds: float, min_size: int) -> Difference:
     worse = [pair for pair in pairs if pair.is_worse]
     if flaw.is_slowness or flaw is Flaw.SHORTER:
         own = median(pair.own for pair in worse)
@@ -196,7 +230,7 @@ def _summarize_pairs(flaw: Flaw, pairs: Sequence[_Pair], odds: float) -> Differe
     else:
         own = mean(pair.own for pair in pairs)
         reference = mean(pair.reference for pair in pairs)
-    return Difference(flaw, own, reference, len(worse), len(pairs), odds)
+    return Difference(flaw, own, reference, len(worse), len(pairs), odds, min_size)
 
 
 def _has_run(work: Work) -> bool:
@@ -227,18 +261,19 @@ def _read_length(work: Work) -> float | None:
 
 
 def _read_emptiness(work: Work) -> float | None:
-    """The token that ends a response counts as one."""
-    length = _read_length(work)
-    return None if length is None or work.token_limit <= 1 else float(length <= 1)
+    return None if _read_length(work) is None else float(work.is_empty)
 
 
 def _read_truncation(work: Work) -> float | None:
-    """A response is truncated if the rank has ended it far below the client's limit."""
+    """A response is truncated if the rank has ended it below the client's limit."""
     length = _read_length(work)
     if length is None:
         return None
     is_cut = work.request.finish_reason in ("length", "max_tokens", "abort", "error")
-    return float(is_cut and SHORTER_FACTOR * (length + like_requests.FRAMING_EVENTS) < work.token_limit)
+    if work.request.completion_tokens is None:
+        # An event may have several tokens.
+        length = SHORTER_FACTOR * (length + like_requests.FRAMING_EVENTS)
+    return float(is_cut and length < work.token_limit)
 
 
 def _read_breakage(work: Work) -> float | None:

@@ -103,6 +103,8 @@ class RequestRecord:
     prompt_tokens: int | None = None
     completion_tokens: int | None = None
     finish_reason: str = ""
+    is_blank: bool = False
+    """The response is not streamed, and has neither a text nor a tool call."""
     digest: str = ""
     """Only if it was compared: a hash of the body, with a secret of the running relay."""
     attempts: list[AttemptRecord] = field(default_factory=list)

@@ -15,6 +15,8 @@ _FINISH_REASON = re.compile(
     rb'|end_turn|max_tokens|stop_sequence|tool_use)"'
 )
 """Only known values count, because vLLM's `stop_reason` may be a text of the request."""
+_BLANK_TEXT = re.compile(rb'"(?:content|text)": ?(?:""|null|\[\])')
+_TOOL_CALL = re.compile(rb'"(?:arguments|tool_use)"')
 
 
 def read_response_end(tail: bytes, record: RequestRecord) -> None:
@@ -25,3 +27,5 @@ def read_response_end(tail: bytes, record: RequestRecord) -> None:
         record.completion_tokens = int(counts[-1])
     if reasons := _FINISH_REASON.findall(tail):
         record.finish_reason = reasons[-1].decode()
+    if not record.is_stream:
+        record.is_blank = _BLANK_TEXT.search(tail) is not None and _TOOL_CALL.search(tail) is None

@@ -1,0 +1,199 @@
+"""Find the replicas whose responses are slow, broken, empty or short, and keep each finding until they recover.
+
+A group is compared with the equal groups of its pool, and a rank with the equal ranks of its group.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, product
+
+from yrnode.model.cause import Cause
+from yrnode.model.grouping import group_pairs
+from yrnode.policy.routing.avoidance import ReplicaEvidence, ReplicaFinding, get_generation
+from yrnode.policy.routing.recent_requests import SampledRequest
+from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
+from yrnode.relay.records.record import RequestRecord
+
+EVIDENCE_S = 600.0
+RECORDS_PER_ROUND = 8
+"""Of each rank. So its kept records span enough time for a clear difference at any rate."""
+KEPT_RECORDS = 256
+MIN_COMPARED_RECORDS = 20
+COMPARISONS_PER_ROUND = 2
+"""Each takes some milliseconds of the event loop."""
+COMPARISON_PERIOD_S = 8.0
+"""A subject with a difference that is not yet clear is compared in every round."""
+
+
+@dataclass(frozen=True)
+class _Subject:
+    """A group or a rank, with the ranks of each of its equals by name."""
+
+    name: str
+    group: str
+    ranks: Sequence[str]
+    equals: Mapping[str, Sequence[str]]
+
+
+@dataclass
+class _Verdict:
+    """What is known about one instance of a subject. Times are monotonic seconds."""
+
+    group: str
+    generation: int
+    since: float = -math.inf
+    """Only later requests count: those after its start, its finding, or its recovery."""
+    compared_at: float = -math.inf
+    is_suspected: bool = False
+    difference: Difference | None = None
+    detail: str = ""
+
+
+@dataclass
+class PoorResponseFinder:
+    """A `ReplicaFinder`. It compares only the requests for which the relay has chosen the rank."""
+
+    _requests: dict[str, deque[SampledRequest]] = field(default_factory=dict)
+    """By rank."""
+    _verdicts: dict[str, _Verdict] = field(default_factory=dict)
+    _read_at: float = -math.inf
+
+    def __call__(self, evidence: ReplicaEvidence) -> list[ReplicaFinding]:
+        now = evidence.snapshot.now
+        self._keep_requests(evidence.requests, now)
+        subjects = list(_list_subjects(evidence)) if self._requests else []
+        self._verdicts = {subject.name: self._renew_verdict(subject, evidence) for subject in subjects}
+        due = [subject for subject in subjects if self._is_due(subject, now)]
+        due.sort(key=lambda subject: self._verdicts[subject.name].compared_at)
+        for subject in due[:COMPARISONS_PER_ROUND]:
+            self._examine(subject, now)
+        return list(_describe_verdicts(self._verdicts))
+
+    def _keep_requests(self, requests: Iterable[SampledRequest], now: float) -> None:
+        new = [each for each in requests if each.ended_at > self._read_at]
+        self._read_at = max((each.ended_at for each in new), default=self._read_at)
+        for rank, found in group_pairs((rank, each) for each in new for rank in _list_ranks(each.record)).items():
+            by_time = sorted(found, key=lambda each: each.record.time)
+            kept = self._requests.setdefault(rank, deque(maxlen=KEPT_RECORDS))
+            kept.extend(by_time[:: math.ceil(len(by_time) / RECORDS_PER_ROUND)])
+        for rank, kept in list(self._requests.items()):
+            while kept and now - kept[0].ended_at > EVIDENCE_S:
+                kept.popleft()
+            if not kept:
+                del self._requests[rank]
+
+    def _renew_verdict(self, subject: _Subject, evidence: ReplicaEvidence) -> _Verdict:
+        generation = get_generation(subject.group, evidence.snapshot)
+        verdict = self._verdicts.get(subject.name) or _Verdict(subject.group, generation)
+        if verdict.generation == generation:
+            return verdict
+        return _Verdict(subject.group, generation, since=evidence.snapshot.now)
+
+    def _is_due(self, subject: _Subject, now: float) -> bool:
+        verdict = self._verdicts[subject.name]
+        if now - verdict.compared_at < COMPARISON_PERIOD_S and not verdict.is_suspected:
+            return False
+        newest = (self._requests[rank][-1] for rank in subject.ranks if rank in self._requests)
+        return verdict.difference is not None or any(each.ended_at > verdict.compared_at for each in newest)
+
+    def _examine(self, subject: _Subject, now: float) -> None:
+        verdict = self._verdicts[subject.name]
+        verdict.compared_at = now
+        own = self._select_records(subject.ranks, verdict.since)
+        equals = {name: ranks for name, ranks in subject.equals.items() if not self._has_poor_output(name)}
+        reference = self._select_reference(subject, own, chain(*equals.values()))
+        if verdict.difference:
+            is_old = now - verdict.since > EVIDENCE_S
+            if has_recovered(verdict.difference, own, reference, accepts_few=is_old):
+                verdict.difference = None
+                verdict.since = now
+            return
+        differences = compare_responses(own, reference)
+        verdict.is_suspected = any(not difference.is_clear for difference in differences)
+        for difference in differences:
+            if difference.is_clear and self._is_own_flaw(difference.flaw, subject, equals.values()):
+                verdict.is_suspected = False
+                verdict.difference = difference
+                verdict.detail = difference.describe(f"on {next(iter(equals)) if len(equals) == 1 else 'the others'}")
+                verdict.since = now
+                return
+
+    def _has_poor_output(self, name: str) -> bool:
+        """Such a replica may be fast only because it does less work."""
+        difference = self._verdicts[name].difference
+        return difference is not None and not difference.flaw.is_slowness
+
+    def _is_own_flaw(self, flaw: Flaw, subject: _Subject, equals: Collection[Sequence[str]]) -> bool:
+        """Return False if a clear difference may be due to something else than the subject as a whole."""
+        since = self._verdicts[subject.name].since
+        own = self._select_records(subject.ranks, since)
+        if own[0].attempts[0].prefill in subject.ranks and flaw is not Flaw.TTFT:
+            # Decode has the rest of the response.
+            return False
+        # A single rank of a group may be at fault, or the responses of a single other replica may be too long.
+        middle = len(subject.ranks) // 2
+        halves = [self._select_records(ranks, since) for ranks in (subject.ranks[:middle], subject.ranks[middle:])]
+        others = equals if flaw is Flaw.SHORTER else [list(chain(*equals))]
+        references = [self._select_reference(subject, own, ranks) for ranks in others]
+        parts = product(filter(None, halves), filter(None, references))
+        return all(flaw in (each.flaw for each in compare_responses(*part)) for part in parts)
+
+    def _select_reference(
+        self, subject: _Subject, own: Iterable[RequestRecord], ranks: Iterable[str]
+    ) -> list[RequestRecord]:
+        """With prefill and decode, a request is comparable only if the other stage has the same ranks."""
+        ranks = set(ranks)
+        allowed = ranks.union(rank for record in own for rank in _list_ranks(record)) - set(subject.ranks)
+        return [record for record in self._select_records(ranks) if allowed.issuperset(_list_ranks(record))]
+
+    def _select_records(self, ranks: Iterable[str], since: float = -math.inf) -> list[RequestRecord]:
+        found = (each for rank in ranks for each in self._requests.get(rank, ()) if each.ended_at > since)
+        return [each.record for each in sorted(found, key=lambda each: each.ended_at)[-KEPT_RECORDS:]]
+
+
+def list_recorded_groups(requests: Iterable[SampledRequest]) -> tuple[str, ...]:
+    """List the groups for which the records are enough evidence, so that vLLM's metrics are not compared too."""
+    counts = Counter(attempt.group for each in requests for attempt in each.record.attempts[:1] if attempt.rank)
+    return tuple(group for group, count in counts.items() if count >= MIN_COMPARED_RECORDS)
+
+
+def _list_ranks(record: RequestRecord) -> list[str]:
+    """List the ranks of the first attempt."""
+    return [rank for attempt in record.attempts[:1] for rank in (attempt.rank, attempt.prefill) if rank]
+
+
+def _list_subjects(evidence: ReplicaEvidence) -> Iterator[_Subject]:
+    settings = evidence.speed_settings
+    for pool in evidence.snapshot.router_layout.pools:
+        groups = {name: settings[name] for name in pool if name in settings}
+        for equals in group_pairs((tuple(sorted(ranks.values())), name) for name, ranks in groups.items()).values():
+            yield from _list_equals({name: list(groups[name]) for name in equals})
+        for name, ranks in groups.items():
+            for equals in group_pairs((text, rank) for rank, text in ranks.items()).values():
+                yield from _list_equals({rank: [rank] for rank in equals}, name)
+
+
+def _list_equals(equals: Mapping[str, Sequence[str]], group: str = "") -> Iterator[_Subject]:
+    """`equals`: the ranks of each. Without `group`, they are groups."""
+    for name, ranks in equals.items():
+        if others := {other: found for other, found in equals.items() if other != name}:
+            yield _Subject(name, group or name, ranks, others)
+
+
+def _describe_verdicts(verdicts: Mapping[str, _Verdict]) -> Iterator[ReplicaFinding]:
+    """A group has one finding of each reason. It names the first subject, and avoids all of them."""
+    blamed = (
+        ((verdict.group, verdict.difference.flaw.reason), (name, verdict.difference.flaw))
+        for name, verdict in verdicts.items()
+        if verdict.difference
+    )
+    for (group, reason), subjects in group_pairs(blamed).items():
+        first, flaw = subjects[0]
+        # Shorter responses may be the right ones.
+        avoided = tuple(name for name, each in subjects if each is not Flaw.SHORTER)
+        message = f"has {flaw.value}" + (", so the relay prefers the other replicas" if avoided else "")
+        yield ReplicaFinding(group, Cause(reason, message, verdicts[first].detail, first), avoided)
