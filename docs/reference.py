@@ -98,6 +98,7 @@ EXAMPLE_ROUTERS = (
 )
 """With one of them or the other, the first node of the example has every check."""
 _PART = re.compile(r"(<!-- ([a-z-]+): begin -->\n).*?(<!-- \2: end -->)", re.DOTALL)
+_ALERT_BRANCHES = re.compile(r"\{\{ if .*? \}\}(.*?)\{\{ else \}\}(.*?)\{\{ end \}\}")
 _ALERT_LABEL = re.compile(r"\{\{ \$labels\.(\w+) \}\}")
 _ENUM_LINE = re.compile(r" {4}(?:# (?P<heading>.+)|(?P<name>[A-Z_0-9]+) = [^#]*(?:# (?P<comment>.+))?)$")
 
@@ -206,7 +207,8 @@ def format_alerts() -> str:
     rows = []
     for rule in sorted(rules, key=lambda rule: rule["labels"]["severity"] != "critical"):
         link = f"[{rule['alert']}](../runbook.md#{rule['alert'].lower()})"
-        summary = _ALERT_LABEL.sub(lambda label: f"`{label[1].upper()}`", rule["annotations"]["summary"])
+        summary = _ALERT_BRANCHES.sub(r"\1 or \2", rule["annotations"]["summary"])
+        summary = _ALERT_LABEL.sub(lambda label: f"`{label[1].upper()}`", summary)
         rows.append((link, rule["labels"]["severity"], rule.get("for", "none"), summary))
     return format_table(("alert", "severity", "delay", "summary"), rows)
 

@@ -52,17 +52,6 @@ groups:
             any node: it shows the group, the cause, and what to do.
           runbook: docs/runbook.md#yrnodereduced
 
-      - alert: YrnodeActionNeeded
-        expr: max by (incident) (yrnode_incident_action_needed) == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: Incident {{ $labels.incident }} needs an operator
-          description: >-
-            {{ $labels.incident }} is not expected to end by itself. Run yrnode status on any node: it shows the cause,
-            the obstacle, and what to do.
-          runbook: docs/runbook.md#yrnodeactionneeded
-
       - alert: YrnodeDeployUnfinished
         expr: max(yrnode_problems{kind=~"wrong-image|deploy-unfinished"}) > 0
         for: 30s
@@ -428,3 +417,22 @@ groups:
             the node cannot reach etcd: running components are not affected, but no group restarts. Renew it with yrnode
             certs.
           runbook: docs/runbook.md#yrnodecertificateexpires
+
+      # It comes last, because it reads the other alerts: a problem is left to its specific alert while that is pending
+      # or firing. Daemons before 0.6.0 have only the second metric.
+      - alert: YrnodeActionNeeded
+        expr: >-
+          max by (incident, kind, problem_node) (
+            (yrnode_action_needed or yrnode_incident_action_needed)
+            unless on (specific_alert) label_replace(ALERTS, "specific_alert", "$1", "alertname", "(.+)")
+          ) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ if $labels.incident }}Incident {{ $labels.incident }}{{ else }}Problem {{ $labels.kind }}{{ end }} needs
+            an operator
+          description: >-
+            {{ or $labels.incident $labels.kind }} is not expected to end by itself. Run yrnode status on {{ or
+            $labels.problem_node "any node" }}: it shows the cause, the obstacle, and what to do.
+          runbook: docs/runbook.md#yrnodeactionneeded

@@ -227,6 +227,28 @@ tests:
         eval_time: 23m
         exp_samples: [{labels: '{alertname="YrnodeActionNeeded", incident="serve/5"}', value: 1}]
 
+  - name: YrnodeActionNeeded for a problem, unless its specific alert is pending or firing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: '1x30'}
+      - {series: 'yrnode_problems{node="a", kind="paused"}', values: '1x30'}
+      - {series: 'yrnode_action_needed{node="a", kind="paused", specific_alert="YrnodePausedForLong"}', values: '1x30'}
+      - {series: 'yrnode_action_needed{node="a", kind="host-changed", problem_node="b"}', values: '_x10 1x20'}
+      - {series: 'yrnode_action_needed{node="b", kind="host-changed", problem_node="b"}', values: '_x10 1x20'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[2h])', eval_time: 10m, exp_samples: []}
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: YrnodeActionNeeded
+        exp_alerts:
+          - exp_labels: {severity: critical, kind: host-changed, problem_node: b}
+            exp_annotations:
+              summary: Problem host-changed needs an operator
+              description: >-
+                host-changed is not expected to end by itself. Run yrnode status on b: it shows the cause, the obstacle,
+                and what to do.
+              runbook: docs/runbook.md#yrnodeactionneeded
+
   - name: YrnodeDeployUnfinished, but not while the deployment runs
     interval: 1m
     input_series:

@@ -67,7 +67,8 @@ class Problem:
     """A present condition, which is only shown.
 
     `blocks`: groups and components that cannot recover while it lasts. `interrupts`: a group that does not serve
-    while it lasts. `history`: for a component without a group that no longer starts.
+    while it lasts. `history`: for a component without a group that no longer starts. `is_expiring`: it is about the
+    end of a certificate.
     """
 
     cause: Cause
@@ -75,6 +76,7 @@ class Problem:
     blocks: tuple[Name, ...] = ()
     interrupts: Name = ""
     history: StartHistory | None = None
+    is_expiring: bool = False
 
 
 @dataclass(frozen=True)

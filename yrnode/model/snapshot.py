@@ -58,6 +58,8 @@ class NodeProblem:
     count: int = 0
     failed_at: float = 0.0
     """For a task of yrnode: its failures in a row, and the time of the last one."""
+    is_expiring: bool = False
+    """It is about the end of a certificate."""
 
 
 @dataclass(frozen=True)

@@ -50,12 +50,17 @@ from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.spares.automatic import find_unavailability
 from yrnode.relay.latencies import LatencyHistogram
+from yrnode.telemetry.needed_actions import NeededAction, list_needed_actions
 
 MAX_PENDING_KEYS = 10
 GAUGES = {
     "service_state": ("state", "1 for the cluster's current state as seen from this node, 0 for the other states."),
     "incident_duration_seconds": ("incident kind culprit", "Time since the beginning of the open incident."),
     "incident_action_needed": ("incident", "1 while the open incident needs an operator, otherwise 0."),
+    "action_needed": (
+        " ".join(NeededAction._fields),
+        "1 for each incident and problem that needs an operator. `specific_alert` is a rule that also covers it.",
+    ),
     "problems": ("kind", "Number of current problems of this kind in the cluster."),
     "router_ready": (
         "router_node",
@@ -282,6 +287,8 @@ class Gauges:
             self.set("incident_duration_seconds", summary.duration_s, *labels)
             advice = outlook.build_outlook(summary, overview.problems, snapshot).advice
             self.set("incident_action_needed", advice.action_needed, name)
+        for action in list_needed_actions(overview, snapshot):
+            self.set("action_needed", 1, *action)
         for kind, count in Counter(problem.cause.reason for problem in overview.problems).items():
             self.set("problems", count, kind.value)
 

@@ -21,16 +21,17 @@ from yrnode.telemetry.events import EventLog
 REQUIRED = {0: 0.9, 1: 0.9}
 
 
-def npus(*devices, alarms=()):
+def npus(*devices, alarms=(), health="Alarm"):
     rows = ["| NPU Name | Health | Power(W) |"]
     for number in devices:
-        rows.append(f"| {number} 910B3 | {'Alarm' if number in alarms else 'OK'} | 91.0 |")
+        rows.append(f"| {number} 910B3 | {health if number in alarms else 'OK'} | 91.0 |")
         rows.append("| 0 | 0000:C1:00.0 | 3400 / 65536 |")
     return evaluate_npus(CommandResult("\n".join([*rows, "| NPU Chip | Process id |"])), REQUIRED, True)
 
 
 GOOD = npus(0, 1)
 ALARM = npus(0, 1, alarms=[1])
+CRITICAL = npus(0, 1, alarms=[1], health="Critical")
 RENUMBERED = npus(4, 5)
 SILENT = evaluate_npus(CommandResult("", "no answer", timed_out=True), REQUIRED, True)
 NO_DRIVER = evaluate_npus(CommandResult("", "exit code 187: dcmi module initialize failed"), REQUIRED, True)
@@ -79,6 +80,8 @@ def host(tmp_path, monkeypatch):
         ([ALARM, GOOD, ALARM], "device 1 is Alarm"),
         ([GOOD, npus(0, 1, alarms=[0, 1])], "device 0 is Alarm; device 1 is Alarm"),
         ([ALARM, npus(0, 1, alarms=[0, 1])], "device 0 is Alarm"),
+        ([CRITICAL, CRITICAL], "device 1 is Critical"),
+        ([ALARM, ALARM, CRITICAL], "device 1 is Critical"),
         ([GOOD, npus(0, 2, 3)], "npu-smi shows devices 0, 2, 3, not 1"),
         ([GOOD, NO_DRIVER, NO_DRIVER], "dcmi module initialize failed"),
         ([EXPIRING, EXPIRING], EXPIRING[0].message),

@@ -49,6 +49,7 @@ def _list_stored_problems(snapshot: Snapshot) -> Iterator[Problem]:
     hidden = {str(use.key) for use in snapshot.disk_uses if use.instance in snapshot.full_directories.values()}
     for stored in (found[key] for found in snapshot.problems.values() for key in found if key not in hidden):
         problem = create_problem(stored.cause, "", stored.since, snapshot, *stored.blocks)
+        problem = replace(problem, is_expiring=stored.is_expiring)
         # A comparison of groups is not about the node that has made it.
         layout = None if stored.blocks else snapshot.group_layouts.get(stored.cause.component)
         yield replace(problem, cause=replace(problem.cause, node=layout.nodes[0])) if layout else problem

@@ -15,7 +15,7 @@ from yrnode.model.cause import START_FAILURES, Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import PAST_STARTUP
-from yrnode.model.snapshot import ComponentView
+from yrnode.model.snapshot import ComponentView, NodeProblem
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
@@ -66,18 +66,19 @@ class CheckRecord:
 
     def list_faults(self) -> list[Finding]:
         """Return the findings that may explain a failed start, also those that `warn_only` names."""
-        return [f for f in self.found if f.blocks_start or f.may_fail_start or (f.devices and self._is_new(f))]
+        return [f for f in self.found if f.blocks_start or f.may_fail_start or (f.devices and self._is_unaccepted(f))]
 
     def list_changes(self, context: PreflightContext) -> list[Finding]:
         """Return the findings that need an operator, even while everything runs."""
         return [
             finding
             for finding, reduced in zip(self.found, apply_warn_only(self.found, context.host.cluster), strict=True)
-            if finding.is_expiring or reduced.blocks_start or (_is_serious(reduced) and self._is_new(finding))
+            if finding.is_expiring or reduced.blocks_start or (_is_serious(reduced) and self._is_unaccepted(finding))
         ]
 
-    def _is_new(self, finding: Finding) -> bool:
-        return self.accepted is not None and _identify(finding) not in self.accepted
+    def _is_unaccepted(self, finding: Finding) -> bool:
+        is_accepted = self.accepted is None or _identify(finding) in self.accepted
+        return finding.is_critical or not is_accepted
 
 
 @dataclass
@@ -146,10 +147,13 @@ class HostWatch:
         elif is_host_faulty(state):
             # Only once, because each passed check ends the delay of a restart.
             record_node_check(state, self.events, HOST_CHECK, ok("no fault of the host prevents a start"))
-        found = {
-            f.name: Cause(Reason.HOST_CHANGED, f"{f.name}: {f.message}", f.advice) for f in _merge_by_name(changes)
-        }
+        found = {finding.name: _create_problem(finding) for finding in _merge_by_name(changes)}
         report_problems(state, self.events, "host", found)
+
+
+def _create_problem(change: Finding) -> NodeProblem:
+    cause = Cause(Reason.HOST_CHANGED, f"{change.name}: {change.message}", change.advice)
+    return NodeProblem(cause, time.monotonic(), is_expiring=change.is_expiring)
 
 
 def _is_serious(finding: Finding) -> bool:

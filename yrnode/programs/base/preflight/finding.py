@@ -53,6 +53,8 @@ class Finding:
     """Although it is only a warning, `yrnode init` leaves the external cache out."""
     is_expiring: bool = False
     """Something ends soon, or has ended, by the calendar."""
+    is_critical: bool = False
+    """A device is failing. That needs an operator even if the node was started despite it."""
     note: str = ""
     """How a blocker can be made a warning, or why it has become one."""
     is_unchecked: bool = False

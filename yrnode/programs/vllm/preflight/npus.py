@@ -174,7 +174,7 @@ def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
         advice = f"see {TOOL} info -t health -i {device.card}, or do not use the device"
         message = f"device {device.number} is {device.health}"
         needed = f"health OK ({UNVERIFIED_ON_HARDWARE})"
-        finding = Finding.warning(NAME, message, needed, advice)
+        finding = replace(Finding.warning(NAME, message, needed, advice), is_critical=device.health == "Critical")
         is_minor = device.health == "Warning"
         found.append(finding if is_minor else replace(finding, may_fail_start=True, devices=(device.number,)))
     if device.lacks_memory(share):
