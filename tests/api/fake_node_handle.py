@@ -21,6 +21,7 @@ from yrnode.model.event import Event, EventType
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.npu import NodeNpus
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.telemetry.events import EventLog
@@ -99,6 +100,7 @@ class FakeNodeHandle:
         self.identity = DaemonIdentity("n0", "lab", "9.9.9", time.time() - 3700)
         self.state = snapshot()
         self.timeline: Timeline = ()
+        self.npus: dict[str, NodeNpus | str] = {"n0": NodeNpus()}
         self.beating = True
         self.asked: list[tuple[str, str, str, str]] = []
         self.events = CountingEventLog(where / "events.jsonl")
@@ -113,6 +115,9 @@ class FakeNodeHandle:
 
     async def collect_traffic(self):
         return {"n0": self.metrics.traffic.build_report(time.monotonic())}
+
+    async def collect_npus(self):
+        return self.npus
 
     def is_alive(self) -> bool:
         return self.beating

@@ -33,6 +33,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.npu import NodeNpus, Npu
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import StartTimes
@@ -145,6 +146,43 @@ def url(api):
 
 def has_event(text):
     return has_text(".event", text)
+
+
+def report_npus(*healths):
+    devices = (
+        Npu(number, "910B3", health, (60 - number) * 2**30, 64 * 2**30) for number, health in enumerate(healths)
+    )
+    return NodeNpus(tuple(devices), 12.0)
+
+
+async def test_the_npus_of_all_nodes_are_shown_and_the_healthy_ones_of_a_large_cluster_are_folded(node, url):
+    section = '[data-key="h-npus"]'
+    healthy = report_npus(*["OK"] * 8)
+    node.npus = {"n0": healthy, "n1": report_npus("OK", "Critical", "Warning", *["OK"] * 13), "n2": report_npus()}
+    node.npus |= {"n3": "yrnode does not report there", "n4": NodeNpus()}
+    async with chromium() as tab:
+        await tab.go(url)
+        await tab.until("document.querySelector('.npus')")
+        assert await list_texts(tab, f"{section} h3") == ["n0", "n1", "n2"]
+        assert await list_texts(tab, '[data-key="n1"] .npus [data-key="1"]') == ["NPU 1Critical59 / 64 GiB"]
+        assert await list_texts(tab, f"{section} :is(.bad, .warn)") == [
+            "Critical",
+            "Warning",
+            "npu-smi lists no NPUs",
+            "without n3: yrnode does not report there",
+        ]
+        assert await list_texts(tab, '[data-name="router"] .log code') == ["yrnode logs router --node n0"]
+        await pictures(tab, "npus")
+        await choose_language(tab, "zh")
+        assert await list_texts(tab, ".npus .bad") == ["紧急告警"]
+
+        node.npus = {f"n{number}": healthy for number in range(20)} | {"odd": report_npus(HOSTILE)}
+        await tab.go(url)
+        await tab.until(f"document.querySelector('{section} summary')")
+        assert await list_texts(tab, f"{section} summary") == ["20 个节点的 NPU 均正常"]
+        assert await list_texts(tab, f"{section} > ul > li > .npus .bad") == [HOSTILE]
+        assert await tab.run("window.owned") is None
+        assert [error for error in tab.errors if "favicon" not in error and "ERR_" not in error] == []
 
 
 async def test_texts_of_the_daemon_are_not_html(node, url):

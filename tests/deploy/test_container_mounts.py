@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.programs.preflight.contexts import create_context
-from tests.support.images import format_npu_table
+from tests.support.npu_tables import format_npu_table
 from yrnode.extras.deploy import host_driver
 from yrnode.extras.deploy.container import Container
 from yrnode.extras.deploy.container_state import (

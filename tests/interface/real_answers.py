@@ -134,7 +134,7 @@ class Scenario:
             self._run("probe router")
         for path in ("/livez", "/routerz", "/cache?window=30", "/logs?name=etcd", "/location"):
             self._request("GET", path)
-        for path in ("/traffic", "/prometheus/targets"):
+        for path in ("/traffic", "/npus", "/prometheus/targets"):
             self._request("GET", path)
         if "command notify" in self.lines:
             self._run("notify", "notify --test")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd import ETCD
+from tests.support.npu_tables import format_npu_table
 from tests.support.pages import ROOT
 from tests.support.ssh_site import PARTS, VENV
 
@@ -114,20 +115,6 @@ def list_containers(host, runtime="podman"):
     )
     lines = host.sh(f"{runtime} ps -aq | xargs -r {runtime} inspect --format '{template}'").splitlines()
     return dict(line.removeprefix("/").split(maxsplit=1) for line in lines)
-
-
-def format_npu_table(count):
-    """Return the output of `npu-smi info` for idle NPUs."""
-    rule = "+===+===+===+"
-    lines = ["| NPU   Name | Health | Power(W)  Temp(C)  Hugepages-Usage(page) |"]
-    lines += ["| Chip | Bus-Id | AICore(%)  Memory-Usage(MB)  HBM-Usage(MB) |", rule]
-    for number in range(count):
-        lines += [
-            f"| {number}     910B3 | OK | 90.0  40  0 / 0 |",
-            "| 0 | 0000:20:00.0 | 0  0 / 0  2950 / 65536 |",
-            rule,
-        ]
-    return "\n".join([*lines, "| NPU  Chip | Process id | Process name | Process memory(MB) |"])
 
 
 def add_npus(host, count):

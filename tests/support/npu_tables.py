@@ -1,15 +1,22 @@
-"""The output of `npu-smi info` for NPUs with a given health."""
+"""The output of the driver's tool for pretended NPUs."""
 
 from yrnode.programs.base.preflight.command import CommandResult
 from yrnode.programs.base.preflight.finding import DriverReadings
 
 
-def format_npu_table(*healths: str) -> str:
-    rows = ["| NPU Name | Health | Power(W) |"]
-    for number, health in enumerate(healths):
-        rows += [f"| {number} 910B3 | {health} | 91.0 |", "| 0 | 0000:C1:00.0 | 3072 / 65536 |"]
-    return "\n".join([*rows, "| NPU Chip | Process id |"])
+def format_npu_table(count, critical=()):
+    """Return the output of `npu-smi info` for idle NPUs. `critical`: the numbers of the broken ones."""
+    rule = "+===+===+===+"
+    lines = ["| NPU   Name | Health | Power(W)  Temp(C)  Hugepages-Usage(page) |"]
+    lines += ["| Chip | Bus-Id | AICore(%)  Memory-Usage(MB)  HBM-Usage(MB) |", rule]
+    for number in range(count):
+        lines += [
+            f"| {number}     910B3 | {'Critical' if number in critical else 'OK'} | 90.0  40  0 / 0 |",
+            "| 0 | 0000:20:00.0 | 0  0 / 0  2950 / 65536 |",
+            rule,
+        ]
+    return "\n".join([*lines, "| NPU  Chip | Process id | Process name | Process memory(MB) |"])
 
 
-def create_driver_readings(*healths: str) -> DriverReadings:
-    return DriverReadings(list(range(len(healths))), {"npu-smi info": CommandResult(format_npu_table(*healths))})
+def create_driver_readings(count, critical=()):
+    return DriverReadings(list(range(count)), {"npu-smi info": CommandResult(format_npu_table(count, critical))})

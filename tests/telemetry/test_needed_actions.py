@@ -96,7 +96,7 @@ async def scrape_host(context, check, monkeypatch):
 
 @needs_promtool
 async def test_an_npu_that_is_critical_since_the_start_of_the_daemon_fires_an_alert(tmp_path, monkeypatch):
-    context = replace(create_context(tmp_path), driver=create_driver_readings("OK", "Critical", "OK", "OK"))
+    context = replace(create_context(tmp_path), driver=create_driver_readings(4, critical=[1]))
     series = await scrape_host(context, check_npus, monkeypatch)
     run_rule_tests(tmp_path, create_test("NPU", series, expect_general(Reason.HOST_CHANGED, "n0"), minutes=2))
 

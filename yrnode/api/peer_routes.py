@@ -4,6 +4,7 @@ GET  /logs?name=&lines=&follow=&probes=     the output of `yrnode logs`, as JSON
 GET  /requests?query=                       the result of `yrnode requests` for its access log, as one JSON line
 GET  /collect?log_bytes=                    the files of `yrnode collect`, as JSON lines
 GET  /status, /cache?window=                as on the node's own port
+GET  /npus                                  its `NodeNpus`
 GET  /traffic                               its `NodeTraffic`
 POST /verify/{check,counts,prompt}?name=    one step of `yrnode verify` for one rank of this node
 """
@@ -62,6 +63,7 @@ class PeerRoutes:
         app.router.add_get("/collect", self._get_files, allow_head=False)
         for path in ("/status", "/cache"):
             app.router.add_get(path, READ_ROUTES[f"GET {path}"].handler)
+        app.router.add_get("/npus", self._get_npus)
         app.router.add_get("/traffic", self._get_traffic)
         app.router.add_post("/verify/check", self._check_rank)
         app.router.add_post("/verify/counts", self._read_counts)
@@ -98,6 +100,9 @@ class PeerRoutes:
         arguments = ("--stream", "--log-size", f"{parse_number(request, 'log_bytes')}B")
         command = build_yrnode_command("collect", *arguments, *self._options)
         return await self._collections.send_output(request, command)
+
+    async def _get_npus(self, _: web.Request) -> web.Response:
+        return web.json_response(asdict(self._node.report_npus()))
 
     async def _get_traffic(self, _: web.Request) -> web.Response:
         return web.json_response(asdict(self._node.report_traffic()))

@@ -16,6 +16,7 @@ from annotated_types import Ge, Le
 from yrnode.api import availability, cache_stats, event_streams, request_limits, runbook_page, traffic, web_page
 from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
+from yrnode.api.npus import build_npus
 from yrnode.api.rejected_requests import RejectionLog
 from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.request_types import MAX_BODY_BYTES, MAX_DIGITS, MAX_EVENT_WAIT_S, STREAM, Route
@@ -236,6 +237,11 @@ async def _get_traffic(request: web.Request) -> web.Response:
     return await request.app[LIMITS].run_in_turn(build_response)
 
 
+async def _get_npus(request: web.Request) -> web.Response:
+    reports = await request.app[NODE].collect_npus()
+    return await request.app[LIMITS].run_in_turn(lambda: web.json_response(build_npus(reports)))
+
+
 def _get_scrape_targets(request: web.Request) -> web.Response:
     node = request.app[NODE]
     local_node = node.identity.node if is_loopback(request.remote or "localhost") else ""
@@ -426,6 +432,7 @@ READ_ROUTES = {
     "GET /traffic": Route(
         "the requests of clients on all nodes, now and in the last hour", _get_traffic, "traffic.TrafficHistoryJson"
     ),
+    "GET /npus": Route("the health and the memory of the NPUs on all nodes", _get_npus, "npus.NpusJson"),
     "GET /prometheus/targets": Route(
         "the daemons, ranks and routers, for Prometheus's HTTP service discovery",
         _in_turn(_get_scrape_targets),

@@ -32,7 +32,17 @@ MAX_LISTED_NODES = 8
 MAX_PAST_INCIDENTS = 20
 
 _WEB = Path(__file__).parent / "web"
-_SCRIPTS = ("words.js", "dom.js", "draw.js", "cards.js", "cluster.js", "availability.js", "traffic.js", "live.js")
+_SCRIPTS = (
+    "words.js",
+    "dom.js",
+    "draw.js",
+    "cards.js",
+    "cluster.js",
+    "npus.js",
+    "availability.js",
+    "traffic.js",
+    "live.js",
+)
 _WRITERS = {"en": CardWriter(for_page=True), "zh": ChineseCardWriter(for_page=True)}
 _TIME_KEYS = ("since", "began_at")
 _MAX_UNWRAPPED_LENGTH = 40

@@ -21,6 +21,7 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.notification import NotifyStatus
+from yrnode.model.npu import NpuReading
 from yrnode.model.rank_start import RankStart
 from yrnode.model.remedy import Ladder
 from yrnode.model.rendered import RestartSettings, RevisionView
@@ -485,6 +486,9 @@ class NodeView:
     """By group. Only shown."""
     # Notifier
     notify: NotifyStatus = field(default_factory=NotifyStatus)
+    """Only shown."""
+    # HostWatch
+    npus: NpuReading | None = None
     """Only shown."""
     # `monitor_resources`
     resources: tuple[ResourceUse, ...] = ()

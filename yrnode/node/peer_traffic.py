@@ -1,19 +1,25 @@
-"""Read the traffic of other nodes through their peer API, and only on demand."""
+"""Read the traffic and the NPUs of other nodes through their peer API, and only on demand."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 import time
+from collections import defaultdict
 from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Generic, TypeVar
 
 import aiohttp
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_node_servers
+from yrnode.config.layout import list_node_groups, list_node_servers
 from yrnode.config.ports import find_peer_port
 from yrnode.model.json_text import parse_json
+from yrnode.model.npu import NodeNpus
 from yrnode.model.traffic import NodeTraffic
+from yrnode.model.versions import SIXTH_VERSION, THIRD_VERSION
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.store import codec
 from yrnode.store.credentials import Credentials, ReloadingContext
@@ -21,12 +27,40 @@ from yrnode.store.http_responses import MAX_PAGE_BYTES, read_at_most
 from yrnode.timing import run_with_timeout
 
 NO_CERTIFICATES = "other nodes are reached only with the certificates of etcd.tls"
+NOT_REPORTING = "yrnode does not report there"
 TIMEOUT_S = 1.5
 """For all nodes together, because `yrnode status` waits for them."""
 NODES_AT_ONCE = 32
 MIN_PERIOD_S = 4.0
 PERIOD_PER_NODE_S = 0.1
 """Each node costs the event loop a TLS handshake, however many clients ask."""
+
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class _PeerRequest(Generic[T]):
+    """`kind`: the type of its response. With a `body`, it is a POST."""
+
+    path: str
+    kind: type[T]
+    added_in: str
+    timeout_s: float
+    body: object = None
+
+
+_TRAFFIC = _PeerRequest("/traffic", NodeTraffic, THIRD_VERSION, TIMEOUT_S)
+_NPUS = _PeerRequest("/npus", NodeNpus, SIXTH_VERSION, TIMEOUT_S)
+
+
+@dataclass
+class _RecentResponses:
+    """The last ones to a request, by node."""
+
+    responses: dict[str, Any] = field(default_factory=dict)
+    read_at: float = -math.inf
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 def compute_period_s(nodes: int) -> float:
@@ -38,30 +72,41 @@ class PeerTraffic:
         self._node = node
         self._http = http
         self._context = credentials.client_context() if credentials.cert else None
-        self._lock = asyncio.Lock()
         self._slots = asyncio.Semaphore(NODES_AT_ONCE)
-        self._reports: dict[str, NodeTraffic | str] = {}
-        self._read_at = -math.inf
+        self._recent: dict[str, _RecentResponses] = defaultdict(_RecentResponses)
 
     async def read_reports(self, cluster: Cluster, absent: Collection[str]) -> dict[str, NodeTraffic | str]:
         """By other node with an API server or a relay: its report, or why there is none."""
         relays = cluster.router.all_nodes if cluster.router and cluster.router.relay else ()
         others = (node for node in cluster.nodes if node != self._node)
         nodes = [n for n in others if n in relays or any(s.port for s in list_node_servers(cluster, n))]
+        return await self._read_recent(cluster, nodes, absent, _TRAFFIC)
+
+    async def read_npus(self, cluster: Cluster, absent: Collection[str]) -> dict[str, NodeNpus | str]:
+        """By other node with a rank: its report, or why there is none."""
+        nodes = [node for node in cluster.nodes if node != self._node and list_node_groups(cluster, node)]
+        return await self._read_recent(cluster, nodes, absent, _NPUS)
+
+    async def _read_recent(
+        self, cluster: Cluster, nodes: list[str], absent: Collection[str], request: _PeerRequest[T]
+    ) -> dict[str, T | str]:
+        """Send the request at most once in a period, however many clients ask."""
         if self._context is None:
             return dict.fromkeys(nodes, NO_CERTIFICATES)
-        async with self._lock:
-            if time.monotonic() - self._read_at >= compute_period_s(len(nodes)):
-                self._reports = await self._read_nodes(cluster, [n for n in nodes if n not in absent], self._context)
-                self._read_at = time.monotonic()
-        return {node: self._reports.get(node, "yrnode does not report there") for node in nodes}
+        recent = self._recent[request.path]
+        async with recent.lock:
+            if time.monotonic() - recent.read_at >= compute_period_s(len(nodes)):
+                recent.responses = await self._read_nodes(cluster, [n for n in nodes if n not in absent], request)
+                recent.read_at = time.monotonic()
+        return {node: recent.responses.get(node, NOT_REPORTING) for node in nodes}
 
-    async def _read_nodes(
-        self, cluster: Cluster, nodes: list[str], context: ReloadingContext
-    ) -> dict[str, NodeTraffic | str]:
-        async def read(node: str) -> NodeTraffic | str:
+    async def _read_nodes(self, cluster: Cluster, nodes: list[str], request: _PeerRequest[T]) -> dict[str, T | str]:
+        if (context := self._context) is None:
+            return dict.fromkeys(nodes, NO_CERTIFICATES)
+
+        async def read(node: str) -> T | str:
             try:
-                return await run_with_timeout(self._request_report(cluster, node, context), TIMEOUT_S)
+                return await run_with_timeout(self._send(cluster, node, context, request), request.timeout_s)
             except (aiohttp.ClientError, asyncio.TimeoutError, ValueError) as e:
                 return describe_request_error(e)
 
@@ -71,14 +116,19 @@ class PeerTraffic:
             return dict.fromkeys(nodes, f"etcd.tls cannot be used: {describe_request_error(e)}")
         return dict(zip(nodes, await asyncio.gather(*map(read, nodes)), strict=True))
 
-    async def _request_report(self, cluster: Cluster, node: str, context: ReloadingContext) -> NodeTraffic | str:
+    async def _send(
+        self, cluster: Cluster, node: str, context: ReloadingContext, request: _PeerRequest[T]
+    ) -> T | str:
         if (port := find_peer_port(cluster, node)) is None:
             return "a component there uses the default port of api.peer_port"
-        url = f"https://{cluster.nodes[node].address}:{port}/traffic"
-        async with self._slots, self._http.get(url, ssl=context, allow_redirects=False) as response:
+        url = f"https://{cluster.nodes[node].address}:{port}{request.path}"
+        send = self._http.get if request.body is None else partial(self._http.post, json=request.body)
+        async with self._slots, send(url, ssl=context, allow_redirects=False) as response:
             # One certificate may be valid for all nodes.
             if response.headers.get("Yrnode-Node") != f"{cluster.cluster}/{node}":
                 return "another program responds on api.peer_port"
+            if response.status == 404:
+                return f"yrnode is older than {request.added_in} there"
             if response.status != 200:
-                return "yrnode is older than 0.3.0 there" if response.status == 404 else f"HTTP {response.status}"
-            return codec.load_record(NodeTraffic, parse_json(await read_at_most(response, MAX_PAGE_BYTES)))
+                return f"HTTP {response.status}"
+            return codec.load_record(request.kind, parse_json(await read_at_most(response, MAX_PAGE_BYTES)))

@@ -93,6 +93,14 @@ function drawNodes(s) {
   return drawSection("Nodes", h("ul", {class: "card rows"}, groupNodes(s).map((names) => drawNode(names, s))));
 }
 
+/* `reasons`: by node, why it could not be read. */
+function drawMissingNodes(reasons) {
+  const missing = Object.keys(reasons);
+  const names = missing.length > MAX_LISTED_NODES ? t("{0} nodes", missing.length) : missing.join(comma());
+  return missing.length > 0 && h("p", {class: "warn"}, t("without {0}", names) + colon() +
+    [...new Set(Object.values(reasons))].map((reason) => t(reason)).join("; "));
+}
+
 function drawOutcome({state, began_at: beganAt, duration_s: seconds}, now) {
   if (state === "open") return drawState(state, t("open for {0}", formatDuration((now - new Date(beganAt)) / 1000)), "warn");
   return state === "closed" ? drawState(state, t("over after {0}", formatDuration(seconds)), "good")

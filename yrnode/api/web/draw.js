@@ -96,7 +96,12 @@ function drawLastFailure(component) {
     colon() + failure.message + (failure.detail ? " [" + failure.detail + "]" : ""));
 }
 
-function drawComponent(name, c, now) {
+/* Logs may have prompts and addresses of clients, so this port, which has no authentication, does not serve them. */
+function drawLogCommand(name, node) {
+  return h("p", {class: "why soft log", "data-key": "log"}, t("log") + colon(), h("code", {}, `yrnode logs ${name} --node ${node}`));
+}
+
+function drawComponent(name, c, node, now) {
   return h("li", {class: "unit", "data-key": name, "data-name": name, "data-state": c.state},
     drawState(c.state), h("h3", {class: "mono"}, name),
     h("span", {class: "for soft num"}, t("for") + " ", drawAge(c.since, now)),
@@ -104,12 +109,12 @@ function drawComponent(name, c, now) {
       drawFact("pid", c.pid), drawFact("generation", c.generation || null), drawFact("restarts", c.restarts)),
     drawProgress(c.progress),
     c.reason && c.state !== "ready" ? h("p", {class: "why"}, c.reason) : null,
-    drawLastFailure(c), drawChecks(c));
+    drawLastFailure(c), drawChecks(c), drawLogCommand(name, node));
 }
 
 function drawComponents(s, now) {
   return drawSection("Components of this node", h("ul", {class: "card rows"},
-    Object.entries(s.components).map(([name, c]) => drawComponent(name, c, now)),
+    Object.entries(s.components).map(([name, c]) => drawComponent(name, c, s.node, now)),
     h("li", {class: "unit", "data-key": "yrnode"}, drawState(s.shutting_down ? "stopping" : "running"),
       h("h3", {class: "mono"}, "yrnode"), h("span", {class: "for soft num"}, t("for") + " ", drawAge(s.started_at, now)),
       h("span", {class: "facts"}, drawFact("version", s.version)), drawChecks({state: "ready", checks: s.node_checks}))));

@@ -3,6 +3,7 @@ const MAX_EVENTS = 100;
 const SILENCE_LIMIT_MS = 15000;  // the status is sent at least every 5 s
 const AVAILABILITY_PERIOD_MS = 30000;
 const TRAFFIC_PERIOD_MS = 5000;
+const NPU_PERIOD_MS = 15000;
 const main = document.getElementById("main");
 const link = document.getElementById("link");
 const announcement = document.getElementById("announcement");
@@ -20,6 +21,8 @@ let windowSeconds = 86400;
 let availabilityDueAt = 0;
 let traffic = null;
 let trafficDueAt = 0;
+let npus = null;
+let npusDueAt = 0;
 let receivedAt = Date.now();
 let silenceTimer = null;
 let isLost = false;
@@ -50,7 +53,7 @@ function draw() {
     drawCards("Open incidents", "incident", status, now, Infinity), drawCards("Problems", "problem", status, now),
     drawCards("Repeated faults", "repetition", status, now), drawAlerts(status),
     drawCards("Configuration", "notice", status, now), drawTraffic(traffic, pastIncidents, now),
-    drawGroups(status), drawRouters(status), drawNodes(status),
+    drawGroups(status), drawRouters(status), drawNodes(status), drawNpus(npus),
     drawFailedRequests(traffic?.failed_requests),
     drawAvailability(availability, windowSeconds), drawSinglePoints(status),
     drawComponents(status, now), drawHistory(pastIncidents, timelines, now), drawCache(cache),
@@ -107,6 +110,13 @@ async function loadTraffic() {
   if (Date.now() < trafficDueAt || !status || isLost) return;
   trafficDueAt = Date.now() + TRAFFIC_PERIOD_MS;
   traffic = await fetchJson("/traffic").catch(() => null);
+  scheduleDraw();
+}
+
+async function loadNpus() {
+  if (Date.now() < npusDueAt || !status || isLost) return;
+  npusDueAt = Date.now() + NPU_PERIOD_MS;
+  npus = await fetchJson("/npus").catch(() => null);
   scheduleDraw();
 }
 
@@ -203,6 +213,7 @@ setInterval(() => {
   loadHistory();
   loadAvailability();
   loadTraffic();
+  loadNpus();
 }, 1000);
 setLanguage(readLanguage() ?? (navigator.language.toLowerCase().startsWith("zh") ? "zh" : "en"));
 connect();

@@ -54,8 +54,6 @@ function drawTrafficTable({groups, total, clients, error_responses_per_s: errors
 
 function drawTraffic(traffic, incidents, now) {
   if (!traffic) return null;
-  const missing = Object.keys(traffic.missing_nodes);
-  const names = missing.length > MAX_LISTED_NODES ? t("{0} nodes", missing.length) : missing.join(comma());
   const more = traffic.endpoints.length - MAX_LISTED_ENDPOINTS;
   const history = traffic.history.map((step) => ({...step, errors_per_s: step.error_responses_per_s ?? step.errors_per_s}));
   return drawSection("Traffic", h("div", {class: "card traffic"},
@@ -65,8 +63,7 @@ function drawTraffic(traffic, incidents, now) {
     drawTrafficTable(traffic),
     Object.entries(traffic.relays).map(([node, counts]) => h("p", {class: "num"}, t("relay on {0}, since its start", node) + colon() +
       ["answered", "delayed", "resumed", "refused", "lost", "waiting"].map((key) => t("{0} " + key, counts[key])).join(comma()))),
-    missing.length > 0 && h("p", {class: "warn"}, t("without {0}", names) + colon() +
-      [...new Set(Object.values(traffic.missing_nodes))].map((reason) => t(reason)).join("; ")),
+    drawMissingNodes(traffic.missing_nodes),
     h("ul", {class: "two"}, Object.entries({...RATE_PLOTS, ...LATENCY_PLOTS}).map(([key, plot]) =>
       drawTrafficPlot(key, plot, history, incidents ?? [], now))),
     incidents?.length > 0 && h("p", {class: "soft"}, t("shaded: incidents"))));

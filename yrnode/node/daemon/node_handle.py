@@ -16,6 +16,8 @@ from yrnode.model.cluster import OperatorCommand
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity, Requester
+from yrnode.model.limits import DAY_S
+from yrnode.model.npu import NodeNpus
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import NodeTraffic
@@ -83,6 +85,17 @@ class NodeHandle:
             holds_address=self.supervisor.node_state.holds_router_address,
             recorded_groups=self.supervisor.node_state.recorded_groups,
         )
+
+    async def collect_npus(self) -> dict[str, NodeNpus | str]:
+        """By node: its report, or why there is none."""
+        absent = self.supervisor.node_state.absent_nodes
+        others = await self.peer_traffic.read_npus(self.get_running_cluster(), absent)
+        return {self.identity.node: self.report_npus(), **others}
+
+    def report_npus(self) -> NodeNpus:
+        """Of this node alone."""
+        reading = self.supervisor.node_state.npus
+        return NodeNpus(reading.devices, min(time.monotonic() - reading.at, DAY_S)) if reading else NodeNpus()
 
     def create_snapshot(self) -> Snapshot:
         """The observed state. It must be cheap, because every request calls it."""

@@ -15,6 +15,7 @@ from yrnode.model.cause import START_FAILURES, Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import PAST_STARTUP
+from yrnode.model.npu import Npu, NpuReading
 from yrnode.model.snapshot import ComponentView, NodeProblem
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.problems import report_problems
@@ -93,6 +94,7 @@ class HostWatch:
         self._records: dict[str, dict[HostCheck, CheckRecord]] = {}
         self._failing: set[str] = set()
         self._changes: list[Finding] = []
+        self._npus: NpuReading | None = None
         self._due_at = 0.0
 
     def is_due(self) -> bool:
@@ -107,6 +109,7 @@ class HostWatch:
         self._set_failing(_list_failing_revisions(state))
         self._records = {r: self._records.get(r, {}) for r in sorted(state.revisions.installed.values())}
         results = [await asyncio.to_thread(self._check_revision, revision) for revision in self._records]
+        state.npus = self._npus
         faults = [finding for found, _ in results for finding in found]
         # The start of the daemon has just reported the findings of the first run.
         self._changes = [] if is_first else [finding for _, found in results for finding in found]
@@ -125,6 +128,7 @@ class HostWatch:
         context = self.create_context(revision)
         if context is None:
             return [], []
+        context = replace(context, record_npus=self._record_npus)
         is_failing = revision in self._failing
         watched = list_checks(Stage.WATCH)
         checks = list_fault_checks() if is_failing else watched
@@ -138,6 +142,10 @@ class HostWatch:
         changes = [finding for _, check in watched for finding in records[check].list_changes(context)]
         faults = [finding for record in records.values() for finding in record.list_faults()]
         return faults if is_failing else [], changes
+
+    def _record_npus(self, devices: tuple[Npu, ...]) -> None:
+        """Runs in the thread of a check."""
+        self._npus = NpuReading(devices, time.monotonic())
 
     def _report_findings(self, faults: list[Finding], changes: list[Finding]) -> None:
         state = self.state

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.blockers import PROTECTIVE, describe_reduction
+from yrnode.model.npu import Npu
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import read_text
 from yrnode.programs.base.preflight.command import CommandResult
@@ -147,6 +148,8 @@ class PreflightContext:
     is_trial: bool = False
     """A deployment that yrnode has not started still serves here. No advice may lead to its end."""
     driver: DriverReadings | None = None
+    record_npus: Callable[[tuple[Npu, ...]], None] | None = None
+    """Gets the NPUs that a check has read, so that the driver's tool need not run again to show them."""
 
     def select_specs(self, kind: str) -> list[ComponentSpec]:
         return [spec for spec in self.specs if spec.kind == kind]

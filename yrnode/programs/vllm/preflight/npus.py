@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from yrnode.model.npu import Npu
 from yrnode.programs.base.preflight.command import TIMEOUT_S, CommandResult, run_command, run_commands
 from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, DriverReadings, Finding, PreflightContext
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
@@ -112,9 +113,15 @@ def check_npus(context: PreflightContext) -> list[Finding]:
             Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice).as_unchecked()
         ]
     [result] = driver.run_tools([[TOOL, "info"]])
+    if context.record_npus:
+        context.record_npus(tuple(map(_summarize_device, parse_npu_info(result.output).values())))
     if context.is_trial:
         return _evaluate_busy_npus(result, required, len(driver.list_devices()))
     return evaluate_npus(result, required, context.node_running, len(driver.list_devices()))
+
+
+def _summarize_device(device: NpuDevice) -> Npu:
+    return Npu(device.number, device.name, device.health, device.used_mb * 2**20, device.total_mb * 2**20)
 
 
 def _evaluate_busy_npus(result: CommandResult, required: Mapping[int, float], device_files: int) -> list[Finding]:
