@@ -106,7 +106,8 @@ class PeerTraffic:
 
         async def read(node: str) -> T | str:
             try:
-                return await run_with_timeout(self._send(cluster, node, context, request), request.timeout_s)
+                sending = self._send(cluster, node, context, request)
+                return await run_with_timeout(sending, request.timeout_s)
             except (aiohttp.ClientError, asyncio.TimeoutError, ValueError) as e:
                 return describe_request_error(e)
 
