@@ -95,7 +95,7 @@ def read_rates(*readings):
     clients = ClientHistory()
     for number, records in enumerate(readings):
         clients.add_reports([create_report(*records)], 20 * number)
-    return clients.build_traffic(20 * number).rates
+    return clients.extend_report(DECODE, 20 * number).clients.rates
 
 
 @pytest.mark.parametrize(
@@ -126,16 +126,15 @@ def test_a_relay_of_the_last_release_has_only_errors():
     clients = ClientHistory()
     for at, count in {0: 900, 20: 930, 40: 30, 60: 30}.items():
         clients.add_reports([{"errors": count}], at)
-    assert (clients.build_errors(60), clients.build_traffic(60)) == (RelayErrors(1, (1, 1)), None)
-    assert clients.build_errors(90) is None
+    assert clients.extend_report(DECODE, 60) == replace(DECODE, relay_errors=RelayErrors(1, (1, 1)))
+    assert clients.extend_report(DECODE, 90) == DECODE
 
 
 def add_records(report, *records):
     """The relay has finished these records within 20 s. The report passes through the peer API."""
     clients = read_once(create_report())
     clients.add_reports([create_report(*records)], 20)
-    report = replace(add_relay(report, clients.build_errors(30)), clients=clients.build_traffic(30))
-    return load_record(NodeTraffic, json.loads(json.dumps(asdict(report))))
+    return load_record(NodeTraffic, json.loads(json.dumps(asdict(clients.extend_report(report, 30)))))
 
 
 WHOLE = create_stream(is_stream=False, ttft_s=None, wait_s=5.0)

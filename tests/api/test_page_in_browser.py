@@ -222,15 +222,8 @@ async def test_the_latency_of_clients_and_their_failed_requests_stay_text(node, 
         {"outcome": REFUSED, "status": 404, "id": HOSTILE, "api": f"/{hostile}", "model": hostile},
     ]
     failed = [SampledRequest(create_stream(time=time.time() - age, **end), now) for age, end in enumerate(ends)]
-    report = NodeTraffic(
-        {},
-        {},
-        relay_errors=node.metrics.clients.build_errors(now),
-        holds_address=True,
-        clients=node.metrics.clients.build_traffic(now),
-        failed_requests=list_failed_requests(failed),
-    )
-    node.collect_traffic = AsyncMock(return_value={"n0": report})
+    report = NodeTraffic({}, {}, holds_address=True, failed_requests=list_failed_requests(failed))
+    node.collect_traffic = AsyncMock(return_value={"n0": node.metrics.clients.extend_report(report, now)})
     async with chromium() as tab:
         await tab.go(url)
         await tab.until(has_text(".failures", "stream_lost"))

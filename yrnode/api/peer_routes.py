@@ -11,6 +11,7 @@ POST /verify/{check,counts,prompt}?name=    one step of `yrnode verify` for one 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import asdict, replace
 
@@ -105,7 +106,8 @@ class PeerRoutes:
         return web.json_response(asdict(self._node.report_npus()))
 
     async def _get_traffic(self, _: web.Request) -> web.Response:
-        return web.json_response(asdict(self._node.report_traffic()))
+        # `asdict` would need several times as long for the steps of an hour.
+        return web.json_response(text=json.dumps(self._node.report_traffic(), default=vars))
 
     def _create_rank(self, request: web.Request) -> RankToVerify:
         spec = self._find_spec(request)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
 from yrnode.model.layout import RELAY
-from yrnode.model.traffic import ClientTraffic, FailedRequest, Flow, RelayErrors, select_failed_requests
+from yrnode.model.traffic import ClientTraffic, FailedRequest, Flow, NodeTraffic, RelayErrors, select_failed_requests
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.relay.latencies import LatencyHistogram, LatencyReport
 from yrnode.relay.messages import RelayReport
@@ -40,17 +40,16 @@ class ClientHistory:
         """List those of all processes. They count from the start of the relay, and so outlast the daemon."""
         return [histogram for report in self._latencies for histogram in report["histograms"]]
 
-    def build_traffic(self, now: float) -> ClientTraffic | None:
-        return self._read_history(now) if self._latencies else None
-
-    def build_errors(self, now: float) -> RelayErrors | None:
-        if (traffic := self._read_history(now)) is None:
-            return None
-        return RelayErrors(traffic.rates.errors, tuple(step.errors for step in traffic.history))
-
-    def _read_history(self, now: float) -> ClientTraffic | None:
-        recent = self._history.sum_groups(now).get(RELAY)
-        return ClientTraffic(recent.rates, self._history.list_steps(RELAY, now)) if recent else None
+    def extend_report(self, report: NodeTraffic, now: float) -> NodeTraffic:
+        """Add the figures of the relay, unless it has ceased to report."""
+        if (recent := self._history.sum_groups(now).get(RELAY)) is None:
+            return report
+        steps = self._history.list_steps(RELAY, now)
+        return replace(
+            report,
+            relay_errors=RelayErrors(recent.rates.errors, tuple(step.errors for step in steps)),
+            clients=ClientTraffic(recent.rates, steps) if self._latencies else None,
+        )
 
 
 def _convert_latencies(report: LatencyReport) -> Flow:

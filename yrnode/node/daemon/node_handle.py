@@ -77,10 +77,8 @@ class NodeHandle:
         """Of this node alone."""
         now = time.monotonic()
         return replace(
-            self.metrics.traffic.build_report(now),
+            self.metrics.clients.extend_report(self.metrics.traffic.build_report(now), now),
             relay=self.supervisor.node_state.relay_counts,
-            relay_errors=self.metrics.clients.build_errors(now),
-            clients=self.metrics.clients.build_traffic(now),
             failed_requests=list_failed_requests(self.metrics.requests.list_since(now - KEPT_S)),
             holds_address=self.supervisor.node_state.holds_router_address,
             recorded_groups=self.supervisor.node_state.recorded_groups,
