@@ -187,4 +187,4 @@ async def test_a_model_that_is_not_valid_unicode_breaks_no_report():
         records = await relay.wait_for_records(1)
     sent = json.dumps(asdict(report_failures(*records)))
     [failed] = build_failed_requests({"a": load_record(NodeTraffic, json.loads(sent))})
-    assert (failed["model"], failed["code"]) == ("\ud800\n", "model_not_found")
+    assert (failed["model"], failed["code"]) == ("__", "model_not_found")
