@@ -21,6 +21,7 @@ LEVELS = (
     {"cli"},
     {"extras.deploy"},
     {"extras.demo", "extras.host_check", "extras.collect", "node.container", "extras.importer"},
+    {"extras.traffic_check"},
     {"api"},
     {"node"},
     {"compat.migration"},

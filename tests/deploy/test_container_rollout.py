@@ -70,6 +70,7 @@ class SimulatedReplacement:
         self.hosts = {name: ReplacedHost(name, self.actions) for name in "ab"}
         self.lost = {}
         self.lost_after = 0
+        self.traffic = Mock(check_groups=Mock(return_value=False))
 
     def read_health(self, *_):
         return replace(HEALTHY, **self.lost) if len(self.actions) >= self.lost_after else HEALTHY
@@ -77,7 +78,7 @@ class SimulatedReplacement:
     def run(self, joined=(), changes=()):
         rounds = plan_rounds(changes or list(map(NodeChange, self.hosts)), HEALTHY, joined)
         scope = ReplacementScope(rounds, ignored=dict.fromkeys(self.hosts, ()))
-        replacement.ContainerRollout(scope, list(self.hosts.values()), print).run(timeout_s=0.0)
+        replacement.ContainerRollout(scope, list(self.hosts.values()), print, self.traffic).run(timeout_s=0.0)
 
 
 @pytest.fixture
@@ -117,6 +118,27 @@ def test_a_broken_image_is_rolled_back_and_spares_the_other_replica(rollout):
     with pytest.raises(CommandFailed, match="a: the container has exited"):
         rollout.run()
     assert rollout.actions == ["drain a", "replace a", "roll back a", "start a"]
+
+
+def test_an_image_that_fails_the_traffic_check_is_rolled_back(rollout):
+    rollout.traffic.check_groups.side_effect = CommandFailed("blue fails requests")
+    with pytest.raises(CommandFailed, match="blue fails requests; a: rolled back to the old container"):
+        rollout.run()
+    assert rollout.actions == ["drain a", "replace a", "start a", "drain a", "roll back a", "start a"]
+
+
+def test_only_replicas_in_old_containers_are_compared_with(rollout):
+    rollout.run()
+    watched = [call.args[0] for call in rollout.traffic.check_groups.call_args_list]
+    assert [[(group.name, group.old_replicas) for group in each] for each in watched] == [[("blue", ("green",))], []]
+
+
+def test_an_operator_who_stops_at_a_warning_keeps_both_replicas_as_they_are(rollout):
+    rollout.traffic.check_groups.return_value = True
+    rollout.traffic.confirm_warning.side_effect = CommandFailed("deploy: cancelled")
+    with pytest.raises(CommandFailed, match="cancelled"):
+        rollout.run()
+    assert rollout.actions == FIRST_ROUND
 
 
 def test_the_stop_of_an_operator_stays(rollout):

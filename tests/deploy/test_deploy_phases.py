@@ -14,6 +14,9 @@ from tests.support.commands import call_yrnode
 from yrnode.config.layout import get_startup_settings
 from yrnode.extras.deploy import phases, planning, steps
 from yrnode.extras.deploy.deploy_run import DeployRun
+from yrnode.extras.deploy.shell import ProgramFailed
+from yrnode.extras.deploy.traffic import run_checked_rollout
+from yrnode.extras.traffic_check import STOPPED_AT_WARNING
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.preflight.finding import Finding
 
@@ -85,7 +88,7 @@ def test_a_rollout_that_has_failed_is_planned_and_fails_again(pretend_hosts):
     return_green(two := TwoRevisions(EDIT, BASE))
     pretend_hosts(observe_site({}, status=(status := read_status(two))))
     assert "left pending: green" in call_yrnode("deploy", "cluster.yaml", "--dry-run").stdout
-    node = Mock(read_status=lambda: status)
+    node = Mock(status=status, read_status=lambda: status)
     with pytest.raises(CommandFailed, match="green failed with this file"):
         steps.roll_out(DeployRun(Mock(select=lambda _: [node]), Mock(), 0.0, None))
     assert node.run_yrnode.call_args.args[:2] == ("rollout", "--yes")
@@ -93,11 +96,24 @@ def test_a_rollout_that_has_failed_is_planned_and_fails_again(pretend_hosts):
 
 def test_a_rollout_skips_the_group_of_a_sick_host():
     report(two := TwoRevisions(FLAGS, BASE), "c", "no model")
-    node = Mock(read_status=lambda: read_status(two))
+    node = Mock(status=None, read_status=lambda: read_status(two))
     site = Mock(select=lambda _: [node], nodes=[], left_out={"c": "it is sick"})
     steps.roll_out(DeployRun(site, Mock(), 0.0, None))
     assert site.report.call_args.args[0].startswith("skipping green: node c rejects revision 2")
     assert node.run_yrnode.call_args.args[:3] == ("rollout", "blue", "--yes")
+
+
+def test_a_warning_of_the_traffic_check_is_confirmed_on_the_operators_terminal():
+    def roll_out(*_, on_line):
+        if node.run_yrnode.call_count == 1:
+            on_line("  warning: blue is slow")
+            raise ProgramFailed(f"rollout: {STOPPED_AT_WARNING}")
+
+    node = Mock(run_yrnode=Mock(side_effect=roll_out))
+    run = DeployRun(Mock(), Mock(), 0.0, confirm := Mock())
+    run_checked_rollout(run, node, ("rollout", "--yes"))
+    assert (confirm.call_count, node.run_yrnode.call_count, run.warnings) == (1, 2, ["blue is slow"])
+    assert "--stop-at-warning" in node.run_yrnode.call_args.args
 
 
 def test_a_removal_is_not_a_switch():

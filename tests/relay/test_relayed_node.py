@@ -11,7 +11,7 @@ import pytest
 from tests.support.commands import call_yrnode
 from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import COMMAND, FAKE, relayed, send_deadly_among_streams
-from tests.support.revisions import change_file
+from tests.support.revisions import SHORT_TRAFFIC_CHECK, change_file
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import until
 
@@ -35,7 +35,7 @@ async def run_cli(node, *words):
 async def change(node, changes, *options):
     change_file(node, changes)
     print(await run_cli(node, "apply", str(node.config), "--yes"))
-    return json.loads(await run_cli(node, "rollout", *options, "--yes", "-o", "json"))["steps"]
+    return json.loads(await run_cli(node, "rollout", *options, SHORT_TRAFFIC_CHECK, "--yes", "-o", "json"))["steps"]
 
 
 @contextlib.asynccontextmanager

@@ -23,6 +23,8 @@ IMAGE = "serving:1"
 NEW_IMAGE = "serving:2"
 BROKEN_IMAGE = "serving:broken"
 """It passes the checks of a host, but its ranks exit."""
+TOOLLESS_IMAGE = "serving:toolless"
+"""Its ranks serve, but reject requests with tools."""
 LIMITS = ("--ulimit=nofile=4096", "--ulimit=nproc=4096", "--ulimit=memlock=65536")
 """Options for each container, because a test host may be unable to raise its limits."""
 
@@ -33,6 +35,8 @@ _VLLM = f"""#!{_PYTHON}
 import os, sys, fake.leader
 if os.environ.get("RELEASE") == "broken" and "YRNODE_INSTANCE" in os.environ:
     sys.exit("RuntimeError: this image is broken")
+if os.environ.get("RELEASE") == "toolless" and "YRNODE_INSTANCE" in os.environ:
+    sys.argv.remove("--enable-auto-tool-choice")
 sys.exit(fake.leader.main(sys.argv[1:]))
 """
 _ENGINE = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "none"\n'
@@ -68,7 +72,7 @@ cat >usr/local/bin/vllm <<'END'
 {_VLLM}END
 chmod +x usr/local/bin/vllm
 tar -c . | podman import --change 'ENV PATH=/usr/local/bin:/usr/bin' --change 'ENV OMP_NUM_THREADS=1' - base
-for image in {IMAGE} {NEW_IMAGE} {BROKEN_IMAGE}; do
+for image in {IMAGE} {NEW_IMAGE} {BROKEN_IMAGE} {TOOLLESS_IMAGE}; do
     printf 'FROM base\\nENV RELEASE=%s\\n' ${{image#*:}} >/tmp/context/Containerfile
     podman build -q --network=host -t $image /tmp/context
 done

@@ -7,12 +7,17 @@ from typing import Any
 from tests.support.cluster_file import Changes, ClusterFile
 from tests.support.node import RunningNode
 
+SHORT_TRAFFIC_CHECK = "--traffic-timeout=3s"
+"""A test has too few clients to end the check before its time limit."""
+
 
 def run_command(node: RunningNode, *words: str, code: int = 0, timeout: float = 180) -> str:
     """Confirm the command, and return its stdout and stderr."""
     if words[0] in ("apply", "rollout") and not code and "--local" not in words:
         node.wait_for_etcd()
-    result = node.cli(*words, "--yes", timeout=timeout)
+    is_rollout = words[0] == "rollout" or "--rollout" in words
+    defaults = [SHORT_TRAFFIC_CHECK] if is_rollout and node.program == RunningNode.program else []
+    result = node.cli(words[0], *defaults, *words[1:], "--yes", timeout=timeout)
     output = result.stdout + result.stderr
     print(f"$ yrnode {' '.join(words)}\n{output}")
     assert result.returncode == code, f"{output}\n{node.tail()}"

@@ -16,6 +16,7 @@ from tests.support.cluster_file import ClusterFile
 from tests.support.etcd import ETCD
 from tests.support.node import open_url
 from tests.support.pages import ROOT
+from tests.support.revisions import SHORT_TRAFFIC_CHECK
 from tests.support.waiting import scale
 from tests.systemd.systemd_host import SystemdHost
 
@@ -191,7 +192,9 @@ class SshSite(contextlib.ExitStack):
         return done
 
     def deploy(self, *words, **options):
-        return self.run("deploy", "cluster.yaml", "--yes", "--timeout=4m", *words, **options)
+        # An earlier release lacks this option.
+        defaults = [] if options.get("program") else [SHORT_TRAFFIC_CHECK]
+        return self.run("deploy", "cluster.yaml", "--yes", "--timeout=4m", *defaults, *words, **options)
 
     def write_file(self, changes=None):
         """The cheapest cluster: a replica `on-HOST` on each host, no cache, and the relay as the only router."""

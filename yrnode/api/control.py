@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 from collections.abc import Awaitable, Callable
+from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, get_type_hints
 
@@ -35,8 +36,9 @@ from yrnode.node.daemon.etcd_recovery import RecoveryRequest
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.apply import ApplyRequest
 from yrnode.node.operator.replace import ReplaceRequest
-from yrnode.node.operator.rollout import RolloutStep
+from yrnode.node.operator.rollout import RollbackRequest, RolloutStep
 from yrnode.node.revisions.history import HistoryRequest
+from yrnode.node.revisions.relay_evidence import TrafficQuery
 from yrnode.store import codec
 
 if TYPE_CHECKING:
@@ -180,6 +182,10 @@ async def _list_revisions(request: web.Request, body: HistoryRequest) -> list[Re
     return await request.app[NODE].describe_revisions(body)
 
 
+async def _collect_evidence(request: web.Request, body: TrafficQuery) -> object:
+    return list(map(asdict, await request.app[NODE].collect_evidence(body)))
+
+
 async def _compare_config(request: web.Request, _: object) -> ConfigJson:
     node = request.app[NODE]
     await node.compare_own_file()
@@ -216,6 +222,18 @@ REQUESTS = {
         _with_requester(NodeHandle.request_rollout),
         "revisions.RolloutPlanJson",
         body=RolloutStep,
+    ),
+    "traffic-check": Route(
+        "compare the requests of updated groups, on each relay",
+        _collect_evidence,
+        "list[traffic_check.RelayEvidenceJson]",
+        body=TrafficQuery,
+    ),
+    "rollback": Route(
+        "drain a group that has failed the traffic check, and roll it back",
+        _with_requester(NodeHandle.request_rollback),
+        "control.RecordedJson",
+        body=RollbackRequest,
     ),
     "replace": _revision_route(
         "give the roles of a node to a spare, or begin its drain",

@@ -6,6 +6,7 @@ GET  /collect?log_bytes=                    the files of `yrnode collect`, as JS
 GET  /status, /cache?window=                as on the node's own port
 GET  /npus                                  its `NodeNpus`
 GET  /traffic                               its `NodeTraffic`
+POST /traffic-check                         its `RelayEvidence` for a `TrafficQuery`
 POST /verify/{check,counts,prompt}?name=    one step of `yrnode verify` for one rank of this node
 """
 
@@ -22,13 +23,16 @@ from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.routes import READ_ROUTES, create_empty_app, parse_number
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import UsageError
+from yrnode.model.json_text import parse_json_or
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.daemon.node_handle import NodeHandle
+from yrnode.node.revisions.relay_evidence import TrafficQuery
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.vllm.client.cache_verification import LONG_PROMPT_TIMEOUT_S
 from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, MAX_TOKENS
 from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.spec.verified_rank import describe_rank
+from yrnode.store import codec
 
 MAX_LOG_READERS = 8
 MAX_SEARCHES = 4
@@ -66,6 +70,7 @@ class PeerRoutes:
             app.router.add_get(path, READ_ROUTES[f"GET {path}"].handler)
         app.router.add_get("/npus", self._get_npus)
         app.router.add_get("/traffic", self._get_traffic)
+        app.router.add_post("/traffic-check", self._get_evidence)
         app.router.add_post("/verify/check", self._check_rank)
         app.router.add_post("/verify/counts", self._read_counts)
         app.router.add_post("/verify/prompt", self._send_prompt)
@@ -108,6 +113,13 @@ class PeerRoutes:
     async def _get_traffic(self, _: web.Request) -> web.Response:
         # `asdict` would need several times as long for the steps of an hour.
         return web.json_response(text=json.dumps(self._node.report_traffic(), default=vars))
+
+    async def _get_evidence(self, request: web.Request) -> web.Response:
+        try:
+            query = codec.load_record(TrafficQuery, parse_json_or(await request.read(), None))
+        except codec.InvalidValueError as e:
+            raise UsageError(f"invalid request: {e}") from None
+        return web.json_response(asdict(self._node.report_evidence(query)))
 
     def _create_rank(self, request: web.Request) -> RankToVerify:
         spec = self._find_spec(request)

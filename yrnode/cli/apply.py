@@ -13,12 +13,14 @@ from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.table import print_json
+from yrnode.cli.traffic_check import add_traffic_options, read_traffic_options
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.load import read_cluster_file
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import sanitize_text, shorten_names
+from yrnode.model.traffic_check import TrafficCheckOptions
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
@@ -36,6 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--dry-run", action="store_true", help="show the changes and their effects, but do not apply them"
     )
     parser.add_argument("--rollout", action="store_true", help="then run yrnode rollout")
+    add_traffic_options(parser)
     parser.add_argument(
         "--local",
         action="store_true",
@@ -49,6 +52,8 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("yrnode apply: --revision cannot be combined with FILE or --local")
     if args.local and args.rollout:
         raise UsageError("yrnode apply: --rollout needs a running yrnode, and --local a stopped one")
+    if read_traffic_options(args) != TrafficCheckOptions() and not args.rollout:
+        raise UsageError("yrnode apply: --traffic-check and --traffic-timeout need --rollout")
     body: dict[str, Any] = (
         {"number": args.revision} if args.revision else _read_file(args.file or find_file(args.config))
     )

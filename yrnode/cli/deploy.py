@@ -16,6 +16,7 @@ from yrnode.cli.exit_signals import exit_on_signals
 from yrnode.cli.host_options import add_host_options, read_supplies
 from yrnode.cli.removal import add_removal_options, run_removal
 from yrnode.cli.table import print_json
+from yrnode.cli.traffic_check import add_traffic_options, read_traffic_options
 from yrnode.config.load import read_file_to_run
 from yrnode.extras.deploy import phases
 from yrnode.extras.deploy.container_notes import format_rounds
@@ -47,6 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="check and install while the old deployment serves, and start as soon as you have stopped it",
     )
     add_time_option(parser, "--timeout", "1h", "how long to wait until the cluster serves")
+    add_traffic_options(parser)
     add_host_options(parser)
     add_removal_options(parser)
 
@@ -73,14 +75,15 @@ def run(args: argparse.Namespace) -> int:
                 report("  before the start, wait until you have stopped the old deployment")
             if plan.has_work and not args.dry_run:
                 require_confirmation(args, "deploy", "Deploy?")
-        confirm_rollout = None if args.yes else partial(require_confirmation, args, "deploy", "Roll out?")
+        confirm = None if args.yes else partial(require_confirmation, args, "deploy")
         deployment = DeployRun(
             site,
             plan,
             args.timeout,
-            confirm_rollout,
+            confirm,
             [*plan.reversals, *warnings, *plan.warnings],
             is_switch=args.switch,
+            traffic=read_traffic_options(args),
         )
         for phase in () if args.dry_run else phases.CHANGES:
             with _report_interruption(phase.if_interrupted, "to finish, run the same command again"):

@@ -8,14 +8,22 @@ from __future__ import annotations
 
 import argparse
 import time
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, NoReturn
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.control import add_request_options, describe_unfinished, report_saved, require_confirmation
 from yrnode.cli.table import print_json
+from yrnode.cli.traffic_check import (
+    RolloutTraffic,
+    add_traffic_options,
+    format_rollback_command,
+    list_replica_sets,
+    list_updated_replicas,
+)
+from yrnode.extras.traffic_check import CONTINUE_QUESTION, STOPPED_AT_WARNING
 from yrnode.model.cause import Reason
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
@@ -24,6 +32,7 @@ from yrnode.model.revision import ConfigChange, RolloutState
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.units import format_time_span
 from yrnode.policy.revisions import rollout_order
+from yrnode.policy.revisions.traffic_check import TrafficResult
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import RolloutJson
@@ -34,6 +43,8 @@ _POLL_PERIOD_S = 0.2
 _DRAIN_POLL_PERIOD_S = 1.0
 _REQUEST_TIMEOUT_S = 15.0
 _UNREACHABLE_TIMEOUT_S = 60.0
+_ROLLBACK_TIMEOUT_S = 30.0
+"""How long after its drain a rollback has to begin."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -50,6 +61,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--force", action="store_true", help="continue even if a node or vLLM's parser rejected the revision"
     )
+    add_traffic_options(parser)
+    parser.add_argument(
+        "--stop-at-warning",
+        action="store_true",
+        help="exit with 1 instead of restarting the next target after a warning of the traffic check",
+    )
     add_request_options(parser)
 
 
@@ -63,7 +80,8 @@ def run(args: argparse.Namespace) -> int:
 def roll_out_pending(args: argparse.Namespace, client: DaemonClient) -> RolloutJson:
     """For another command, with the defaults of this one."""
     add_arguments(parser := argparse.ArgumentParser())
-    return Rollout(parser.parse_args([], argparse.Namespace(yes=args.yes, output=args.output)), client).run()
+    shared = {name: getattr(args, name) for name in ("yes", "output", "traffic_check", "traffic_timeout")}
+    return Rollout(parser.parse_args([], argparse.Namespace(**shared)), client).run()
 
 
 def read_config(client: DaemonClient) -> ConfigJson:
@@ -82,8 +100,7 @@ def _parse_tier(target: TargetJson) -> Tier:
 
 
 def _list_replicas(config: ConfigJson) -> list[str]:
-    # The daemon of an earlier version reports one set.
-    return [name for names in config.get("replica_sets", [config["replicas"]]) for name in names]
+    return [name for names in list_replica_sets(config) for name in names]
 
 
 def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
@@ -113,6 +130,7 @@ class Rollout:
         self._client = client
         self._printed = set[str]()
         self._config = read_config(client)
+        self._traffic = RolloutTraffic(args, client, self._require_no_failure)
 
     def run(self) -> RolloutJson:
         args = self._args
@@ -135,8 +153,7 @@ class Rollout:
             self._print(f"nothing to roll out: no process differs from revision {number}")
         if steps and not args.dry_run:
             require_confirmation(args, "rollout", "Continue?")
-            for target, plan in steps:
-                self._roll_out(target, allow_outage=plan["has_outage"])
+            self._carry_out(steps, config)
             if any(_parse_tier(target) is Tier.ROUTER for target, _ in steps):
                 try:
                     self._drain_removed_groups()
@@ -148,7 +165,61 @@ class Rollout:
             "steps": [plan for _, plan in steps],
             "skipped": skipped,
             "left_out": {status.label: list(status.fenced_nodes) for status in order.left_out},
+            "traffic": self._traffic.results,
         }
+
+    def _carry_out(self, steps: list[tuple[TargetJson, RolloutPlanJson]], config: ConfigJson) -> None:
+        # An interrupted command may not have checked its last replica, whose siblings are about to follow it.
+        self._check_traffic(list_updated_replicas([target["name"] for target, _ in steps], config), config)
+        pending = {t["name"] for t in config["targets"] if t["pending"] and _parse_tier(t) is Tier.ENGINE}
+        for position, (target, plan) in enumerate(steps, 1):
+            started_at = time.monotonic()
+            self._roll_out(target, allow_outage=plan["has_outage"])
+            updated = pending.intersection((target["name"], *plan["joined"]))
+            results = self._check_traffic(updated, config, time.monotonic() - started_at)
+            if position < len(steps) and any(result.needs_confirmation for result in results):
+                if self._args.stop_at_warning:
+                    raise CommandFailed(f"rollout: {STOPPED_AT_WARNING}")
+                require_confirmation(self._args, "rollout", CONTINUE_QUESTION)
+
+    def _check_traffic(
+        self, updated: Collection[str], before: ConfigJson, restart_s: float = 0.0
+    ) -> list[TrafficResult]:
+        """Raises CommandFailed if one of the groups fails."""
+        results = self._traffic.check_groups(updated, before, restart_s)
+        if failed := next((result for result in results if result.failure), None):
+            self._roll_back(failed.group.name, failed.failure)
+        return results
+
+    def _require_no_failure(self, groups: Collection[str]) -> ConfigJson:
+        status = next(self._poll_status("the traffic check"))
+        for target in status["config"]["targets"]:
+            if target["name"] in groups:
+                self._raise_failure(target, status)
+        return status["config"]
+
+    def _roll_back(self, name: str, failure: str) -> NoReturn:
+        """Request the rollback, and report it like that after any other failure."""
+        config = read_config(self._client)
+        command = format_rollback_command(name, config)
+        request = {"target": name, "revision": self._config["id"], "failure": failure, "drain_s": self._args.drain}
+        obstacle = "its rollback has not begun"
+        try:
+            self._client.post("/control/rollback", request)
+        except CommandFailed as e:
+            obstacle = f"it cannot roll back automatically ({e})"
+        else:
+            self._print(f"{name}: failed the traffic check; draining")
+            deadline = time.monotonic() + self._args.drain + _ROLLBACK_TIMEOUT_S
+            while time.monotonic() < deadline:
+                status = next(self._poll_status(f"the rollback of {name}"))
+                for target in status["config"]["targets"]:
+                    if target["name"] == name and target["returned"]:
+                        if kept := ", ".join(list_updated_replicas([name], status["config"])):
+                            self._print(f"{kept}: the new revision stays; to roll back there too: {command}")
+                        self._raise_failure(target, status)
+                time.sleep(_POLL_PERIOD_S)
+        raise CommandFailed(f"rollout {name}: {name} {failure}; {obstacle}; to roll back: {command}")
 
     def _print(self, *lines: str) -> None:
         print_progress(self._args, *lines)

@@ -10,6 +10,7 @@ from yrnode.interface.doc import Doc
 from yrnode.interface.revisions import AppliedJson, ChangeEffectJson, ChangeJson, ComparisonJson, RolloutPlanJson
 from yrnode.interface.status import ComponentSummaryJson, ErrorJson
 from yrnode.interface.traffic import EndpointJson
+from yrnode.interface.traffic_check import TrafficResultJson
 from yrnode.model.lifecycle import Tier
 
 
@@ -142,6 +143,7 @@ class RolloutJson(TypedDict):
     steps: Annotated[list[RolloutPlanJson], Doc("the plan for each target, in order")]
     skipped: Annotated[list[str], Doc("targets that were skipped because this revision has failed")]
     left_out: Annotated[dict[str, list[str]], Doc("the fenced nodes that a skipped target needs, keyed by target")]
+    traffic: Annotated[list[TrafficResultJson], Doc("the result of the traffic check for each updated group")]
 
 
 _Rollout = Annotated[RolloutJson, Doc("the result of `--rollout`")]

@@ -28,7 +28,7 @@ class RestartRequest(Extensible):
     """An operator's restart of a serving group. It is complete once the group has left `generation`.
 
     `drain_s`: the group and its `coupled_groups` first finish their requests, for at most this time. `node`: where
-    the restart was requested.
+    the restart was requested. `failure`: why the group's new revision has failed, so that the restart is a rollback.
     """
 
     generation: Count
@@ -36,9 +36,10 @@ class RestartRequest(Extensible):
     coupled_groups: tuple[Name, ...] = ()
     node: Name = ""
     reason: Text = ""
+    failure: Text = ""
 
     def __post_init__(self) -> None:
-        truncate_fields(self, "reason")
+        truncate_fields(self, "reason", "failure")
 
 
 @dataclass(frozen=True)

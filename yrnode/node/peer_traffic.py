@@ -19,6 +19,7 @@ from yrnode.config.ports import find_peer_port
 from yrnode.model.json_text import parse_json
 from yrnode.model.npu import NodeNpus
 from yrnode.model.traffic import NodeTraffic
+from yrnode.model.traffic_check import RelayEvidence
 from yrnode.model.versions import SIXTH_VERSION, THIRD_VERSION
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.store import codec
@@ -30,6 +31,7 @@ NO_CERTIFICATES = "other nodes are reached only with the certificates of etcd.tl
 NOT_REPORTING = "yrnode does not report there"
 TIMEOUT_S = 1.5
 """For all nodes together, because `yrnode status` waits for them."""
+EVIDENCE_TIMEOUT_S = 5.0
 NODES_AT_ONCE = 32
 MIN_PERIOD_S = 4.0
 PERIOD_PER_NODE_S = 0.1
@@ -86,6 +88,15 @@ class PeerTraffic:
         """By other node with a rank: its report, or why there is none."""
         nodes = [node for node in cluster.nodes if node != self._node and list_node_groups(cluster, node)]
         return await self._read_recent(cluster, nodes, absent, _NPUS)
+
+    async def read_evidence(
+        self, cluster: Cluster, nodes: list[str], absent: Collection[str], query: object
+    ) -> list[RelayEvidence]:
+        """Return what the relays of these nodes show for a `TrafficQuery`."""
+        request = _PeerRequest("/traffic-check", RelayEvidence, SIXTH_VERSION, EVIDENCE_TIMEOUT_S, query)
+        present = [node for node in nodes if node in cluster.nodes and node not in absent]
+        responses = dict.fromkeys(nodes, NOT_REPORTING) | await self._read_nodes(cluster, present, request)
+        return [RelayEvidence(n, {}, found) if isinstance(found, str) else found for n, found in responses.items()]
 
     async def _read_recent(
         self, cluster: Cluster, nodes: list[str], absent: Collection[str], request: _PeerRequest[T]

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from yrnode.model.traffic_check import TrafficCheckOptions
+
 if TYPE_CHECKING:
     from yrnode.extras.deploy.node import DeployedNode
     from yrnode.extras.deploy.plan import Plan
@@ -30,14 +32,15 @@ class DeployRun:
     site: Site
     plan: Plan
     timeout_s: float
-    confirm_rollout: Callable[[], None] | None
-    """Is called after the plan of the rollout is shown. None with --yes."""
+    confirm: Callable[[str], None] | None
+    """Asks a question, and raises CommandFailed if the answer is no. None with --yes."""
     warnings: list[str] = field(default_factory=list)
     """Those that the phases have reported, for the JSON result."""
     failures: list[str] = field(default_factory=list)
     """They stop no phase. The command prints them after its result, and exits with 1."""
     is_switch: bool = False
     """The old deployment serves until the files are installed."""
+    traffic: TrafficCheckOptions = field(default_factory=TrafficCheckOptions)
     status: StatusJson = field(init=False)
     """That of the serving cluster, from `wait_until_serving` on."""
     max_model_len: dict[str, int] = field(default_factory=dict)

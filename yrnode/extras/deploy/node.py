@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
@@ -47,12 +47,13 @@ COMMAND = Path("/usr/bin/yrnode")
 DAEMON_TIMEOUT_S = 180.0
 POLL_PERIOD_S = 1.0
 _BACKGROUND_COMMAND = [str(COMMAND), "run", "--init"]
-_GET_STATUS = r"""
+_REQUEST_DAEMON = r"""
 import socket, sys
 daemon = socket.socket(socket.AF_UNIX)
 daemon.settimeout(10)
 daemon.connect(sys.argv[1])
-daemon.sendall(f"GET /status{sys.argv[2]} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+data = sys.argv[3].encode()
+daemon.sendall(f"{sys.argv[2]} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {len(data)}\r\n\r\n".encode() + data)
 head, _, body = daemon.makefile("rb").read().partition(b"\r\n\r\n")
 sys.stdout.buffer.write(body if head.split()[1] == b"200" else b"")
 """
@@ -219,11 +220,14 @@ class DeployedNode:
         return (self.machine.shell.query("env", command, "--version") or "").removeprefix("yrnode ")
 
     def read_status(self, query: str = "") -> StatusJson | None:
-        text = self.machine.shell.query(
-            self.machine.python, "-ISc", _GET_STATUS, self._own.run_dir / CONTROL_SOCKET, query
-        )
-        self.status = json.loads(text) if text else None
+        self.status = self.request_daemon(f"GET /status{query}")
         return self.status
+
+    def request_daemon(self, request: str, body: str = "") -> Any:
+        """Return the JSON of the response, or None after an error. `request`: the method and the path."""
+        socket = self._own.run_dir / CONTROL_SOCKET
+        text = self.machine.shell.query(self.machine.python, "-ISc", _REQUEST_DAEMON, socket, request, body)
+        return json.loads(text) if text else None
 
     def wait_for_status(
         self, condition: Callable[[StatusJson], object], timeout_s: float, explain: Callable[[], str]

@@ -18,12 +18,14 @@ from yrnode.extras.deploy.replacement_plan import (
     NodeChange,
     RoleHealth,
     Round,
+    choose_watched_groups,
     divide_into_batches,
     list_unplanned_outages,
     order_drains,
 )
 from yrnode.extras.deploy.replacement_scope import ReplacementScope
 from yrnode.extras.deploy.shell import ProgramFailed
+from yrnode.extras.deploy.traffic import ContainerTraffic
 from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.layout import ETCD_COMPONENT
@@ -45,11 +47,16 @@ class ContainerRollout:
     """Carries out the rounds of a replacement. `members`: the nodes of the running revision."""
 
     def __init__(
-        self, scope: ReplacementScope, members: Sequence[DeployedNode], report: Callable[[str], None]
+        self,
+        scope: ReplacementScope,
+        members: Sequence[DeployedNode],
+        report: Callable[[str], None],
+        traffic: ContainerTraffic,
     ) -> None:
         self._scope = scope
         self._members = {node.name: node for node in members}
         self._report = report
+        self._traffic = traffic
 
     def run(self, timeout_s: float) -> None:
         """Raises CommandFailed, also after a return."""
@@ -63,7 +70,9 @@ class ContainerRollout:
             try:
                 if self._may_serve(planned):
                     self._avoid_outage(planned, planned.batches, is_drained=False)
+                started_at = time.monotonic()
                 self._replace(planned, timeout_s)
+                has_doubt = self._check_traffic(planned, time.monotonic() - started_at)
             except UnplannedOutage as e:
                 raise CommandFailed(f"{names}: {e}; see yrnode status, and deploy again") from None
             except CommandFailed as e:
@@ -72,7 +81,14 @@ class ContainerRollout:
                 self._report(f"{names}: failed, rolling back to the old container")
                 raise SeveralFailures(*_list_lines(e), *self._return_to_old(planned, timeout_s)) from None
             run_on_all(nodes, self._finish)
+            if has_doubt and planned is not self._scope.rounds[-1]:
+                self._traffic.confirm_warning()
         self._withdraw_images(self._members)
+
+    def _check_traffic(self, planned: Round, restart_s: float) -> bool:
+        """Return whether the operator should confirm a warning. Raises CommandFailed if the round has failed."""
+        groups = choose_watched_groups(planned, self._scope.rounds, self._read_health(), restart_s)
+        return self._traffic.check_groups(groups)
 
     def _may_serve(self, planned: Round) -> bool:
         """The replica of an interrupted run may have started again."""

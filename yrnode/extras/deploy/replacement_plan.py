@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from yrnode.policy.revisions.traffic_check import WatchedGroup
+
 NO_QUORUM = "etcd loses its quorum, so no group can restart, and the cache may fail"
 NO_ROUTER = "no other router takes the requests"
 Batch = tuple[str, ...]
@@ -162,3 +164,21 @@ def list_unplanned_outages(
     outages = [outage for outage in list_outages(batches, health) if outage not in agreed]
     # If the other replica fails after the drain, waiting would only make that outage longer.
     return [outage for outage in outages if outage in (NO_QUORUM, NO_ROUTER) or not is_drained]
+
+
+def choose_watched_groups(
+    planned: Round, rounds: Sequence[Round], health: RoleHealth, restart_s: float
+) -> list[WatchedGroup]:
+    """Return the groups of a finished round whose traffic can be compared.
+
+    The last replica is left out, because the checks of the others have covered the new container.
+    """
+    earlier = {name for each in rounds[: rounds.index(planned)] for name in each.groups}
+    watched = []
+    for name in planned.groups:
+        replicas = next((names for names in health.replica_sets if name in names), ())
+        others = [other for other in replicas if other in health.ready_groups and other not in planned.groups]
+        old = tuple(other for other in others if other not in earlier)
+        if old or not others:
+            watched.append(WatchedGroup(name, old, restart_s))
+    return watched

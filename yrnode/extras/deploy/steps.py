@@ -19,6 +19,7 @@ from yrnode.extras.deploy.plan import Plan, list_pending_targets, list_restart_k
 from yrnode.extras.deploy.record import record_changes
 from yrnode.extras.deploy.replacement import ContainerRollout
 from yrnode.extras.deploy.site import CLUSTER_FILE, Site
+from yrnode.extras.deploy.traffic import ContainerTraffic, choose_observer, run_checked_rollout
 from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
 
@@ -80,12 +81,16 @@ def _list_members_to_start(run: DeployRun) -> list[DeployedNode]:
 
 def resume_replacement(run: DeployRun) -> None:
     if run.plan.replacement.has_begun:
-        ContainerRollout(run.plan.replacement, run.members, run.site.report).run(run.timeout_s)
+        _run_replacement(run)
 
 
 def replace_containers(run: DeployRun) -> None:
     if not run.plan.replacement.has_begun:
-        ContainerRollout(run.plan.replacement, run.members, run.site.report).run(run.timeout_s)
+        _run_replacement(run)
+
+
+def _run_replacement(run: DeployRun) -> None:
+    ContainerRollout(run.plan.replacement, run.members, run.site.report, ContainerTraffic(run)).run(run.timeout_s)
 
 
 def apply_file(run: DeployRun) -> None:
@@ -191,7 +196,7 @@ def _wait_for_etcd(nodes: Sequence[DeployedNode]) -> None:
 
 
 def roll_out(run: DeployRun) -> None:
-    site, node = run.site, run.members[0]
+    site, node = run.site, choose_observer(run.members)
     status = node.read_status()
     pending = list_pending_targets(status)
     rejections = _find_rejected_targets(site, status) if status else {}
@@ -201,10 +206,10 @@ def roll_out(run: DeployRun) -> None:
     if not others:
         return
     command = ("rollout", *others) if rejections else ("rollout",)
-    if run.confirm_rollout:
+    if run.confirm:
         node.run_yrnode(*command, "--dry-run", on_line=site.report)
-        run.confirm_rollout()
-    node.run_yrnode(*command, "--yes", f"--timeout={run.timeout_s:.0f}s", on_line=site.report)
+        run.confirm("Roll out?")
+    run_checked_rollout(run, node, (*command, "--yes", f"--timeout={run.timeout_s:.0f}s"))
     status = node.read_status()
     for target in status["config"]["targets"] if status else ():
         if target["pending"] and target["returned"]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,6 +21,7 @@ from yrnode.model.npu import NodeNpus
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.traffic import NodeTraffic
+from yrnode.model.traffic_check import RelayEvidence
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery, RecoveryRequest
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.notifications.notifier import Notifier
@@ -28,9 +29,10 @@ from yrnode.node.operator import operator_requests
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.operator.replace import ReplaceRequest, replace_node
-from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.rollout import RollbackRequest, RolloutStep, request_rollback, request_rollout
 from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
+from yrnode.node.revisions.relay_evidence import TrafficQuery, build_evidence
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.policy.operator import verbs
 from yrnode.policy.operator.impact import list_groups_to_drain, validate_drained_stop, validate_request
@@ -41,7 +43,7 @@ from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
 if TYPE_CHECKING:
-    from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson
+    from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson, RecordedJson
     from yrnode.interface.etcd_recovery import EtcdRecoveryJson
     from yrnode.interface.revisions import AppliedJson, ComparisonJson, RevisionJson, RolloutPlanJson
     from yrnode.interface.spares import ReplacementPlanJson
@@ -193,6 +195,31 @@ class NodeHandle:
             state.wake.set()
             answer["save_error"] = await self.supervisor.groups.confirm_requests_saved()
         return answer
+
+    async def request_rollback(self, request: RollbackRequest, requester: Requester) -> RecordedJson:
+        """See `rollout.request_rollback`."""
+        self._require_control()
+        state = self.supervisor.node_state
+        cause, origin = operator_requests.create_causes(state, "rollback", requester, "the traffic check has failed")
+        request_rollback(state, request, cause, time.monotonic())
+        event = self.events.emit(request.target, EventType.OPERATOR_RESTART, origin)
+        state.wake.set()
+        await self.supervisor.groups.confirm_requests_saved()
+        return {"seq": event.seq}
+
+    async def collect_evidence(self, query: TrafficQuery) -> list[RelayEvidence]:
+        """Return that of each node with a relay."""
+        state = self.supervisor.node_state
+        cluster = self.get_running_cluster()
+        nodes = cluster.router.all_nodes if cluster.router and cluster.router.relay else ()
+        others = [node for node in nodes if node != state.node_name]
+        found = await self.peer_traffic.read_evidence(cluster, others, state.absent_nodes, asdict(query))
+        return [self.report_evidence(query), *found] if state.node_name in nodes else found
+
+    def report_evidence(self, query: TrafficQuery) -> RelayEvidence:
+        """Return that of this node's relay."""
+        snapshot = self.supervisor.node_state.create_snapshot(time.monotonic())
+        return build_evidence(query, self.metrics.requests, self.supervisor.revisions.library.loaded, snapshot)
 
     async def request_etcd_recovery(self, request: RecoveryRequest, requester: Requester) -> EtcdRecoveryJson:
         """It is completed also if the client disconnects."""

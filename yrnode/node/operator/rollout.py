@@ -1,4 +1,7 @@
-"""Request that one target restarts with the current revision. `yrnode rollout` does so for each target."""
+"""Request that one target restarts with the current revision, or that a group rolls back from it.
+
+`yrnode rollout` makes these requests.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,13 @@ from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.operator.operator_requests import record_request
 from yrnode.node.state import NodeState
+from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.revisions import rollout_plan
 from yrnode.policy.revisions.current import find_change_blocker
 from yrnode.policy.revisions.effects import describe_outage
-from yrnode.policy.revisions.group_revision import get_last_attempt
+from yrnode.policy.revisions.group_revision import get_last_attempt, plan_rollback
 from yrnode.policy.revisions.report import list_target_statuses
+from yrnode.policy.revisions.requested_rollback import find_rollback_obstacle
 from yrnode.policy.revisions.warnings import list_warnings
 
 if TYPE_CHECKING:
@@ -37,6 +42,29 @@ class RolloutStep:
     allow_outage: Annotated[bool, Doc("restart even if no other group serves meanwhile")] = False
     reason: Annotated[Text, Doc("the reason, which is recorded in the events")] = ""
     dry_run: Annotated[bool, Doc("only return the plan")] = False
+
+
+@dataclass(frozen=True)
+class RollbackRequest:
+    target: Annotated[Name, Doc("a group")]
+    revision: Annotated[Name, Doc("the ID of the revision that has failed")]
+    failure: Annotated[Text, Doc("what the group does wrong with that revision")]
+    drain_s: Annotated[Delay, Doc("the drain timeout")] = 60.0
+
+
+def request_rollback(state: NodeState, request: RollbackRequest, cause: Cause, now: float) -> None:
+    """The group still serves, so it is drained first."""
+    snapshot = state.create_snapshot(now)
+    name = request.target
+    record = get_group_record(name, snapshot)
+    if record is None or name not in snapshot.group_layouts:
+        raise UsageError(f"rollback: there is no group {name}")
+    if obstacle := find_rollback_obstacle(name, request.revision, snapshot):
+        raise RequestRejected(obstacle)
+    joined = tuple(other for other in plan_rollback(name, "", snapshot) or () if other != name)
+    failure = state.redact(request.failure)
+    restart = RestartRequest(record.generation, request.drain_s, joined, state.node_name, cause.message, failure)
+    record_request(state, name, cause, restart=restart)
 
 
 def request_rollout(

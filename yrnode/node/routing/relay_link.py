@@ -114,6 +114,7 @@ class RelayLink:
             for record in sample["records"]
         )
         self.requests.add(requests, now)
+        self.requests.is_recorded = any("samples" in report for report in reports)
 
     def record_late_report(self) -> None:
         """Record that a process is too busy to report in time."""

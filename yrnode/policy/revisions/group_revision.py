@@ -99,16 +99,22 @@ def _return_to_good(group: GroupView, restart: WriteRecords | None, snapshot: Sn
     if cause is None:
         return None
     cause = replace(cause, node=cause.node or snapshot.node_name)
-    failed = group.record.rollout
+    states = plan_rollback(group.name, str(cause), snapshot)
+    return RevisionChange(cause, states) if states else None
+
+
+def plan_rollback(group: str, reason: str, snapshot: Snapshot) -> dict[str, RolloutState] | None:
+    """Return the next states of a failed group and of those that restart with it. None if they could not run."""
+    failed = get_group_rollout(group, snapshot)
 
     def get_next(name: str) -> RolloutState:
         # A group that another rollout has changed keeps its revision, even during its own trial.
         state = get_group_rollout(name, snapshot)
         is_undone = state.revision == failed.revision or _needs_undone_transfer(group, name, state.revision, snapshot)
-        return state.return_to_good(str(cause)) if is_undone else state
+        return state.return_to_good(reason) if is_undone else state
 
-    joined = find_joined_groups(group.name, lambda name: get_next(name).revision, snapshot)
-    states = {name: get_next(name) for name in (group.name, *joined)}
+    joined = find_joined_groups(group, lambda name: get_next(name).revision, snapshot)
+    states = {name: get_next(name) for name in (group, *joined)}
     if any(_loses_needed_handoff(name, state.revision, snapshot) for name, state in states.items()):
         return None
     active = list_active_groups(snapshot)
@@ -117,22 +123,22 @@ def _return_to_good(group: GroupView, restart: WriteRecords | None, snapshot: Sn
     returning = (name for name in joined if states[name].revision != get_group_rollout(name, snapshot).revision)
     if any(_has_other_transfer(group, name, states[name].revision, snapshot) for name in returning):
         return None
-    return RevisionChange(cause, states) if _can_run(states, snapshot) else None
+    return states if _can_run(states, snapshot) else None
 
 
-def _needs_undone_transfer(group: GroupView, peer: str, revision: str, snapshot: Snapshot) -> bool:
+def _needs_undone_transfer(group: str, peer: str, revision: str, snapshot: Snapshot) -> bool:
     """Whether a peer with this revision depends on a change of the blocks that the group's rollback undoes."""
-    is_later = get_number(revision) > get_number(group.record.rollout.good)
+    is_later = get_number(revision) > get_number(get_group_rollout(group, snapshot).good)
     return is_later and _has_other_transfer(group, peer, revision, snapshot)
 
 
-def _has_other_transfer(group: GroupView, peer: str, revision: str, snapshot: Snapshot) -> bool:
+def _has_other_transfer(group: str, peer: str, revision: str, snapshot: Snapshot) -> bool:
     """Whether both the group and its peer exchange other blocks in this revision than in the group's good one."""
-    back = group.record.rollout.good
-    if peer not in snapshot.group_layouts[group.name].peer_set:
+    back = get_group_rollout(group, snapshot).good
+    if peer not in snapshot.group_layouts[group].peer_set:
         return False
     get_layout = snapshot.revisions.get_layout
-    pairs = ((get_layout(back, name), get_layout(revision, name)) for name in (group.name, peer))
+    pairs = ((get_layout(back, name), get_layout(revision, name)) for name in (group, peer))
     return all(old and new and old.transfer_format != new.transfer_format for old, new in pairs)
 
 

@@ -1,6 +1,7 @@
 """Decide whether a new revision has failed, or has become the good one.
 
-It has failed with wrong answers, a stuck start, the first failure before it is ready, or the third one.
+It has failed with wrong answers, a stuck start, the first failure before it is ready, or the third one. It has also
+failed if the traffic check of a rollout reports that.
 Only failures that count against the restart limit matter, and a problem of the host that prevents its first two
 starts. It is good after 10 minutes ready, or at once if none is good yet. One that has been ready also becomes good
 with the next rollout, which therefore returns to what served just before it. A trial lasts at least until the other
@@ -53,6 +54,8 @@ def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: 
         return found
     members = snapshot.list_remaining_members(group)
     if update is not None:
+        if failure := _get_reported_failure(group, snapshot):
+            return Cause(Reason.CHECK_FAILED, failure, component=members[0].name if members else "")
         cause = update.cause
         record = update.record
         if cause.reason in HOST_PROBLEMS:
@@ -72,6 +75,12 @@ def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: 
         # A worker that joins a running cache may fail its first start, and a return would empty the cache.
         tried = (w for w in tried if w.failure_count >= MAX_FAILURES or w.state is ComponentState.FAILED)
     return next(filter(None, (find_component_failure(worker, snapshot) for worker in tried)), None)
+
+
+def _get_reported_failure(group: GroupView, snapshot: Snapshot) -> str:
+    request = snapshot.operator_requests.get(group.name)
+    restart = request.restart if request else None
+    return restart.failure if restart and restart.generation == group.record.generation else ""
 
 
 def find_component_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:

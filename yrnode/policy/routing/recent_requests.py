@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from yrnode.relay.records.record import RequestRecord
+from yrnode.relay.records.record import AttemptRecord, RequestRecord
 
 KEPT_S = 3600.0
 KEPT_RECORDS = 256
-"""So many records of each stratum are kept for each group."""
+"""So many records of each stratum are kept for each generation of a group."""
 
 
 @dataclass(frozen=True)
@@ -26,20 +26,38 @@ class SampledRequest:
 
 @dataclass
 class RecentRequests:
-    """Keeps the records by the group of their first attempt, so that a busy group displaces none of another."""
+    """Keeps the records by the group of their first attempt, so that a busy group displaces none of another.
 
-    _kept: dict[tuple[str, tuple[bool, bool]], deque[SampledRequest]] = field(default_factory=dict)
+    Those of the group's previous generation stay too, so that a rollout can compare with them.
+    """
+
+    counts: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    """All inference requests since the daemon's start, by the groups of their first attempt, or by "" without one."""
+    is_recorded: bool = False
+    """Whether the relay runs, and sends records. One of 0.5.0 does not."""
+    _kept: dict[tuple[str, int, tuple[bool, bool]], deque[SampledRequest]] = field(default_factory=dict)
 
     def add(self, requests: Iterable[SampledRequest], now: float) -> None:
         for request in requests:
-            attempts = request.record.attempts
-            key = (attempts[0].group if attempts else "", request.record.stratum)
+            record = request.record
+            first = record.attempts[0] if record.attempts else AttemptRecord()
+            key = (first.group, first.generation, record.stratum)
+            if key not in self._kept:
+                self._forget_generations(first.group, first.generation)
             self._kept.setdefault(key, deque(maxlen=KEPT_RECORDS)).append(request)
+            if record.is_inference and record.attempts:
+                for group in {first.group, first.prefill_group or first.group}:
+                    self.counts[group] += request.weight
         for key, kept in list(self._kept.items()):
             while kept and now - kept[0].ended_at > KEPT_S:
                 kept.popleft()
             if not kept:
                 del self._kept[key]
+
+    def _forget_generations(self, group: str, present: int) -> None:
+        """Keep only the last one before the present one."""
+        earlier = sorted({generation for name, generation, _ in self._kept if name == group and generation < present})
+        self._kept = {key: kept for key, kept in self._kept.items() if key[0] != group or key[1] not in earlier[:-1]}
 
     def list_since(self, since: float) -> list[SampledRequest]:
         """List the requests that have ended after this time, oldest first."""

@@ -51,5 +51,5 @@ def list_rejections(requests: Iterable[SampledRequest]) -> list[Rejection]:
 def _select_stage(accepted: AttemptRecord, rejected: AttemptRecord) -> AttemptRecord:
     if rejected.prefill or not accepted.prefill:
         return accepted
-    _, group, _ = accepted.prefill.split("/")
+    group = accepted.prefill_group
     return replace(accepted, rank=accepted.prefill, group=group, revision=accepted.prefill_revision, generation=0)

@@ -56,6 +56,10 @@ class AttemptRecord:
     events: int = 0
     """How many events of a stream it has passed on."""
 
+    @property
+    def prefill_group(self) -> str:
+        return self.prefill.split("/")[1] if self.prefill else ""
+
 
 @dataclass
 class RequestRecord:

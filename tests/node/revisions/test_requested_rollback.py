@@ -1,0 +1,102 @@
+"""Which groups the traffic check watches, and the rollback that it requests. Blue has just got revision 2."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.node.revisions.two_revisions import TwoRevisions
+from tests.support.commands import call_yrnode
+from yrnode import __version__
+from yrnode.cli.traffic_check import choose_watched_groups
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.errors import RequestRejected
+from yrnode.model.revision import RolloutState
+from yrnode.node.operator.rollout import RollbackRequest, request_rollback
+
+CAUSE = Cause(Reason.OPERATOR, "rollback requested")
+
+
+def update_blue(version=__version__):
+    two = TwoRevisions({"groups.blue.args.seed": 1, "groups.green.args.seed": 1})
+    two.run({"blue": RolloutState(two.new, 1, two.old, has_served=True)})
+    nodes = {name: replace(node, version=version) for name, node in two.state.cluster.nodes.items()}
+    two.state.cluster = replace(two.state.cluster, nodes=nodes)
+    return two
+
+
+def request(two, revision=""):
+    request_rollback(two.state, RollbackRequest("blue", revision or two.new, "fails requests"), CAUSE, 1.0)
+
+
+def test_the_group_rolls_back_after_its_drain():
+    request(two := update_blue())
+    assert two.decide_revisions() == {}
+    two.state.request_group_restart("blue", CAUSE)
+    assert two.decide_revisions() == {"blue": 1}
+
+
+def test_the_request_ends_with_its_generation():
+    request(two := update_blue())
+    stored = two.state.operator_requests["blue"]
+    two.state.accept_request("blue", replace(stored, restart=replace(stored.restart, generation=0)))
+    two.state.request_group_restart("blue", CAUSE)
+    assert two.decide_revisions() == {"blue": 2}
+
+
+def test_a_restart_that_would_do_harm_or_nothing_is_refused():
+    with pytest.raises(RequestRejected, match=r"a yrnode before 0\.6\.0"):
+        request(update_blue("0.5.0"))
+    with pytest.raises(RequestRejected, match="another rollout has changed it"):
+        request(update_blue(), "3-00000000")
+    two = update_blue()
+    two.remove_node("c")
+    with pytest.raises(RequestRejected, match="no other replica would serve"):
+        request(two)
+    two = update_blue()
+    two.run({"blue": RolloutState(two.new, 1, two.new)})
+    with pytest.raises(RequestRejected, match="revision 2 already counts as good"):
+        request(two)
+
+
+def build_config(**states):
+    """A state is `updated`, `stopped`, or the flag that a pending group gets."""
+    targets = [
+        {
+            "name": name,
+            "tier": "engine",
+            "progress": "stopped" if state == "stopped" else "ready",
+            "revision": 2 if state == "updated" else 1,
+            "good": 1,
+            "changes": [] if state == "updated" else [{"key": f"groups.{name}.args.{state}", "new_value": 1}],
+        }
+        for name, state in states.items()
+    ]
+    return {"revision": 2, "replicas": [], "replica_sets": [["a", "b", "c"]], "targets": targets}
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "step", "expected"),
+    [
+        ("x x x", "updated x x", "a", {"a": ("b", "c")}),
+        ("x x x", "updated updated x", "b", {"b": ("c",)}),
+        ("x x x", "updated updated x", "ab", {"a": ("c",), "b": ("c",)}),
+        ("x x x", "updated updated updated", "c", {}),
+        ("x x y", "updated updated updated", "c", {"c": ("a", "b")}),
+        ("updated updated x", "updated updated updated", "c", {}),
+        ("x x x", "updated updated updated", "abc", {"a": (), "b": (), "c": ()}),
+        ("x x x", "updated stopped stopped", "a", {"a": ()}),
+    ],
+)
+def test_a_group_is_compared_with_the_replicas_that_lack_its_change(before, now, step, expected):
+    configs = (build_config(**dict(zip("abc", states.split(), strict=True))) for states in (before, now))
+    assert {group.name: group.old_replicas for group in choose_watched_groups(set(step), *configs)} == expected
+
+
+@pytest.mark.parametrize(
+    "words",
+    [("rollout", "--traffic-check=some"), ("deploy", "--traffic-timeout=soon"), ("apply", "--traffic-check=all")],
+)
+def test_a_wrong_option_is_one_line(words):
+    done = call_yrnode(*words)
+    assert (done.returncode, len(done.stderr.splitlines())) == (2, 1)
+    assert "--traffic-" in done.stderr

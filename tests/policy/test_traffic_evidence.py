@@ -1,0 +1,162 @@
+"""What the records show against blue, which a rollout has updated in its generation 2. Green is its replica."""
+
+import itertools
+from dataclasses import replace
+
+import pytest
+
+from tests.support.simulated_replicas import Replica, SimulatedReplicas
+from yrnode.policy.revisions.traffic_evidence import GroupUpdate, find_evidence
+from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, SampledRequest
+from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
+
+STARTED_AT = 1100.0
+TOOLS = {"enable-auto-tool-choice": True, "tool-call-parser": "hermes"}
+LONG, SHORT = {"max-model-len": 32768}, {"max-model-len": 4096}
+GREEN = AttemptRecord(group="green", generation=1, outcome=COMPLETED, status=200)
+BLUE = replace(GREEN, group="blue", generation=2)
+_NUMBERS = itertools.count(1)
+
+
+def describe_update(before=None, after=None, green=None):
+    """Without `green`, it has the settings that blue had before."""
+    before = before or {}
+    replicas = {"green": before if green is None else green}
+    return GroupUpdate("blue", STARTED_AT, before, after or {}, replicas, {"blue": 2, "green": 1, "red": 2})
+
+
+def reject(error="", attempt=BLUE):
+    return replace(attempt, outcome=REJECTED, status=400, error=error)
+
+
+def crash(outcome="rank_error", attempt=BLUE):
+    return replace(attempt, outcome=outcome, status=500)
+
+
+def send(*attempts, count=3, at=STARTED_AT + 1):
+    """Return different requests with these attempts."""
+    fields = {"is_inference": True, "outcome": attempts[-1].outcome, "attempts": list(attempts)}
+    return [
+        SampledRequest(RequestRecord("id", at, "client", conversation=next(_NUMBERS), **fields), at)
+        for _ in range(count)
+    ]
+
+
+def send_before(*attempts):
+    return send(replace(attempts[0], generation=1), *attempts[1:], at=STARTED_AT - 1)
+
+
+def count_errors(update, requests):
+    return sum(len(set(error.requests)) for error in find_evidence(update, requests, STARTED_AT).errors)
+
+
+@pytest.mark.parametrize(
+    ("error", "before", "after", "green", "count"),
+    [
+        ("tool_calls", TOOLS, {}, None, 3),
+        ("tool_calls", TOOLS, {}, {**TOOLS, "tool-call-parser": "other", "max-num-seqs": 4}, 3),
+        ("tool_calls", {}, {"seed": 1}, TOOLS, 0),
+        ("context_length", LONG, SHORT, None, 0),
+        ("context_length", {}, SHORT, None, 0),
+        ("context_length", SHORT, {**SHORT, "seed": 1}, LONG, 0),
+        ("context_length", LONG, {}, None, 3),
+        ("context_length", LONG, {"max-model-len": "auto"}, None, 3),
+        ("context_length", {}, {"gpu-memory-utilization": 0.5}, None, 3),
+        ("tool_calls", TOOLS | LONG, SHORT, None, 3),
+        ("", {}, {"seed": 1}, None, 3),
+        ("", {}, {}, TOOLS, 0),
+    ],
+)
+def test_which_rejections_are_due_to_the_update(error, before, after, green, count):
+    assert count_errors(describe_update(before, after, green), send(reject(error), GREEN)) == count
+
+
+def test_between_unequal_replicas_an_unknown_error_counts_only_if_it_is_new():
+    update = describe_update(green=TOOLS)
+    rejected = send(reject(), GREEN)
+    assert count_errors(update, send_before(BLUE) + rejected) == 3
+    assert count_errors(update, send_before(reject(), GREEN) + rejected) == 0
+
+
+@pytest.mark.parametrize(
+    ("requests", "count"),
+    [
+        (send(reject(), reject(attempt=GREEN)), 0),
+        (send(reject(), replace(BLUE, group="red")), 0),
+        (send(reject(attempt=GREEN), BLUE), 0),
+        (send_before(reject(), GREEN), 0),
+        (send(crash(), GREEN), 3),
+        (send(crash(), crash(), GREEN), 3),
+        (send(crash(), BLUE), 0),
+        (send(crash(), crash(attempt=GREEN)), 0),
+        (send(crash(), GREEN) + send(crash(attempt=GREEN), BLUE, count=1), 0),
+        (send(crash(), GREEN) + send(crash(attempt=GREEN), crash(), count=1), 3),
+        (send(crash("engine_dead"), GREEN), 0),
+        (send(crash("busy"), GREEN), 0),
+    ],
+)
+def test_only_an_old_replica_that_completes_the_request_is_evidence(requests, count):
+    assert count_errors(describe_update(), requests) == count
+
+
+def test_the_errors_of_prefill():
+    through_blue, through_green = (replace(GREEN, group="decode", prefill=f"rank/{n}/0") for n in ("blue", "green"))
+    assert count_errors(describe_update(), send(reject(), through_green)) == 3
+    assert count_errors(describe_update(), send(crash(attempt=through_blue), through_green)) == 3
+    assert count_errors(describe_update(), send_before(crash(attempt=through_blue), through_green)) == 0
+
+
+def test_only_requests_for_the_same_model_end_idleness():
+    assert find_evidence(describe_update(), send(replace(GREEN, group="other")), STARTED_AT + 5).quiet_s is None
+    assert find_evidence(describe_update(), send(GREEN), STARTED_AT + 5).quiet_s == 4
+
+
+def test_without_a_replica_only_new_errors_are_reported():
+    update = replace(describe_update(TOOLS), old_replicas={})
+    earlier = send_before(BLUE) + send_before(reject())
+    evidence = find_evidence(update, earlier + send(reject()) + send(reject("tool_calls")), STARTED_AT)
+    assert evidence.errors == ()
+    [change] = evidence.changes
+    assert change.text.startswith(
+        "fails 3 of its latest 6 requests, but none of 6 before the update, with status 400"
+    )
+    assert not find_evidence(update, send(reject("tool_calls")), STARTED_AT).has_baseline
+
+
+def simulate(before, after):
+    """Return the window of the records. `before` and `after` are fields of the simulated blue."""
+    blue = Replica("blue", **before)
+    replicas = SimulatedReplicas(1, blue, Replica("green"))
+    replicas.add_arrivals(2, lambda: replicas.create_prompt(500))
+    replicas.run(100)
+    vars(blue).update(generation=2, **after)
+    replicas.run(100)
+    recent = RecentRequests()
+    recent.add((SampledRequest(record, record.time) for record in replicas.records), replicas.now)
+    return recent.list_since(0)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "update", "is_found"),
+    [
+        ({}, {}, describe_update(), False),
+        ({}, {"decode_slowdown": 8}, describe_update(), True),
+        ({}, {"decode_slowdown": 8}, describe_update(green=TOOLS), True),
+        ({}, {"decode_slowdown": 8}, replace(describe_update(), old_replicas={}), True),
+        ({"decode_slowdown": 8}, {}, describe_update(), False),
+        ({"decode_slowdown": 8}, {}, describe_update(green=TOOLS), False),
+    ],
+)
+def test_a_replica_that_was_slower_before_is_not_blamed(before, after, update, is_found):
+    changes = find_evidence(update, simulate(before, after), STARTED_AT).changes
+    assert any(change.is_clear and "TPOT" in change.text for change in changes) == is_found
+    assert bool(changes) == is_found
+
+
+def test_the_window_keeps_the_previous_generation_and_counts_all_requests():
+    recent = RecentRequests()
+    for generation in (1, 2, 3):
+        recent.add(send(replace(BLUE, generation=generation), count=KEPT_RECORDS + 1), STARTED_AT)
+    generations = [request.record.attempts[0].generation for request in recent.list_since(0)]
+    assert generations == [2] * KEPT_RECORDS + [3] * KEPT_RECORDS
+    assert recent.counts == {"blue": 3 * (KEPT_RECORDS + 1)}

@@ -1,0 +1,132 @@
+"""The traffic check of `yrnode rollout`: its options, the groups that it watches, and what it prints."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from yrnode.cli.argument_types import add_time_option
+from yrnode.cli.changes import print_progress
+from yrnode.cli.client import DaemonClient
+from yrnode.extras.traffic_check import EVIDENCE_PATH, describe_missing_relay, format_result, watch_traffic
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.traffic_check import TrafficCheck, TrafficCheckOptions
+from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup
+
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import ConfigJson, TargetJson
+    from yrnode.interface.traffic_check import TrafficResultJson
+
+
+def add_traffic_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--traffic-check",
+        choices=[check.value for check in TrafficCheck],
+        default=TrafficCheck.ERRORS.value,
+        help="what rolls an updated replica back: requests that only it fails (errors, the default), "
+        "also clearly slower, shorter or empty responses (all), or nothing in its traffic (off)",
+    )
+    add_time_option(parser, "--traffic-timeout", "1m", "how long to wait for enough requests after each replica")
+
+
+def read_traffic_options(args: argparse.Namespace) -> TrafficCheckOptions:
+    return TrafficCheckOptions(TrafficCheck(args.traffic_check), args.traffic_timeout)
+
+
+def list_replica_sets(config: ConfigJson) -> list[list[str]]:
+    # The daemon of an earlier version reports one set.
+    return config.get("replica_sets", [config["replicas"]])
+
+
+def _list_groups_on_trial(config: ConfigJson) -> list[str]:
+    """Return those that serve with the current revision, and can still roll back."""
+    return [
+        target["name"]
+        for target in config["targets"]
+        if target.get("tier") == "engine" and target["progress"] == "ready"
+        if target["revision"] == config["revision"] and target["good"] not in (None, target["revision"])
+    ]
+
+
+def list_updated_replicas(groups: Collection[str], config: ConfigJson) -> list[str]:
+    """Return the replicas of these groups that have lately got the current revision."""
+    replicas = {name for names in list_replica_sets(config) if not set(names).isdisjoint(groups) for name in names}
+    return [name for name in _list_groups_on_trial(config) if name in replicas]
+
+
+def choose_watched_groups(
+    updated: Collection[str], before: ConfigJson, now: ConfigJson, restart_s: float = 0.0
+) -> list[WatchedGroup]:
+    """Return those of the updated groups that can be compared. `before`: as of the command's start.
+
+    The last replica is left out if the others have its change, because their checks have covered that.
+    """
+    planned = {target["name"]: target for target in before["targets"]}
+    serving = {target["name"] for target in now["targets"] if target["progress"] == "ready"}
+    on_trial = _list_groups_on_trial(now)
+    watched = []
+    for name in (name for name in on_trial if name in updated):
+        replicas = next((names for names in list_replica_sets(now) if name in names), [])
+        others = [other for other in replicas if other in serving and other not in updated]
+        old = [other for other in others if other not in on_trial or _lacks_change(other, name, planned)]
+        if old or not others:
+            watched.append(WatchedGroup(name, tuple(old), restart_s))
+    return watched
+
+
+def _lacks_change(other: str, group: str, planned: Mapping[str, TargetJson]) -> bool:
+    """The changes of a replica that an earlier command has updated are not known."""
+    known = _list_changes(planned[other]) if other in planned else []
+    return bool(known) and any(change not in known for change in _list_changes(planned[group]))
+
+
+def _list_changes(target: TargetJson) -> list[tuple[str, object]]:
+    prefix = f"groups.{target['name']}."
+    return [(change["key"].removeprefix(prefix), change["new_value"]) for change in target["changes"]]
+
+
+class RolloutTraffic:
+    """The traffic checks of one command. `read_config` raises CommandFailed if one of the given groups has failed."""
+
+    def __init__(
+        self, args: argparse.Namespace, client: DaemonClient, read_config: Callable[[Collection[str]], ConfigJson]
+    ) -> None:
+        self._args = args
+        self._client = client
+        self._read_config = read_config
+        self.results: list[TrafficResultJson] = []
+
+    def check_groups(self, updated: Collection[str], before: ConfigJson, restart_s: float) -> list[TrafficResult]:
+        """Watch the groups, and print the results unless one has failed."""
+        options = read_traffic_options(self._args)
+        if options.check is TrafficCheck.OFF or not updated:
+            return []
+        config = self._read_config(updated)
+        groups = choose_watched_groups(updated, before, config, restart_s)
+        results = watch_traffic(groups, options, self._read_evidence, self._print) if groups else []
+        for result in () if any(result.failure for result in results) else results:
+            name = result.group.name
+            self._print(*format_result(result, format_rollback_command(name, config)))
+            warnings = list(result.warnings)
+            self.results.append(
+                {"group": name, "requests": result.requests, "summary": result.summary, "warnings": warnings}
+            )
+        return results
+
+    def _read_evidence(self, query: dict[str, Any]) -> Sequence[object]:
+        self._read_config(query["groups"])
+        try:
+            relays: list[object] = self._client.post(EVIDENCE_PATH, query)
+        except (CommandFailed, UsageError) as e:
+            problem = "the daemon is older than 0.6.0" if "there is no request" in str(e) else str(e)
+            return [describe_missing_relay("", problem)]
+        return relays
+
+    def _print(self, *lines: str) -> None:
+        print_progress(self._args, *lines)
+
+
+def format_rollback_command(group: str, config: ConfigJson) -> str:
+    good = next(target["good"] for target in config["targets"] if target["name"] == group)
+    return f"yrnode apply --revision {good} --rollout"

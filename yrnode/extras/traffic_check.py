@@ -1,0 +1,69 @@
+"""Watch the requests of the groups that `yrnode rollout` or `yrnode deploy` has just updated."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from yrnode.model.traffic_check import RelayEvidence, TrafficCheckOptions
+from yrnode.model.units import format_time_span
+from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup, count_since, evaluate_traffic
+from yrnode.store import codec
+
+EVIDENCE_PATH = "/control/traffic-check"
+POLL_PERIOD_S = 1.0
+WARNING_PREFIX = "  warning: "
+CONTINUE_QUESTION = "Continue despite this warning?"
+STOPPED_AT_WARNING = "stopped after a warning of the traffic check"
+"""By this error, `deploy` recognizes that its rollout needs the operator's decision."""
+
+ReadEvidence = Callable[[dict[str, Any]], Sequence[object]]
+"""Posts a query to `EVIDENCE_PATH`, and returns the JSON."""
+
+
+def watch_traffic(
+    groups: Sequence[WatchedGroup],
+    options: TrafficCheckOptions,
+    read: ReadEvidence,
+    report: Callable[[str], None],
+    *,
+    has_new_image: bool = False,
+) -> list[TrafficResult]:
+    """Return a result for each group, or those that are known when the first group has failed."""
+    query = {"groups": {group.name: group.old_replicas for group in groups}, "has_new_image": has_new_image}
+    started_at = time.monotonic()
+    first: dict[str, RelayEvidence] = {}
+    relays: dict[str, RelayEvidence] = {}
+    is_announced = False
+    while True:
+        for relay in (codec.load_record(RelayEvidence, each) for each in read(query)):
+            if not relay.problem:
+                relays[relay.node] = count_since(first.setdefault(relay.node, relay), relay)
+            elif relay.node not in first:
+                # One missed response does not discard what a relay has already shown.
+                relays[relay.node] = relay
+        watched_s = time.monotonic() - started_at
+        found = (evaluate_traffic(group, list(relays.values()), options, watched_s) for group in groups)
+        results = list(filter(None, found))
+        if len(results) == len(groups) or any(result.failure for result in results):
+            return [result for result in results if result.summary]
+        if not is_announced:
+            is_announced = True
+            names = ", ".join(group.name for group in groups)
+            report(f"{names}: watching the requests for up to {format_time_span(options.timeout_s)}")
+        time.sleep(POLL_PERIOD_S)
+
+
+def describe_missing_relay(node: str, problem: str) -> dict[str, Any]:
+    """Return the JSON of a node whose evidence cannot be read."""
+    return {"node": node, "groups": {}, "problem": problem}
+
+
+def format_result(result: TrafficResult, rollback: str) -> Iterator[str]:
+    """`rollback`: how the operator undoes the change."""
+    name = result.group.name
+    yield f"{name}: {result.summary}"
+    yield from (f"{WARNING_PREFIX}{name} {warning}" for warning in result.warnings)
+    if result.warnings:
+        yield f"  to roll back: {rollback}"

@@ -1,0 +1,154 @@
+"""Decide when a rollout has watched an updated group for long enough, and what follows from the relays' evidence.
+
+The commands call this with what their daemon reports, so it needs no snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from yrnode.model.grouping import group_pairs
+from yrnode.model.text import shorten_names
+from yrnode.model.traffic_check import (
+    PROOF_REQUESTS,
+    NewError,
+    RelayEvidence,
+    ResponseChange,
+    TrafficCheck,
+    TrafficCheckOptions,
+    TrafficEvidence,
+)
+
+ENOUGH_REQUESTS = 300
+"""If 1 % of the requests use a broken feature, so many include one of them in 95 % of the cases."""
+MIN_WATCH_S = 15.0
+"""The comparison of responses counts each second once, and needs about ten of them to notice a difference."""
+MIN_QUIET_S = 10.0
+INTENDED_CHANGE = "if this is intended, use --traffic-check off"
+
+
+@dataclass(frozen=True)
+class WatchedGroup:
+    name: str
+    old_replicas: tuple[str, ...]
+    """Its serving replicas that lack the change. Without one, it is compared with the time before the update."""
+    restart_s: float = 0.0
+    """How long its update has taken."""
+
+
+@dataclass(frozen=True)
+class TrafficResult:
+    group: WatchedGroup
+    summary: str
+    """It is empty for a single group without a relay, for which no comparison is expected."""
+    requests: int = 0
+    warnings: tuple[str, ...] = ()
+    failure: str = ""
+    """What the group does wrong, if it has to roll back."""
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """The clients may have changed since the time before, so a difference from it is only reported."""
+        return bool(self.warnings and self.group.old_replicas)
+
+
+def evaluate_traffic(
+    group: WatchedGroup, relays: Sequence[RelayEvidence], options: TrafficCheckOptions, watched_s: float
+) -> TrafficResult | None:
+    """Return None while the rollout has to wait. `relays` count the requests from the beginning of the watch."""
+    found = [relay.groups[group.name] for relay in relays if group.name in relay.groups]
+    gaps = [_describe_gap(relay) for relay in relays if relay.problem][:1]
+    if not found:
+        reasons = gaps or (["the router has no relay"] if group.old_replicas else [])
+        return TrafficResult(group, f"nothing was compared: {reasons[0]}" if reasons else "")
+    evidence = _merge_evidence(found)
+    proof = [error for error in evidence.errors if len(set(error.requests)) >= PROOF_REQUESTS]
+    is_over = watched_s >= options.timeout_s or _is_idle(group, evidence, options)
+    if not (proof or is_over or _is_enough(evidence, watched_s)):
+        return None
+    changes = [*map(_weaken_error, evidence.errors), *evidence.changes]
+    failures = list(map(_describe_error, proof))
+    if options.check is TrafficCheck.ALL and group.old_replicas:
+        failures += (change.text for change in changes if change.is_clear)
+    return TrafficResult(
+        group,
+        "; ".join([_summarize(group, evidence, has_changes=bool(changes)), *gaps]),
+        evidence.requests if evidence.has_baseline else 0,
+        tuple(change.text for change in changes),
+        f"{failures[0]}; {INTENDED_CHANGE}" if failures else "",
+    )
+
+
+def count_since(first: RelayEvidence, latest: RelayEvidence) -> RelayEvidence:
+    """Return the latest evidence, with the number of requests between both."""
+    groups = {}
+    for name, evidence in latest.groups.items():
+        earlier = first.groups[name].requests if name in first.groups else 0
+        # A restart of the daemon resets its count.
+        groups[name] = replace(evidence, requests=max(0, evidence.requests - earlier))
+    return replace(latest, groups=groups)
+
+
+def _merge_evidence(parts: Sequence[TrafficEvidence]) -> TrafficEvidence:
+    """The errors of all relays add up. Their figures do not, so the busiest relay that has any provides them."""
+    busiest_first = sorted(parts, key=lambda part: -part.requests)
+    return TrafficEvidence(
+        requests=sum(part.requests for part in parts),
+        quiet_s=min((part.quiet_s for part in parts if part.quiet_s is not None), default=None),
+        has_baseline=any(part.has_baseline for part in parts),
+        errors=_merge_errors(error for part in parts for error in part.errors),
+        changes=next((part.changes for part in busiest_first if part.changes), ()),
+        exceeded_limits=tuple(dict.fromkeys(flag for part in parts for flag in part.exceeded_limits)),
+    )
+
+
+def _merge_errors(errors: Iterable[NewError]) -> tuple[NewError, ...]:
+    by_text = group_pairs((error.error, error) for error in errors).values()
+    return tuple(replace(like[0], requests=tuple(r for error in like for r in error.requests)) for like in by_text)
+
+
+def _is_idle(group: WatchedGroup, evidence: TrafficEvidence, options: TrafficCheckOptions) -> bool:
+    """The restart has shown whether requests arrive, so an idle cluster needs no further time."""
+    limit_s = max(MIN_QUIET_S, min(group.restart_s, options.timeout_s))
+    return evidence.quiet_s is None or evidence.quiet_s > limit_s
+
+
+def _is_enough(evidence: TrafficEvidence, watched_s: float) -> bool:
+    """Any doubt prolongs the watch: a rare error may become proof, and a slow start may end."""
+    if not evidence.has_baseline:
+        return True
+    if evidence.errors:
+        return False
+    if evidence.changes:
+        return any(change.is_clear and not change.is_slowness for change in evidence.changes)
+    return evidence.requests >= ENOUGH_REQUESTS and watched_s >= MIN_WATCH_S
+
+
+def _describe_error(error: NewError) -> str:
+    count = len(set(error.requests))
+    requests = "1 request" if count == 1 else f"{count} different requests"
+    return f"fails {requests} that {error.completed_by} completes, with {error.error}"
+
+
+def _weaken_error(error: NewError) -> ResponseChange:
+    """A client that repeats one request proves nothing about others, but chance does not explain its errors."""
+    return ResponseChange(_describe_error(error), is_clear=len(error.requests) >= PROOF_REQUESTS)
+
+
+def _describe_gap(relay: RelayEvidence) -> str:
+    records = f"the records of {relay.node}" if relay.node else "the records"
+    return f"{records} cannot be read ({relay.problem})"
+
+
+def _summarize(group: WatchedGroup, evidence: TrafficEvidence, *, has_changes: bool) -> str:
+    if evidence.quiet_s is not None and not evidence.has_baseline:
+        return "nothing was compared: there is no other replica, and no earlier request"
+    if not (evidence.requests or has_changes):
+        return "nothing was compared: it got no requests"
+    requests = "1 request" if evidence.requests == 1 else f"{evidence.requests} requests"
+    baseline = shorten_names(group.old_replicas) if group.old_replicas else "the time before"
+    summary = f"compared {requests} with {baseline}"
+    if evidence.exceeded_limits:
+        return f"{summary}: as planned, it rejects those above its new {', '.join(evidence.exceeded_limits)}"
+    return summary if has_changes else f"{summary}: no difference"
