@@ -11,7 +11,8 @@ from aiohttp import web
 from tests.relay.test_relay import WHOLE, count_up
 from tests.relay.test_request_records import VERSIONS
 from tests.relay.test_retries import create_error, get_group, post, read_prompt, relay_before_ranks
-from tests.support.relay import create_settings
+from tests.support.relay import create_settings, relay_before
+from tests.support.stage_ranks import running_ranks
 from tests.support.streams import CHAT, RESPONSES, TEXT
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.policy.routing.rejections import list_rejections
@@ -92,7 +93,7 @@ async def test_a_comparison_that_fails_gives_the_client_its_error_without_a_furt
             assert ((await post(relay, "a")).status, pending) == (expected, []), statuses
 
 
-async def test_a_flood_of_invalid_requests_leaves_the_comparisons_of_a_watched_replica_and_the_retries():
+async def test_a_flood_of_invalid_requests_leaves_the_comparisons_of_other_errors_and_of_a_watched_replica():
     calls = Counter()
 
     async def rank(request):
@@ -100,16 +101,22 @@ async def test_a_flood_of_invalid_requests_leaves_the_comparisons_of_a_watched_r
         calls[prompt] += 1
         if prompt == "invalid" or (prompt.startswith("tools") and get_group(request) == "blue"):
             return create_error(400)
+        if prompt.startswith("long") and get_group(request) == "green":
+            return create_error(400, TOO_LONG)
         return web.json_response({})
+
+    async def send_in_flood(name):
+        prompts = [prompt for number in range(MAX_BURST) for prompt in (*["invalid"] * 5, f"{name} {number}")]
+        answers = await asyncio.gather(*(post(relay, prompt) for prompt in prompts))
+        assert [answer.status for answer in answers] == [400 if each == "invalid" else 200 for each in prompts]
 
     flood = 10 * MAX_BURST
     async with relay_before_ranks(rank) as relay:
         await asyncio.gather(*(post(relay, "invalid") for _ in range(flood)))
         assert flood + MAX_BURST <= calls["invalid"] < 2 * flood
+        await send_in_flood("long")
         await relay.publish(watched=["blue"])
-        prompts = [prompt for number in range(40) for prompt in (*["invalid"] * 5, f"tools {number}")]
-        answers = await asyncio.gather(*(post(relay, prompt) for prompt in prompts))
-    assert [answer.status for answer in answers] == [400 if prompt == "invalid" else 200 for prompt in prompts]
+        await send_in_flood("tools")
 
 
 async def test_behind_a_router_the_relay_finds_the_rejecting_rank_and_bypasses_the_router_to_avoid_it():
@@ -215,3 +222,29 @@ def test_a_conversation_leaves_an_avoided_replica_unless_the_others_are_full():
 def test_a_prefill_replica_is_avoided_too():
     balancer = create_balancer(*RANKS, prefill_groups={"red": ["blue", "green"]}, avoided=["blue"])
     assert collect_choices(balancer) == {"green/0 red/0"}
+
+
+async def test_a_request_that_prefill_rejects_goes_to_another_prefill_rank(tmp_path):
+    async def reject(request):
+        return create_error(400, NO_TOOLS)
+
+    async with (
+        running_ranks(tmp_path, "p", "d") as ranks,
+        relay_before(reject, router_url="", sends_tickets=False) as relay,
+    ):
+        urls = {rank.group: rank.url for rank in ranks} | {"new": relay.upstream_url}
+        await relay.publish(
+            groups=list(urls),
+            is_complete=True,
+            backends=[],
+            stage_backends=[{"url": url, "group": group, "rank": f"rank/{group}/0"} for group, url in urls.items()],
+            models={"d": ["m"]},
+            prefill_groups={"d": ["p", "new"]},
+            has_stages=True,
+            versions={group: {"revision": f"of {group}", "generation": 1} for group in urls},
+        )
+        requests = 24
+        assert [(await post(relay, str(number))).status for number in range(requests)] == [200] * requests
+        found = list_evidence(await relay.wait_for_records(requests))
+    assert {(each.rejected.rank, each.rejected.revision) for each in found} == {("rank/new/0", "of new")}
+    assert {(each.accepted.rank, each.accepted.revision) for each in found} == {("rank/p/0", "of p")}

@@ -6,7 +6,7 @@ limited. `explain/incidents/chinese.py` has the Chinese texts.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from yrnode.config.entry_access import CLOSING, OPEN_ENTRY
@@ -14,6 +14,7 @@ from yrnode.config.etcd_access import ACCEPTANCE, DANGER
 from yrnode.config.proxy_hazards import BARE_PROXY, BARE_PROXY_ADVICE, LAYERWISE_PROXY, LAYERWISE_PROXY_ADVICE
 from yrnode.model.change_text import describe_change
 from yrnode.model.grouping import group_pairs
+from yrnode.model.incident import RejectingSettings
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import ProxyHazards
@@ -82,6 +83,10 @@ NOTICES = {
     "replaced-mounts": (REPLACED_MOUNTS,),
     "old-key": ("the previous API key still works until the rollout of {groups}",),
     "no-key": ("requests without an API key still pass until the rollout of {groups}",),
+    "rejecting-settings": (
+        "{target} rejects some requests that {other} accepts, because they differ in {settings}; "
+        "the relay tries such requests on another replica",
+    ),
     "only-exits": ("restarts.only_exits is on: only an exit or a lost machine causes a restart",),
     "lossy-etcd": (
         "etcd on {nodes} is {version}, which can lose committed data; "
@@ -149,6 +154,13 @@ def describe_outdated_keys(keys_by_group: Mapping[str, Sequence[str]]) -> list[N
 
 def describe_replaced_mounts(nodes_by_paths: Mapping[str, Sequence[str]]) -> list[NoticeJson]:
     return [_create_notice("replaced-mounts", {"paths": paths}, [], nodes) for paths, nodes in nodes_by_paths.items()]
+
+
+def describe_rejecting_settings(found: Iterable[RejectingSettings]) -> list[NoticeJson]:
+    """Several relays may have found the same, in comparison with different replicas."""
+    distinct = {(each.group, each.names): each for each in found}
+    values = ({"target": each.group, "other": each.other, "settings": each.names} for each in distinct.values())
+    return [_create_notice("rejecting-settings", each, []) for each in values]
 
 
 def describe_only_exits() -> NoticeJson:

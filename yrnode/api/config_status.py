@@ -12,6 +12,7 @@ from yrnode.api.config_notices import (
     describe_open_etcd,
     describe_outdated_keys,
     describe_proxy_hazards,
+    describe_rejecting_settings,
     describe_replaced_mounts,
     list_config_notices,
 )
@@ -23,6 +24,7 @@ from yrnode.model.revision import get_number
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.components.routers import list_present_routers
 from yrnode.policy.components.start_blockers import describe_first_revision
 from yrnode.policy.revisions.current import choose_current, find_change_blocker
 from yrnode.policy.revisions.report import (
@@ -87,6 +89,8 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         config["notices"] += describe_proxy_hazards(hazards, list_unprotected_groups(snapshot))
     config["notices"] += describe_replaced_mounts(find_replaced_mounts(snapshot))
     config["notices"] += describe_outdated_keys(find_outdated_keys(snapshot))
+    healths = (node.health for node in list_present_routers(snapshot).values())
+    config["notices"] += describe_rejecting_settings(each for health in healths for each in health.rejecting_settings)
     if snapshot.settings.only_exits:
         config["notices"].append(describe_only_exits())
     if snapshot.lossy_etcd_members:

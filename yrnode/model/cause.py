@@ -102,6 +102,7 @@ class Reason(OpenEnum):
     DEPLOY_UNFINISHED = "deploy-unfinished"  # that deployment has ended, and the node has not started again
     KEY_COLLISION = "key-collision"  # a rank may load the cached blocks of a group with another model or settings
     POOR_RESPONSES = "poor-responses"  # far more responses of a replica are empty, short or broken than of its equals
+    REJECTING_REPLICA = "rejecting-replica"  # it rejects requests that a replica with equal settings accepts
 
 
 _FURTHER_PROBLEMS = list(Reason)[list(Reason).index(Reason.NOT_ANSWERING) :]

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from yrnode.model.cause import Cause
 from yrnode.model.formats import Extensible, OpenEnum
-from yrnode.model.limits import Count, Delay, Name, Text, WallTime
+from yrnode.model.limits import Count, Delay, Name, Text, WallTime, truncate_fields
 from yrnode.model.revision import RevisionReport
 from yrnode.model.start_history import StartHistory
 
@@ -99,6 +99,18 @@ class DeadlyRequest:
 
 
 @dataclass(frozen=True)
+class RejectingSettings:
+    """The settings for which a group rejects requests that another one accepts."""
+
+    group: Name
+    other: Name
+    names: Text
+
+    def __post_init__(self) -> None:
+        truncate_fields(self, "names")
+
+
+@dataclass(frozen=True)
 class RankFault:
     """Why a rank keeps its group from serving."""
 
@@ -140,6 +152,8 @@ class NodeHealth:
     """Those whose ranks on this node use the workers without a circuit breaker."""
     groups_hiding_failed_loads: tuple[Name, ...] = ()
     """Those whose ranks on this node would compute on the blocks of a failed load, despite their breakers."""
+    rejecting_settings: tuple[RejectingSettings, ...] = ()
+    """Those that its relay has met."""
     faults: NodeFaults | None = None
     """None before 0.6.0, so read it with `read_faults`."""
 

@@ -15,7 +15,7 @@ from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
-from yrnode.model.incident import DeadlyRequest, FaultReport, Incident, IncidentSummary, NodeTime
+from yrnode.model.incident import DeadlyRequest, FaultReport, Incident, IncidentSummary, NodeTime, RejectingSettings
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
@@ -442,6 +442,8 @@ class NodeView:
     """The groups and ranks to which this node's relay should prefer others."""
     suspected_groups: frozenset[str] = frozenset()
     """Each has lately rejected a request that another replica has accepted."""
+    rejecting_settings: tuple[RejectingSettings, ...] = ()
+    """Only shown."""
     # DirectoryMonitor
     mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
     """The latest of each directory."""

@@ -61,6 +61,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         routed_groups=routed,
         revisions=build_revision_report(snapshot),
         deadly_requests=snapshot.deadly_requests,
+        rejecting_settings=snapshot.rejecting_settings,
         holds_router_address=snapshot.holds_router_address,
         shutting_down=snapshot.shutting_down,
         groups_without_breaker=cache_users.list_own_groups_without_breaker(snapshot),

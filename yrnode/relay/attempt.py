@@ -53,6 +53,8 @@ class RankRejection:
 
     target: Target
     response: web.Response
+    kind: str
+    """See `classify_rejection`."""
     code: str = ""
     """The relay's code, if it has made the response from another form of the error."""
 
@@ -267,9 +269,9 @@ class RelayAttempt:
         return classify_error(error.status, body, is_direct=self.is_direct)
 
     def _record_rejection(self, upstream: Upstream, response: web.Response, code: str = "") -> AttemptOutcome:
-        self.rejection = RankRejection(upstream.target, response, code)
         body = response.body if isinstance(response.body, bytes) else b""
-        upstream.record_rejection(response.status, classify_rejection(body))
+        self.rejection = RankRejection(upstream.target, response, classify_rejection(body), code)
+        upstream.record_rejection(response.status, self.rejection.kind)
         return AttemptOutcome.REJECTED
 
     def _refine(self, outcome: AttemptOutcome) -> AttemptOutcome:

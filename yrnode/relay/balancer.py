@@ -111,7 +111,7 @@ class Balancer:
             return self.router
         if self.router and can_router_deliver(table, demand, groups) and self._suits_router(demand, access):
             return self.router
-        ranks = self.list_usable_ranks(demand, access, failed)
+        ranks = self._list_usable_ranks(demand, access, failed)
         return self._choose_ranks(demand, ranks, failed, kept) if ranks else None
 
     def list_permitted_ranks(self, demand: Demand, access: Access) -> list[Target]:
@@ -119,7 +119,7 @@ class Balancer:
         groups = select_groups(self.table, demand, access.may_use)
         return [rank for rank in self.table.ranks if rank.group in groups]
 
-    def list_usable_ranks(self, demand: Demand, access: Access, failed: Sequence[Target] = ()) -> Sequence[Target]:
+    def _list_usable_ranks(self, demand: Demand, access: Access, failed: Sequence[Target] = ()) -> Sequence[Target]:
         """List the ranks that the request may use now. It is empty only if no rank is permitted."""
         ranks = self.list_permitted_ranks(demand, access)
         ranks = [rank for rank in ranks if rank not in demand.searched_ranks] or ranks

@@ -19,6 +19,7 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.errors import RelayError
 from yrnode.relay.outcome import COMPARED_STATUSES
 from yrnode.relay.rank_choice import Target
+from yrnode.relay.retry_budget import RetryBudget
 
 DIGEST_LENGTH = 16
 _DIGEST_KEY = secrets.token_bytes(32)
@@ -33,7 +34,7 @@ class RejectionComparison:
         """The one that the client gets unless a replica accepts the request."""
         self._context = context
         self._client = client
-        self._has_taken_credit = False
+        self._charged_budget: RetryBudget | None = None
 
     def begin(self, rejection: RankRejection) -> bool:
         """Record a rejection. Return whether the next attempt goes to another replica, which it then does at once."""
@@ -43,7 +44,7 @@ class RejectionComparison:
         is_compared = earlier is not None and earlier is not self._context.balancer.router
         if is_compared or client.writes or client.demand.has_side_effects:
             return False
-        if not (self._has_sibling(rejection.target) and self._take_credit(rejection.target)):
+        if not (self._has_sibling(rejection.target) and self._take_credit(rejection)):
             return False
         client.demand = replace(client.demand, rejected_by=rejection.target)
         digest = hmac.digest(_DIGEST_KEY, client.fingerprint.encode(), "sha256")
@@ -52,9 +53,9 @@ class RejectionComparison:
 
     def record_acceptance(self) -> None:
         """Only futile comparisons use up the budget."""
-        if self._has_taken_credit:
-            self._has_taken_credit = False
-            self._context.comparison_budget.record_successful_retry()
+        if self._charged_budget:
+            self._charged_budget.record_successful_retry()
+            self._charged_budget = None
 
     def _keep_better(self, rejection: RankRejection) -> None:
         """After a 404, the error of a rank that has the model says more about the request."""
@@ -73,11 +74,16 @@ class RejectionComparison:
             return False
         return rejecting is not balancer.router or len(balancer.list_permitted_ranks(demand, self._client.access)) > 1
 
-    def _take_credit(self, rejecting: Target) -> bool:
+    def _take_credit(self, rejection: RankRejection) -> bool:
         """A watched replica needs none, so that a flood of invalid requests cannot prevent its comparisons."""
         balancer = self._context.balancer
+        target = rejection.target
         watched = balancer.table.watched
-        if rejecting.is_among(watched) or (rejecting is balancer.router and watched):
+        if target.is_among(watched) or (target is balancer.router and watched):
             return True
-        self._has_taken_credit = self._context.comparison_budget.take_credit(time.monotonic())
-        return self._has_taken_credit
+        budget = self._context.comparison_budgets[target.group, rejection.response.status, rejection.kind]
+        budget.record_request()
+        if not budget.take_credit(time.monotonic()):
+            return False
+        self._charged_budget = budget
+        return True

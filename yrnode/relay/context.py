@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Coroutine
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
@@ -63,14 +63,15 @@ class RelayContext:
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     keep_alive: KeepAlive = field(init=False)
     budget: RetryBudget = field(init=False)
-    comparison_budget: RetryBudget = field(init=False)
+    comparison_budgets: defaultdict[tuple[str, int, str], RetryBudget] = field(init=False)
+    """By the group, the status and the kind of a rejection."""
     permits: Permits = field(init=False)
     _background: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.keep_alive = KeepAlive(lambda: self.balancer.table.cors_rules)
         self.budget = RetryBudget(self.settings.processes, time.monotonic())
-        self.comparison_budget = RetryBudget(self.settings.processes, time.monotonic())
+        self.comparison_budgets = defaultdict(lambda: RetryBudget(self.settings.processes, time.monotonic()))
         self.permits = Permits(self.settings, self.quarantine)
 
     def run_in_background(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:

@@ -208,6 +208,14 @@ ADVICE = {
         "需要处理：请检查 {target} 的日志和模型文件；若流式响应中断，还需检查到它的网络。不会因此重启。",
         "A replica has poor responses",
     ),
+    Reason.REJECTING_REPLICA: _act(
+        "副本拒绝请求",
+        "look for another process on the ports of {target}, and compare its model files and vLLM with those of its "
+        "replicas; the relay prefers the others meanwhile, and nothing restarts",
+        "需要处理：请检查 {target} 的端口上是否有其他进程，并对比它与其他副本的模型文件和 vLLM；"
+        "在此期间中继优先使用其他副本，不会因此重启。",
+        "A replica rejects requests",
+    ),
     Reason.IDLE_REPLICA: _watch(
         "副本空闲",
         "check how the router chooses a replica, as with the policy of vllm-router; nothing restarts",

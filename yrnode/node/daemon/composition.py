@@ -224,7 +224,9 @@ def build_node(
     peers = PeerTraffic(state.node_name, http, node.credentials)
     watch = traffic_watch.TrafficWatch(state, events, node.get_running_cluster, metrics.traffic, peers)
     node.add_tasks(background.start_periodic_task("traffic", watch.observe, traffic_watch.PERIOD_S))
-    replicas = replica_watch.ReplicaWatch(state, events, node.get_running_cluster, metrics.requests)
+    replicas = replica_watch.ReplicaWatch(
+        state, events, node.get_running_cluster, metrics.requests, lambda: library.loaded
+    )
     node.add_tasks(background.start_periodic_task("replicas", replicas.observe, replica_watch.PERIOD_S))
     return NodeHandle(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery, peers)
 

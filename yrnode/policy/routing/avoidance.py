@@ -31,6 +31,8 @@ class ReplicaEvidence:
     """By rank: the running settings that may decide which requests it accepts."""
     speed_settings: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """By group and rank: a text that is equal for ranks that should respond alike."""
+    models: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """By group: the names of its models and adapters in the cluster file."""
 
 
 @dataclass(frozen=True)

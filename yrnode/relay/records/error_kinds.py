@@ -6,8 +6,7 @@ import re
 from dataclasses import dataclass
 
 MAX_READ_BYTES = 2048
-UNKNOWN_MODEL = "unknown_model"
-CONTEXT_LENGTH = "context_length"
+UNKNOWN_PATH = "unknown_path"
 MEDIA_DOWNLOAD = "media_download"
 
 
@@ -25,8 +24,8 @@ def _require_flag(flag: str, pattern: str = "") -> ErrorKind:
 
 
 ERROR_KINDS = {
-    UNKNOWN_MODEL: ErrorKind(r"[Tt]he model .* does not exist", "the model does not exist"),
-    CONTEXT_LENGTH: ErrorKind(
+    "unknown_model": ErrorKind(r"[Tt]he model .* does not exist", "the model does not exist"),
+    "context_length": ErrorKind(
         r"maximum (context|model) length|max_model_len", "the request exceeds the context length", ("max-model-len",)
     ),
     "tool_calls": ErrorKind(
@@ -47,7 +46,7 @@ ERROR_KINDS = {
     MEDIA_DOWNLOAD: ErrorKind(
         r"Failed to (load|fetch|download)|cannot identify image|url=", "the request's media could not be loaded"
     ),
-    "unknown_path": ErrorKind(r'"(detail|message)": ?"Not Found"|^404: Not Found', "the path does not exist"),
+    UNKNOWN_PATH: ErrorKind(r'"(detail|message)": ?"Not Found"|^404: Not Found', "the path does not exist"),
 }
 """By the name that records have. The first one that matches counts."""
 

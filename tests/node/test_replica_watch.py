@@ -1,0 +1,151 @@
+"""The daemon blames a replica for its rejections only with proof, and the relay avoids it until it has recovered."""
+
+from dataclasses import replace
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from tests.node.revisions.two_revisions import TwoRevisions
+from yrnode.api.config_status import build_config_status
+from yrnode.model.revision import RolloutState
+from yrnode.node.routing import replica_watch
+from yrnode.policy.published_health import build_health
+from yrnode.policy.routing.avoidance import MIN_HOLD_S
+from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, SampledRequest
+from yrnode.policy.routing.rejecting_replicas import ADAPTERS, MIN_PROOF, MIN_SUCCESSES, QUIET_S
+from yrnode.policy.routing.relay_state import build_relay_state
+from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
+
+BLUE, GREEN = "rank/blue/0", "rank/green/0"
+TOOLS = {"groups.green.args.enable-auto-tool-choice": True, "groups.green.args.tool-call-parser": "hermes"}
+SHORT = {"groups.blue.args.max-model-len": 2048}
+CAPACITY = {"groups.blue.args.max-num-seqs": 4, "groups.blue.env.HCCL_BUFFSIZE": "9", "groups.blue.port": 7000}
+
+
+class WatchedReplicas(TwoRevisions):
+    def __init__(self, monkeypatch, both=None, edits=None):
+        super().__init__(edits or {}, both)
+        self.now = 1000.0
+        self._numbers = count()
+        monkeypatch.setattr(replica_watch, "time", SimpleNamespace(monotonic=lambda: self.now))
+        loaded = {each.revision.id: each for each in self.loaded}
+        cluster = self.loaded[0].cluster
+        self.watch = replica_watch.ReplicaWatch(self.state, None, lambda: cluster, RecentRequests(), lambda: loaded)
+
+    def create_attempt(self, rank, outcome=COMPLETED, status=200, error=""):
+        group = rank.split("/")[1]
+        revision = self.state.cluster.records[group].record.rollout.revision
+        return AttemptRecord(rank, group, revision, 1, outcome=outcome, status=status, error=error)
+
+    def add(self, attempts, times, model="m", digest=""):
+        for _ in range(times):
+            name = str(next(self._numbers))
+            fields = {"model": model, "digest": digest or name, "outcome": attempts[-1].outcome}
+            record = RequestRecord(name, 0.0, "127.0.0.1", attempts=attempts, **fields)
+            self.watch.requests.add([SampledRequest(record, self.now)], self.now)
+
+    def reject(self, times=MIN_PROOF, status=400, error="", ranks=(BLUE, GREEN), second=COMPLETED, **fields):
+        first = self.create_attempt(ranks[0], REJECTED, status, error)
+        self.add([first, self.create_attempt(ranks[1], second)], times, **fields)
+
+    async def observe(self, after_s=0.0):
+        """Return the avoided ranks and the settings that notices name."""
+        self.now += after_s
+        await self.watch.observe()
+        state = self.state
+        own = replace(state.cluster.nodes["a"], health=build_health(self.create_snapshot()))
+        state.cluster = replace(state.cluster, nodes={**state.cluster.nodes, "a": own})
+        avoided = build_relay_state(self.create_snapshot())["avoided"]
+        assert len(avoided) == len(state.problems.get("requests", ()))
+        notices = build_config_status(self.create_snapshot())["notices"]
+        return avoided, [each["values"]["settings"] for each in notices if each["kind"] == "rejecting-settings"]
+
+
+CASES = {
+    "equal settings": ({}, {}, [BLUE], []),
+    "too few requests": ({}, {"times": MIN_PROOF - 1}, [], []),
+    "one request again and again": ({}, {"times": 99, "digest": "same"}, [], []),
+    "invalid requests": ({}, {"times": 99, "second": REJECTED}, [], []),
+    "failed downloads": ({}, {"times": 99, "error": "media_download"}, [], []),
+    "another rank of the group accepts": ({}, {"ranks": (BLUE, "rank/blue/1")}, [BLUE], []),
+    "another capacity": (CAPACITY, {}, [BLUE], []),
+    "a lower limit": (SHORT | TOOLS, {"times": 1, "error": "context_length"}, [], ["max-model-len"]),
+    "no tools": (SHORT | TOOLS, {"error": "tool_calls"}, [], ["enable-auto-tool-choice, tool-call-parser"]),
+    "fitted limits": (
+        {f"groups.{name}.args.max-model-len": -1 for name in ("blue", "green")},
+        {"error": "context_length"},
+        [],
+        ["max-model-len"],
+    ),
+    "an unknown flag": ({"groups.green.args.new-flag": True}, {}, [], ["new-flag"]),
+    "an unknown flag and one request": ({"groups.green.args.new-flag": True}, {"times": 1}, [], []),
+    "a variable of a node": ({"nodes.c.env.VLLM_MAX_N_SEQUENCES": "9"}, {}, [], ["VLLM_MAX_N_SEQUENCES"]),
+    "another server on the port": (SHORT, {"status": 404, "error": "unknown_model"}, [BLUE], []),
+    "an adapter": ({}, {"status": 404, "error": "unknown_model", "model": "sql"}, [], [ADAPTERS]),
+}
+
+
+@pytest.mark.parametrize(("edits", "rejections", "avoided", "settings"), CASES.values(), ids=CASES)
+async def test_a_replica_is_blamed_only_if_no_setting_explains_it(monkeypatch, edits, rejections, avoided, settings):
+    replicas = WatchedReplicas(monkeypatch, edits)
+    replicas.reject(**rejections)
+    assert await replicas.observe() == (avoided, settings)
+
+
+async def test_the_problem_names_the_rank_and_its_error_despite_a_flood_of_invalid_requests(monkeypatch):
+    replicas = WatchedReplicas(monkeypatch)
+    replicas.reject(status=404, error="unknown_model")
+    replicas.reject(2 * KEPT_RECORDS, second=REJECTED)
+    await replicas.observe()
+    [problem] = replicas.state.problems["requests"].values()
+    assert str(problem.cause) == (
+        "blue rejects requests at rank/blue/0 that another replica accepts (status 404: the model does not exist; "
+        "last request 4, accepted by rank/green/0; another server may listen on the rank's port)"
+    )
+    assert build_relay_state(replicas.create_snapshot())["watched"] == ["blue"]
+
+
+async def test_an_error_that_hits_all_replicas_by_chance_blames_none(monkeypatch):
+    replicas = WatchedReplicas(monkeypatch)
+    replicas.reject(20)
+    replicas.reject(10, ranks=(GREEN, BLUE))
+    assert await replicas.observe() == ([], [])
+
+
+async def test_a_rollout_that_lowers_a_limit_blames_none(monkeypatch):
+    replicas = WatchedReplicas(monkeypatch, edits=SHORT | {"groups.green.args.max-model-len": 2048})
+    on_trial = RolloutState(replicas.new, good=replicas.old)
+    replicas.run({"blue": on_trial})
+    assert build_relay_state(replicas.create_snapshot())["watched"] == ["blue"]
+    replicas.reject(error="context_length")
+    assert await replicas.observe() == ([], ["max-model-len"])
+    replicas.run({"green": on_trial})
+    assert await replicas.observe() == ([], [])
+
+
+async def test_a_replica_returns_when_it_accepts_requests_again_and_later_after_a_relapse(monkeypatch):
+    replicas = WatchedReplicas(monkeypatch)
+
+    async def is_avoided(after_s):
+        return await replicas.observe(after_s) == ([BLUE], [])
+
+    replicas.reject()
+    assert await is_avoided(0)
+    assert await is_avoided(10 * QUIET_S)
+    replicas.add([replicas.create_attempt(BLUE)], MIN_SUCCESSES)
+    assert not await is_avoided(1)
+    replicas.reject(1)
+    assert await is_avoided(1)
+    replicas.add([replicas.create_attempt(BLUE)], MIN_SUCCESSES)
+    assert await is_avoided(1.5 * MIN_HOLD_S)
+    assert not await is_avoided(MIN_HOLD_S)
+
+
+async def test_a_restart_ends_the_finding(monkeypatch):
+    replicas = WatchedReplicas(monkeypatch)
+    replicas.reject()
+    assert await replicas.observe() == ([BLUE], [])
+    blue = replicas.state.groups["blue"]
+    replicas.state.restore_group(replace(blue, record=replace(blue.record, generation=2)))
+    assert await replicas.observe() == ([], [])
