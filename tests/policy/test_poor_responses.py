@@ -1,6 +1,7 @@
 """The daemon names the replica with poor responses, and the relay avoids it for as long as the fault lasts."""
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -58,7 +59,7 @@ def test_a_slow_replica_is_avoided_without_a_pause_until_it_has_recovered(monkey
     replicas.replicas["b"].path_s_per_byte = SLOW_PATH_S_PER_BYTE
     assert replicas.watch(50, until=bool) == {("slow-replica", "b")}
     [first] = replicas.findings
-    assert first.cause.message == "has a slow first token (TTFT), so the relay prefers the other replicas"
+    assert first.cause.message == "has a slow first token (TTFT), so the relay prefers the others"
     assert first.cause.detail.startswith("TTFT 4.")
     replicas.watch_until_recovery(220)
     assert (replicas.findings, replicas.avoided) == ([first], {"b"})
@@ -77,11 +78,13 @@ def test_a_restart_ends_a_finding():
     assert replicas.watch(10) == set()
 
 
-def test_a_high_rate_does_not_shorten_the_evidence_too_much():
-    replicas = WatchedReplicas("a", "b")
+@pytest.mark.parametrize("ranks", [1, 6])
+def test_a_high_rate_does_not_shorten_the_evidence_too_much(ranks):
+    replicas = WatchedReplicas(*(f"{group}/{rank}" for group in "ab" for rank in range(ranks)))
     replicas.add_arrivals(60, lambda: replicas.create_prompt(size=200, tokens=10, is_stream=True))
-    replicas.replicas["b"].path_s_per_byte = 1 / 400
-    assert replicas.watch(40, until=bool) == {("slow-replica", "b")}
+    for rank in range(ranks):
+        replicas.replicas[f"b/{rank}"].path_s_per_byte = 1 / 400
+    assert replicas.watch(50, until=bool) == {("slow-replica", "b")}
 
 
 @pytest.mark.parametrize(("slow", "blamed"), [(["a/1"], "a/1"), (["a/0", "a/1"], "a")])
@@ -90,8 +93,9 @@ def test_only_what_is_slow_is_avoided(slow, blamed):
     add_uniform_loops(replicas)
     for name in slow:
         replicas.replicas[name].path_s_per_byte = SLOW_PATH_S_PER_BYTE
-    assert replicas.watch(90) == {("slow-replica", blamed)}
+    assert replicas.watch(90) == {("slow-replica", "a")}
     assert replicas.avoided == {blamed}
+    assert ("at a/1" in replicas.findings[0].cause.message) is (blamed == "a/1")
 
 
 def test_a_replica_that_differs_on_purpose_is_not_blamed():
@@ -183,3 +187,16 @@ groups: {{a: {{ranks: {{m: 1}}, model: m}}, b: {{ranks: {{n: 1}}, model: m, {cha
 """
     settings = describe_speed_settings(parse_cluster_file(text.encode(), "c.yaml", Path("/")).cluster)
     assert (settings["a"]["rank/a/0"] == settings["b"]["rank/b/0"]) is is_equal
+
+
+def test_a_slowdown_of_all_replicas_blames_none():
+    replicas = WatchedReplicas("a", "b")
+    for name, per_s in (("a", 2), ("b", 0.5)):
+        replicas.add_arrivals(
+            per_s, partial(replicas.create_prompt, size=200, tokens=9, is_stream=True, only_at=name)
+        )
+    replicas.watch(200)
+    for path_s_per_byte in (1 / 100, 0):
+        for replica in replicas.replicas.values():
+            replica.path_s_per_byte = path_s_per_byte
+        assert replicas.watch(80) == set()

@@ -15,7 +15,7 @@ def list_clear(cluster):
     return {
         (name, difference.flaw)
         for name in cluster.replicas
-        for difference in compare_responses(*cluster.split_records(name))
+        for difference in compare_responses(*cluster.split_records(name), is_concurrent=True)
         if difference.is_clear
     }
 

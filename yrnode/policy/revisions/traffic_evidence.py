@@ -173,7 +173,7 @@ def _identify(failure: Rejection) -> str:
 def _list_new_flaws(records: _GroupRecords) -> Iterator[ResponseChange]:
     update = records.update
     reference = records.select(records.is_old)
-    differences = compare_responses(records.present, reference)
+    differences = compare_responses(records.present, reference, is_concurrent=True)
     if not differences:
         return
     was_equal = all(settings == update.before for settings in update.old_replicas.values())

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from operator import attrgetter
 
+from yrnode.model.grouping import group_pairs
 from yrnode.relay.records.record import COMPLETED, AttemptRecord, RequestRecord
 
 MARGIN = 1.25
@@ -34,7 +36,7 @@ class Work:
         size_class = int(math.log(max(SMALL_SIZE, request.size), SIZE_FACTOR))
         return request.api, request.model, request.is_stream, self.attempt.cached_size > 0, size_class
 
-    @property
+    @cached_property
     def began_at(self) -> float:
         return self.request.time + self.attempt.began_s
 
@@ -85,15 +87,18 @@ def list_work(records: Iterable[RequestRecord]) -> list[Work]:
     return [Work(record, record.attempts[0]) for record in records if record.is_inference and record.attempts]
 
 
-def pair_requests(own: Iterable[Work], reference: Iterable[Work], is_like: Likeness) -> Iterator[tuple[Work, Work]]:
-    """Give each request the first free partner that is like it. The result of a request never affects the choice."""
-    free = defaultdict(list)
-    for work in reference:
-        free[work.kind].append(work)
+def pair_requests(
+    own: Iterable[Work], reference: Iterable[Work], is_like: Likeness, max_gap_s: float = math.inf
+) -> Iterator[tuple[Work, Work]]:
+    """Give each request the newest free partner that is like it, and that began at most `max_gap_s` apart."""
+    get_time = attrgetter("began_at")
+    free = group_pairs((work.kind, work) for work in sorted(reference, key=get_time))
     for work in own:
-        candidates = free[work.kind]
-        for position, partner in enumerate(candidates[:SEARCHED_PARTNERS]):
-            if is_like(work, partner):
+        candidates = free.get(work.kind, [])
+        first = bisect(candidates, work.began_at - max_gap_s, key=get_time)
+        end = bisect(candidates, work.began_at + max_gap_s, key=get_time)
+        for position in reversed(range(first, end)[-SEARCHED_PARTNERS:]):
+            if is_like(work, candidates[position]):
                 yield work, candidates.pop(position)
                 break
 

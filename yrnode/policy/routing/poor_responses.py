@@ -22,6 +22,7 @@ EVIDENCE_S = 600.0
 RECORDS_PER_ROUND = 8
 """Of each rank. So its kept records span enough time for a clear difference at any rate."""
 KEPT_RECORDS = 256
+MIN_SPAN_S = 60.0
 MIN_COMPARED_RECORDS = 20
 COMPARISONS_PER_ROUND = 2
 """Each takes some milliseconds of the event loop."""
@@ -112,7 +113,7 @@ class PoorResponseFinder:
                 verdict.difference = None
                 verdict.since = now
             return
-        differences = compare_responses(own, reference)
+        differences = compare_responses(own, reference, is_concurrent=True)
         verdict.is_suspected = any(not difference.is_clear for difference in differences)
         for difference in differences:
             if difference.is_clear and self._is_own_flaw(difference.flaw, subject, equals.values()):
@@ -140,25 +141,38 @@ class PoorResponseFinder:
         others = equals if flaw is Flaw.SHORTER else [list(chain(*equals))]
         references = [self._select_reference(subject, own, ranks) for ranks in others]
         parts = product(filter(None, halves), filter(None, references))
-        return all(flaw in (each.flaw for each in compare_responses(*part)) for part in parts)
+        return all(flaw in (each.flaw for each in compare_responses(*part, is_concurrent=True)) for part in parts)
 
     def _select_reference(
-        self, subject: _Subject, own: Iterable[RequestRecord], ranks: Iterable[str]
+        self, subject: _Subject, own: Sequence[RequestRecord], ranks: Iterable[str]
     ) -> list[RequestRecord]:
         """With prefill and decode, a request is comparable only if the other stage has the same ranks."""
         ranks = set(ranks)
         allowed = ranks.union(rank for record in own for rank in _list_ranks(record)) - set(subject.ranks)
-        return [record for record in self._select_records(ranks) if allowed.issuperset(_list_ranks(record))]
+        began_at = min((record.time for record in own), default=math.inf) - COMPARISON_PERIOD_S
+        found = (each.record for rank in sorted(ranks) for each in self._requests.get(rank, ()))
+        like = [record for record in found if record.time >= began_at and allowed.issuperset(_list_ranks(record))]
+        return _thin_out(like, 2 * KEPT_RECORDS)
 
-    def _select_records(self, ranks: Iterable[str], since: float = -math.inf) -> list[RequestRecord]:
-        found = (each for rank in ranks for each in self._requests.get(rank, ()) if each.ended_at > since)
-        return [each.record for each in sorted(found, key=lambda each: each.ended_at)[-KEPT_RECORDS:]]
+    def _select_records(self, ranks: Sequence[str], since: float) -> list[RequestRecord]:
+        """Return the newest records, in equal shares of the ranks. At a high rate, they spread over `MIN_SPAN_S`."""
+        selected: list[RequestRecord] = []
+        share = math.ceil(KEPT_RECORDS / max(1, len(ranks)))
+        for rank in ranks:
+            kept = [each for each in self._requests.get(rank, ()) if each.ended_at > since]
+            recent = [each for each in kept if kept[-1].ended_at - each.ended_at < MIN_SPAN_S]
+            selected += _thin_out([each.record for each in max(recent, kept[-share:], key=len)], share)
+        return selected
 
 
 def list_recorded_groups(requests: Iterable[SampledRequest]) -> tuple[str, ...]:
     """List the groups for which the records are enough evidence, so that vLLM's metrics are not compared too."""
     counts = Counter(attempt.group for each in requests for attempt in each.record.attempts[:1] if attempt.rank)
     return tuple(group for group, count in counts.items() if count >= MIN_COMPARED_RECORDS)
+
+
+def _thin_out(records: list[RequestRecord], limit: int) -> list[RequestRecord]:
+    return records[:: max(1, math.ceil(len(records) / limit))]
 
 
 def _list_ranks(record: RequestRecord) -> list[str]:
@@ -195,5 +209,7 @@ def _describe_verdicts(verdicts: Mapping[str, _Verdict]) -> Iterator[ReplicaFind
         first, flaw = subjects[0]
         # Shorter responses may be the right ones.
         avoided = tuple(name for name, each in subjects if each is not Flaw.SHORTER)
-        message = f"has {flaw.value}" + (", so the relay prefers the other replicas" if avoided else "")
-        yield ReplicaFinding(group, Cause(reason, message, verdicts[first].detail, first), avoided)
+        place = "" if first == group else f" at {first}"
+        reaction = ", so the relay prefers the others" if avoided else ""
+        cause = Cause(reason, f"has {flaw.value}{place}{reaction}", verdicts[first].detail, group)
+        yield ReplicaFinding(group, cause, avoided)

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from itertools import islice
+from itertools import islice, pairwise
 from statistics import mean, median
 
 from yrnode.model.cause import Reason
@@ -32,6 +32,7 @@ LOST_SHARE = 0.9
 """The test assumes that a faulty replica loses this share of the pairs. It finds any that loses three quarters."""
 HOPELESS_ODDS = 1e-6
 """The test ends here, because the newest pairs show that any fault is over."""
+PAIRS_PER_GAP = 8
 RECOVERY_ERROR = 0.01
 """So often does a replica pass for recovered although it is not."""
 MIN_RECOVERED_PAIRS = 6
@@ -71,7 +72,7 @@ class Difference:
 
     flaw: Flaw
     own: float
-    """Seconds or tokens, as the median of the pairs that were worse. For other flaws, a share of all pairs."""
+    """A time or a length is the median of the pairs that were worse. Any other figure is a share of all pairs."""
     reference: float
     worse: int
     pairs: int
@@ -90,15 +91,19 @@ class Difference:
         return f"{figures} ({self.worse} of {self.pairs} comparable requests)"
 
 
-def compare_responses(own: Iterable[RequestRecord], reference: Iterable[RequestRecord]) -> list[Difference]:
+def compare_responses(
+    own: Iterable[RequestRecord], reference: Iterable[RequestRecord], *, is_concurrent: bool = False
+) -> list[Difference]:
     """List how `own` has done worse, in the order of `Flaw`. Only some of the differences may be clear.
 
     A record counts by its first attempt, so the caller selects by `attempts[0]`. It also leaves out replicas that
     differ on purpose. Behind a router, the records show neither the load nor the cache of a single replica.
+    `is_concurrent`: partners must be of about the same time, so that a change at all replicas blames none.
     """
     own_work = list_work(own)
     reference_work = list_work(reference)
-    found = (_compare_flaw(flaw, own_work, reference_work) for flaw in Flaw)
+    max_gap_s = _compute_max_gap(own_work) if is_concurrent else math.inf
+    found = (_compare_flaw(flaw, own_work, reference_work, max_gap_s) for flaw in Flaw)
     return [difference for difference in found if difference and difference.odds >= NOTABLE_ODDS]
 
 
@@ -111,7 +116,7 @@ def has_recovered(
     flaw = difference.flaw
     own_work = _select_newest_first(flaw, list_work(own))
     large = [work for work in own_work if work.request.size >= difference.min_size]
-    pairs = pair_requests(large, _select_newest_first(flaw, list_work(reference)), _MEASURES[flaw].is_like)
+    pairs = pair_requests(large, _select_readable(flaw, list_work(reference)), _MEASURES[flaw].is_like)
     newest = [_grade_pair(flaw, *pair) for pair in islice(pairs, needed)]
     return (accepts_few or len(newest) == needed) and not any(pair.is_worse for pair in newest)
 
@@ -147,29 +152,42 @@ class _Pair:
     is_better: bool
 
 
-def _compare_flaw(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work]) -> Difference | None:
+def _compute_max_gap(own: Sequence[Work]) -> float:
+    """Return a time in which only `PAIRS_PER_GAP` pairs can count, which is too few for a clear difference."""
+    pauses = [later - earlier for earlier, later in pairwise(sorted(work.began_at for work in own))]
+    return PAIRS_PER_GAP * max(1.0, median(pauses or [0.0]))
+
+
+def _compare_flaw(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work], max_gap_s: float) -> Difference | None:
     own = _select_newest_first(flaw, own)
     if flaw in (Flaw.EMPTY, Flaw.TRUNCATED, Flaw.BROKEN) and not any(map(_MEASURES[flaw].read, own)):
         return None
-    reference = _select_newest_first(flaw, reference)
+    reference = _select_readable(flaw, reference)
     min_sizes = [0]
     if own and flaw in (Flaw.TTFT, Flaw.DURATION):
         # A slow network or prefill may show only with long prompts.
         min_sizes.append(sorted(work.request.size for work in own)[len(own) * 3 // 4])
-    found = (_test_pairs(flaw, own, reference, min_size) for min_size in min_sizes)
+    found = []
+    for min_size in min_sizes:
+        large = [work for work in own if work.request.size >= min_size]
+        found.append(_test_pairs(flaw, _list_pairs(flaw, large, reference, max_gap_s), min_size))
     return max(filter(None, found), key=lambda difference: difference.odds, default=None)
 
 
 def _select_newest_first(flaw: Flaw, requests: Sequence[Work]) -> list[Work]:
-    readable = (work for work in requests if _MEASURES[flaw].read(work) is not None)
-    return sorted(readable, key=lambda work: -_get_moment(flaw, work))
+    return sorted(_select_readable(flaw, requests), key=lambda work: -_get_moment(flaw, work))
+
+
+def _select_readable(flaw: Flaw, requests: Sequence[Work]) -> list[Work]:
+    read = _MEASURES[flaw].read
+    return [work for work in requests if read(work) is not None]
 
 
 def _get_moment(flaw: Flaw, work: Work) -> float:
     return work.began_at if flaw is Flaw.TTFT else work.ended_at
 
 
-def _list_pairs(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work]) -> Iterator[_Pair]:
+def _list_pairs(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work], max_gap_s: float) -> Iterator[_Pair]:
     """Leave out the pairs that depend on earlier ones."""
     measure = _MEASURES[flaw]
     seconds: set[int] = set()
@@ -182,7 +200,7 @@ def _list_pairs(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work]) -> I
         return measure.is_like(work, partner) and is_independent(partner)
 
     fresh = (work for work in own if int(_get_moment(flaw, work)) not in seconds and is_independent(work))
-    for work, partner in pair_requests(fresh, reference, is_fair):
+    for work, partner in pair_requests(fresh, reference, is_fair, max_gap_s):
         pair = _grade_pair(flaw, work, partner)
         if pair.is_worse or pair.is_better:
             seconds.add(int(_get_moment(flaw, work)))
@@ -204,12 +222,12 @@ def _grade_pair(flaw: Flaw, work: Work, partner: Work) -> _Pair:
     return _Pair(own, reference, is_worse=own > reference, is_better=own < reference)
 
 
-def _test_pairs(flaw: Flaw, own: Sequence[Work], reference: Sequence[Work], min_size: int) -> Difference | None:
+def _test_pairs(flaw: Flaw, pairs: Iterable[_Pair], min_size: int) -> Difference | None:
     """Return the difference in those newest pairs that give the highest odds."""
     read: list[_Pair] = []
     odds = best_odds = 1.0
     best_count = 0
-    for pair in _list_pairs(flaw, [work for work in own if work.request.size >= min_size], reference):
+    for pair in pairs:
         read.append(pair)
         if pair.is_worse:
             odds *= 2 * LOST_SHARE
