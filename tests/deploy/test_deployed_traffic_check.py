@@ -38,6 +38,8 @@ def test_dropped_tool_flags_are_rolled_back_also_from_a_node_without_a_relay(sit
         wait_until(lambda: relay.fetch_status()["service"]["state"] == "serving", 120)
         assert FAILURE in site.operate("rollout", "on-npu1", "--yes", "--node=npu1", code=1).stderr
     assert set(traffic.statuses) == {200}
+    site.deploy(WITH_ETCD, "--traffic-check=off")
+    assert not any(target["pending"] for target in relay.fetch_status()["config"]["targets"])
 
 
 @needs_podman

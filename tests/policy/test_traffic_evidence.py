@@ -160,3 +160,13 @@ def test_the_window_keeps_the_previous_generation_and_counts_all_requests():
     generations = [request.record.attempts[0].generation for request in recent.list_since(0)]
     assert generations == [2] * KEPT_RECORDS + [3] * KEPT_RECORDS
     assert recent.counts == {"blue": 3 * (KEPT_RECORDS + 1)}
+
+
+def test_at_a_high_rate_the_window_still_covers_a_minute():
+    recent = RecentRequests()
+    for second in range(100):
+        recent.add(send(BLUE, count=32, at=STARTED_AT + second), STARTED_AT + second)
+    kept = recent.list_since(0)
+    assert len(kept) == KEPT_RECORDS
+    assert len({request.ended_at for request in kept}) >= 60
+    assert sum(request.weight for request in kept if request.ended_at == STARTED_AT + 70) == 32

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, NoReturn
 
 from yrnode.cli.argument_types import add_time_option
@@ -22,6 +23,7 @@ from yrnode.cli.traffic_check import (
     format_rollback_command,
     list_replica_sets,
     list_updated_replicas,
+    read_traffic_options,
 )
 from yrnode.extras.traffic_check import CONTINUE_QUESTION, STOPPED_AT_WARNING
 from yrnode.model.cause import Reason
@@ -30,9 +32,10 @@ from yrnode.model.event import EventType
 from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import ConfigChange, RolloutState
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
+from yrnode.model.traffic_check import TrafficCheck
 from yrnode.model.units import format_time_span
 from yrnode.policy.revisions import rollout_order
-from yrnode.policy.revisions.traffic_check import TrafficResult
+from yrnode.policy.revisions.traffic_check import INTENDED_CHANGE, TrafficResult
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import RolloutJson
@@ -270,8 +273,12 @@ class Rollout:
             # If all of them need a fenced node, the command fails with the rejection of the first.
             steps = [status for status in named if not status.fenced_nodes] or named
             return rollout_order.RolloutOrder(steps, [], [], [status for status in named if status not in steps])
-        order = rollout_order.order_pending_targets(statuses, _list_replicas(config))
         returns = {target["name"]: found for target in config["targets"] if (found := target["returned"])}
+        if read_traffic_options(self._args).check is TrafficCheck.OFF:
+            # The message of such a rollback has advised this option.
+            intended = {name for name, found in returns.items() if INTENDED_CHANGE in found["reason"]}
+            statuses = [replace(each, has_returned=False) if each.name in intended else each for each in statuses]
+        order = rollout_order.order_pending_targets(statuses, _list_replicas(config))
         for name in order.returned:
             self._print(
                 f"skipping {name}: revision {returns[name]['from']} failed: {returns[name]['reason']}",

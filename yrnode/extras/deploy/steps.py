@@ -205,11 +205,12 @@ def roll_out(run: DeployRun) -> None:
     others = [name for name in pending if name not in rejections]
     if not others:
         return
-    command = ("rollout", *others) if rejections else ("rollout",)
+    command = ("rollout", *(others if rejections else ()))
+    options = (f"--traffic-check={run.traffic.check.value}", f"--traffic-timeout={run.traffic.timeout_s:.0f}s")
     if run.confirm:
-        node.run_yrnode(*command, "--dry-run", on_line=site.report)
+        node.run_yrnode(*command, "--dry-run", *options, on_line=site.report)
         run.confirm("Roll out?")
-    run_checked_rollout(run, node, (*command, "--yes", f"--timeout={run.timeout_s:.0f}s"))
+    run_checked_rollout(run, node, (*command, "--yes", f"--timeout={run.timeout_s:.0f}s", *options))
     status = node.read_status()
     for target in status["config"]["targets"] if status else ():
         if target["pending"] and target["returned"]:

@@ -31,8 +31,7 @@ def choose_observer(members: Sequence[DeployedNode]) -> DeployedNode:
 
 def run_checked_rollout(run: DeployRun, node: DeployedNode, command: Sequence[str]) -> None:
     """The command has no terminal. So it ends at a warning, and runs again if the operator agrees."""
-    options = [f"--traffic-check={run.traffic.check.value}", f"--traffic-timeout={run.traffic.timeout_s:.0f}s"]
-    options += ["--stop-at-warning"] if run.confirm else []
+    options = ["--stop-at-warning"] if run.confirm else []
     while True:
         try:
             node.run_yrnode(*command, *options, on_line=lambda line: _report(run, line))

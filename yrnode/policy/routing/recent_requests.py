@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import islice
 
 from yrnode.relay.records.record import AttemptRecord, RequestRecord
 
 KEPT_S = 3600.0
 KEPT_RECORDS = 256
 """So many records of each stratum are kept for each generation of a group."""
+MIN_SPAN_S = 60.0
+"""At a high rate, the ordinary records are thinned out to cover this time, which a comparison of responses needs."""
+_KEPT_PER_SECOND = 4
 
 
 @dataclass(frozen=True)
@@ -44,7 +48,10 @@ class RecentRequests:
             key = (first.group, first.generation, record.stratum)
             if key not in self._kept:
                 self._forget_generations(first.group, first.generation)
-            self._kept.setdefault(key, deque(maxlen=KEPT_RECORDS)).append(request)
+            kept = self._kept.setdefault(key, deque(maxlen=KEPT_RECORDS))
+            if len(kept) == KEPT_RECORDS and record.is_ordinary and now - kept[0].ended_at < MIN_SPAN_S:
+                _thin_out(kept)
+            kept.append(request)
             if record.is_inference and record.attempts:
                 for group in {first.group, first.prefill_group or first.group}:
                     self.counts[group] += request.weight
@@ -63,3 +70,14 @@ class RecentRequests:
         """List the requests that have ended after this time, oldest first."""
         found = (request for kept in self._kept.values() for request in kept if request.ended_at > since)
         return sorted(found, key=lambda request: request.ended_at)
+
+
+def _thin_out(kept: deque[SampledRequest]) -> None:
+    """Remove a record from the oldest second that has many. Its neighbor stands for it."""
+    later = islice(kept, _KEPT_PER_SECOND, None)
+    pairs = enumerate(zip(kept, later, strict=False))
+    position = next((at for at, (first, last) in pairs if last.ended_at - first.ended_at < 1), None)
+    if position is not None:
+        weight = kept[position].weight + kept[position + 1].weight
+        del kept[position]
+        kept[position] = replace(kept[position], weight=weight)
