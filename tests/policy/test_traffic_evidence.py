@@ -123,14 +123,17 @@ def test_without_a_replica_only_new_errors_are_reported():
     assert not find_evidence(update, send(reject("tool_calls")), STARTED_AT).has_baseline
 
 
-def simulate(before, after):
-    """Return the window of the records. `before` and `after` are fields of the simulated blue."""
+def simulate(before, after, later=None):
+    """Return the window of the records. The arguments are fields of the simulated blue in each of three phases."""
     blue = Replica("blue", **before)
     replicas = SimulatedReplicas(1, blue, Replica("green"))
     replicas.add_arrivals(2, lambda: replicas.create_prompt(500))
     replicas.run(100)
     vars(blue).update(generation=2, **after)
     replicas.run(100)
+    if later:
+        vars(blue).update(later)
+        replicas.run(100)
     recent = RecentRequests()
     recent.add((SampledRequest(record, record.time) for record in replicas.records), replicas.now)
     return recent.list_since(0)
@@ -151,6 +154,11 @@ def test_a_replica_that_was_slower_before_is_not_blamed(before, after, update, i
     changes = find_evidence(update, simulate(before, after), STARTED_AT).changes
     assert any(change.is_clear and "TPOT" in change.text for change in changes) == is_found
     assert bool(changes) == is_found
+
+
+def test_a_slow_start_that_has_ended_is_not_reported():
+    requests = simulate({}, {"decode_slowdown": 8}, {"decode_slowdown": 1})
+    assert find_evidence(describe_update(), requests, STARTED_AT).changes == ()
 
 
 def test_the_window_keeps_the_previous_generation_and_counts_all_requests():

@@ -78,7 +78,7 @@ def test_dropped_tool_flags_are_rolled_back_unless_that_is_intended(node):
 def test_a_slowdown_is_confirmed_by_the_operator_and_rolls_back_only_with_all(node):
     change_file(node, in_both({"fake-token-time": 15 * TOKEN_S}))
     run_command(node, "apply")
-    command = [node.program, "rollout", "--traffic-timeout=25s", "--config", node.config, "--node", node.name]
+    command = [node.program, "rollout", "--traffic-timeout=35s", "--config", node.config, "--node", node.name]
     with ChatTraffic(node.url) as traffic:
         wait_for_requests(node, traffic)
         with TerminalCommand(command) as terminal:

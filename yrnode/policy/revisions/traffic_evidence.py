@@ -14,7 +14,7 @@ from yrnode.model.grouping import group_pairs
 from yrnode.model.traffic_check import PROOF_REQUESTS, NewError, ResponseChange, TrafficEvidence
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.policy.routing.rejections import Rejection, list_rejections
-from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses
+from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
 from yrnode.relay.outcome import AttemptOutcome
 from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
@@ -173,7 +173,7 @@ def _identify(failure: Rejection) -> str:
 def _list_new_flaws(records: _GroupRecords) -> Iterator[ResponseChange]:
     update = records.update
     reference = records.select(records.is_old)
-    differences = compare_responses(records.present, reference, is_concurrent=True)
+    differences = _list_lasting_differences(records.present, reference, is_concurrent=True)
     if not differences:
         return
     was_equal = all(settings == update.before for settings in update.old_replicas.values())
@@ -183,6 +183,19 @@ def _list_new_flaws(records: _GroupRecords) -> Iterator[ResponseChange]:
         differences = [difference for difference in differences if difference.flaw in flaws]
     baseline = "on the other replicas" if len(update.old_replicas) > 1 else f"on {next(iter(update.old_replicas))}"
     yield from (_describe_flaw(each, baseline, update) for each in differences)
+
+
+def _list_lasting_differences(
+    own: Sequence[RequestRecord], reference: Sequence[RequestRecord], *, is_concurrent: bool = False
+) -> list[Difference]:
+    """Leave out a slowdown that has ended, because a replica may have to warm up."""
+    # A long response from the slow time may end among the newest ones.
+    later = sorted(own, key=lambda record: record.time)[len(own) // 2 :]
+    return [
+        difference
+        for difference in compare_responses(own, reference, is_concurrent=is_concurrent)
+        if not (difference.flaw.is_slowness and has_recovered(difference, later, reference, accepts_few=False))
+    ]
 
 
 def _describe_flaw(difference: Difference, baseline: str, update: GroupUpdate) -> ResponseChange:
@@ -206,7 +219,7 @@ def _compare_with_past(records: _GroupRecords) -> TrafficEvidence:
             figures = f"{len(like)} of its latest {len(records.present)} requests"
             before = f"none of {len(records.previous)} before the update"
             changes.append(ResponseChange(f"fails {figures}, but {before}, with {text}", is_clear=True))
-    differences = compare_responses(records.present, records.previous)
+    differences = _list_lasting_differences(records.present, records.previous)
     changes += (_describe_flaw(each, "before the update", update) for each in differences)
     return TrafficEvidence(has_baseline=True, changes=tuple(changes), exceeded_limits=limits)
 
