@@ -88,6 +88,19 @@ def test_a_change_against_the_time_before_is_only_reported():
     assert result.summary == "nothing was compared: there is no other replica, and no earlier request"
 
 
+@pytest.mark.parametrize(
+    ("group", "evidence", "expected"),
+    [
+        (BLUE, {"requests": 0}, "go on"),
+        (BLUE, {"changes": (SLOW,)}, "go on"),
+        (BLUE, fail("abc"), "roll back"),
+        (ALONE, {"changes": (EMPTY,)}, "report"),
+    ],
+)
+def test_the_replica_of_an_earlier_step_causes_no_wait_and_no_second_question(group, evidence, expected):
+    assert classify(evaluate(evidence, watched_s=0, group=replace(group, is_earlier=True))) == expected
+
+
 def test_the_errors_of_several_relays_add_up():
     assert evaluate(fail("ab"), "it is down", fail("c")).failure == (
         "fails 3 different requests that green completes, with status 400; "

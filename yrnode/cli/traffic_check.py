@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
@@ -12,7 +13,7 @@ from yrnode.cli.client import DaemonClient
 from yrnode.extras.traffic_check import EVIDENCE_PATH, describe_missing_relay, format_result, watch_traffic
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.traffic_check import TrafficCheck, TrafficCheckOptions
-from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup
+from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup, choose_groups
 
 if TYPE_CHECKING:
     from yrnode.interface.revisions import ConfigJson, TargetJson
@@ -58,24 +59,20 @@ def list_updated_replicas(groups: Collection[str], config: ConfigJson) -> list[s
 def choose_watched_groups(
     updated: Collection[str], before: ConfigJson, now: ConfigJson, restart_s: float = 0.0
 ) -> list[WatchedGroup]:
-    """Return those of the updated groups that can be compared. `before`: as of the command's start.
-
-    The last replica is left out if the others have its change, because their checks have covered that.
-    """
+    """`before`: as of the command's start."""
     planned = {target["name"]: target for target in before["targets"]}
     serving = {target["name"] for target in now["targets"] if target["progress"] == "ready"}
     on_trial = _list_groups_on_trial(now)
-    watched = []
-    for name in (name for name in on_trial if name in updated):
-        replicas = next((names for names in list_replica_sets(now) if name in names), [])
-        others = [other for other in replicas if other in serving and other not in updated]
-        old = [other for other in others if other not in on_trial or _lacks_change(other, name, planned)]
-        if old or not others:
-            watched.append(WatchedGroup(name, tuple(old), restart_s))
-    return watched
+    return choose_groups(
+        [name for name in on_trial if name in updated],
+        [name for name in on_trial if name not in updated],
+        ([name for name in names if name in serving] for names in list_replica_sets(now)),
+        restart_s,
+        partial(_lacks_change, planned),
+    )
 
 
-def _lacks_change(other: str, group: str, planned: Mapping[str, TargetJson]) -> bool:
+def _lacks_change(planned: Mapping[str, TargetJson], other: str, group: str) -> bool:
     """The changes of a replica that an earlier command has updated are not known."""
     known = _list_changes(planned[other]) if other in planned else []
     return bool(known) and any(change not in known for change in _list_changes(planned[group]))
@@ -104,7 +101,7 @@ class RolloutTraffic:
             return []
         config = self._read_config(updated)
         groups = choose_watched_groups(updated, before, config, restart_s)
-        results = watch_traffic(groups, options, self._read_evidence, self._print) if groups else []
+        results = watch_traffic(groups, options, partial(self._read_evidence, updated), self._print) if groups else []
         for result in () if any(result.failure for result in results) else results:
             name = result.group.name
             self._print(*format_result(result, format_rollback_command(name, config)))
@@ -114,8 +111,8 @@ class RolloutTraffic:
             )
         return results
 
-    def _read_evidence(self, query: dict[str, Any]) -> Sequence[object]:
-        self._read_config(query["groups"])
+    def _read_evidence(self, updated: Collection[str], query: dict[str, Any]) -> Sequence[object]:
+        self._read_config(updated)
         try:
             relays: list[object] = self._client.post(EVIDENCE_PATH, query)
         except (CommandFailed, UsageError) as e:

@@ -50,7 +50,7 @@ def watch_traffic(
             return [result for result in results if result.summary]
         if not is_announced:
             is_announced = True
-            names = ", ".join(group.name for group in groups)
+            names = ", ".join(group.name for group in groups if not group.is_earlier)
             report(f"{names}: watching the requests for up to {format_time_span(options.timeout_s)}")
         time.sleep(POLL_PERIOD_S)
 

@@ -12,6 +12,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.revision import RolloutState
 from yrnode.node.operator.rollout import RollbackRequest, request_rollback
+from yrnode.policy.revisions.traffic_check import WatchedGroup
 
 CAUSE = Cause(Reason.OPERATOR, "rollback requested")
 
@@ -89,7 +90,13 @@ def build_config(**states):
 )
 def test_a_group_is_compared_with_the_replicas_that_lack_its_change(before, now, step, expected):
     configs = (build_config(**dict(zip("abc", states.split(), strict=True))) for states in (before, now))
-    assert {group.name: group.old_replicas for group in choose_watched_groups(set(step), *configs)} == expected
+    watched = choose_watched_groups(set(step), *configs)
+    assert {group.name: group.old_replicas for group in watched if not group.is_earlier} == expected
+
+
+def test_the_replicas_of_earlier_steps_are_read_again():
+    configs = build_config(a="x", b="x", c="x"), build_config(a="updated", b="updated", c="x")
+    assert choose_watched_groups({"b"}, *configs)[-1] == WatchedGroup("a", ("c",), is_earlier=True)
 
 
 @pytest.mark.parametrize(

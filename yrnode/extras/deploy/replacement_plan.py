@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from yrnode.policy.revisions.traffic_check import WatchedGroup
+from yrnode.policy.revisions.traffic_check import WatchedGroup, choose_groups
 
 NO_QUORUM = "etcd loses its quorum, so no group can restart, and the cache may fail"
 NO_ROUTER = "no other router takes the requests"
@@ -169,16 +169,8 @@ def list_unplanned_outages(
 def choose_watched_groups(
     planned: Round, rounds: Sequence[Round], health: RoleHealth, restart_s: float
 ) -> list[WatchedGroup]:
-    """Return the groups of a finished round whose traffic can be compared.
-
-    The last replica is left out, because the checks of the others have covered the new container.
-    """
-    earlier = {name for each in rounds[: rounds.index(planned)] for name in each.groups}
-    watched = []
-    for name in planned.groups:
-        replicas = next((names for names in health.replica_sets if name in names), ())
-        others = [other for other in replicas if other in health.ready_groups and other not in planned.groups]
-        old = tuple(other for other in others if other not in earlier)
-        if old or not others:
-            watched.append(WatchedGroup(name, old, restart_s))
-    return watched
+    """Return the groups whose traffic is checked after a round."""
+    earlier = [name for each in rounds[: rounds.index(planned)] for name in each.groups]
+    serving = health.ready_groups.union(planned.groups)
+    replica_sets = ([name for name in names if name in serving] for names in health.replica_sets)
+    return choose_groups(planned.groups, earlier, replica_sets, restart_s)

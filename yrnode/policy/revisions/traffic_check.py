@@ -5,7 +5,8 @@ The commands call this with what their daemon reports, so it needs no snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from yrnode.model.grouping import group_pairs
@@ -35,13 +36,16 @@ class WatchedGroup:
     """Its serving replicas that lack the change. Without one, it is compared with the time before the update."""
     restart_s: float = 0.0
     """How long its update has taken."""
+    is_earlier: bool = False
+    """An earlier step has updated and checked it. It may only now have got the conversations of the drained replica,
+    so it is read again, but not waited for."""
 
 
 @dataclass(frozen=True)
 class TrafficResult:
     group: WatchedGroup
     summary: str
-    """It is empty for a single group without a relay, for which no comparison is expected."""
+    """It is empty if there is nothing to report, as for a single group without a relay."""
     requests: int = 0
     warnings: tuple[str, ...] = ()
     failure: str = ""
@@ -53,10 +57,47 @@ class TrafficResult:
         return bool(self.warnings and self.group.old_replicas)
 
 
+def choose_groups(
+    updated: Sequence[str],
+    earlier: Collection[str],
+    replica_sets: Iterable[Sequence[str]],
+    restart_s: float,
+    lacks_change: Callable[[str, str], bool] = lambda _other, _group: False,
+) -> list[WatchedGroup]:
+    """Return the groups to watch after a step that has updated some. `replica_sets` have only serving groups.
+
+    `earlier`: those of earlier steps. `lacks_change`: whether such a one has not got all changes of an updated group.
+    The last replica is left out if the others have its change, because they show what that does.
+    """
+    pools = {name: names for names in replica_sets for name in names}
+    watched = []
+    for name in updated:
+        others = [other for other in pools.get(name, ()) if other not in updated]
+        old = [other for other in others if other not in earlier or lacks_change(other, name)]
+        if old or not others:
+            watched.append(WatchedGroup(name, tuple(old), restart_s))
+    for name in earlier:
+        if not set(pools.get(name, ())).isdisjoint(updated):
+            old = [other for other in pools[name] if other not in earlier and other not in updated]
+            watched.append(WatchedGroup(name, tuple(old), is_earlier=True))
+    return watched
+
+
 def evaluate_traffic(
     group: WatchedGroup, relays: Sequence[RelayEvidence], options: TrafficCheckOptions, watched_s: float
 ) -> TrafficResult | None:
     """Return None while the rollout has to wait. `relays` count the requests from the beginning of the watch."""
+    result = _evaluate_group(group, relays, options, math.inf if group.is_earlier else watched_s)
+    if result and group.is_earlier and not result.failure:
+        # Its differences from the old replicas are known to the operator.
+        is_news = result.warnings and not group.old_replicas
+        return replace(result, summary="compared with the time before") if is_news else TrafficResult(group, "")
+    return result
+
+
+def _evaluate_group(
+    group: WatchedGroup, relays: Sequence[RelayEvidence], options: TrafficCheckOptions, watched_s: float
+) -> TrafficResult | None:
     found = [relay.groups[group.name] for relay in relays if group.name in relay.groups]
     gaps = [_describe_gap(relay) for relay in relays if relay.problem][:1]
     if not found:
