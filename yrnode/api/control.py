@@ -38,7 +38,7 @@ from yrnode.node.operator.apply import ApplyRequest
 from yrnode.node.operator.replace import ReplaceRequest
 from yrnode.node.operator.rollout import RollbackRequest, RolloutStep
 from yrnode.node.revisions.history import HistoryRequest
-from yrnode.node.revisions.relay_evidence import TrafficQuery
+from yrnode.node.routing.relay_evidence import TrafficQuery
 from yrnode.store import codec
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ from yrnode.model.errors import UsageError
 from yrnode.model.json_text import parse_json_or
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.daemon.node_handle import NodeHandle
-from yrnode.node.revisions.relay_evidence import TrafficQuery
+from yrnode.node.routing.relay_evidence import TrafficQuery
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.vllm.client.cache_verification import LONG_PROMPT_TIMEOUT_S
 from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, MAX_TOKENS

@@ -32,8 +32,8 @@ from yrnode.node.operator.replace import ReplaceRequest, replace_node
 from yrnode.node.operator.rollout import RollbackRequest, RolloutStep, request_rollback, request_rollout
 from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
-from yrnode.node.revisions.relay_evidence import TrafficQuery, build_evidence
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
+from yrnode.node.routing.relay_evidence import TrafficQuery, build_evidence
 from yrnode.policy.operator import verbs
 from yrnode.policy.operator.impact import list_groups_to_drain, validate_drained_stop, validate_request
 from yrnode.policy.routing.recent_requests import KEPT_S

@@ -6,6 +6,7 @@ so whatever the group's previous settings or its previous generation explain is 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -20,7 +21,8 @@ from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, Requ
 
 CONTEXT_LIMIT = "max-model-len"
 LIMITS = (CONTEXT_LIMIT, "max-logprobs", "limit-mm-per-prompt")
-_NO_LIMIT = ("None", "auto", "-1")
+_STATED_LIMIT = re.compile(r"[0-9{]")
+"""A number or a mapping, unlike a value such as `auto`."""
 _RANK_ERROR = AttemptOutcome.RANK_ERROR.name.lower()
 """Unlike overload or the death of an engine, it is the response of a working rank to one request."""
 _SERVER_ERROR = 500
@@ -45,7 +47,7 @@ class GroupUpdate:
     @property
     def changed_limits(self) -> list[str]:
         """Those that the plan shows with a new value. If that rejects requests, the operator has lowered it."""
-        limits = (flag for flag in LIMITS if str(self.after.get(flag)) not in _NO_LIMIT)
+        limits = (flag for flag in LIMITS if _STATED_LIMIT.match(str(self.after.get(flag))))
         return [flag for flag in limits if self.after[flag] != self.before.get(flag)]
 
 
@@ -139,9 +141,8 @@ def _list_server_errors(records: _GroupRecords) -> list[Rejection]:
             # The fault is in something that they share, such as the cache.
             return []
         if failed and record.outcome == COMPLETED and (replica := records.get_old_replica(record.attempts[-1])):
-            found.append(
-                Rejection(request, _with_error_status(failed[0]), replace(record.attempts[-1], group=replica))
-            )
+            accepted = replace(record.attempts[-1], group=replica)
+            found.append(Rejection(request, _with_error_status(failed[0]), accepted))
     return found
 
 

@@ -7,9 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated
 
-from yrnode.config.arguments import merge_node_args
-from yrnode.config.layout import list_group_nodes
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.interface.doc import Doc
 from yrnode.model.errors import UsageError
 from yrnode.model.limits import Name
@@ -21,6 +18,8 @@ from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.revisions.joined_groups import get_group_rollout
 from yrnode.policy.revisions.traffic_evidence import GroupUpdate, Settings, find_evidence
 from yrnode.policy.routing.recent_requests import RecentRequests
+from yrnode.programs.vllm.spec.acceptance import read_acceptance_settings
+from yrnode.programs.vllm.spec.speed_settings import describe_speed_settings
 
 
 @dataclass(frozen=True)
@@ -67,9 +66,7 @@ def _describe_update(
 
 
 def _read_settings(revision: LoadedRevision, name: str) -> Settings:
-    """Return the flags of the group's first node, its model and its size."""
-    group = revision.cluster.groups.get(name)
-    if group is None:
-        return {}
-    flags = parse_flags(merge_node_args(group, next(iter(list_group_nodes(group)), "")))
-    return {**flags, "model": group.model, "size": (sum(group.ranks.values()), group.tensor_parallel)}
+    """Return those that decide which requests the group's first rank accepts, and how fast its ranks are."""
+    acceptance = next(iter(read_acceptance_settings(revision.cluster, name).values()), {})
+    speeds = describe_speed_settings(revision.cluster).get(name, {})
+    return {**acceptance, "speed": sorted(speeds.values())}
