@@ -17,7 +17,13 @@ from yarl import URL
 from tests.relay.test_guard import bearer, create_rules, group
 from tests.relay.test_relay import WHOLE, count_up
 from tests.relay.test_retries import create_error, read_prompt, relay_before_ranks
-from tests.support.access_log import count_dropped_lines, open_access_log, read_access_log, wait_for_entries
+from tests.support.access_log import (
+    TRACEPARENT,
+    count_dropped_lines,
+    open_access_log,
+    read_access_log,
+    wait_for_entries,
+)
 from tests.support.freezable_mount import FreezableMount
 from tests.support.relay import relay_before
 from tests.support.streams import TEXT
@@ -29,7 +35,6 @@ from yrnode.relay.records.access_log import FILE, append_lines, list_log_files
 from yrnode.relay.records.record import LOST, REFUSED, RequestRecord
 from yrnode.relay.records.request_id import ID_HEADER, MAX_NAME_LENGTH, read_traceparent
 
-TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 RULES = create_rules({"blue": group("sk-key", model="tiny"), "green": group("sk-key", model="tiny")})
 KEY = bearer("sk-key")
 

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.access_log import TRACEPARENT, open_access_log, wait_for_entries
 from tests.support.relay import RunningRelay, relay_before
 from tests.support.stage_ranks import CACHED_TOKENS, StageRank, running_ranks
 from tests.support.streams import CHAT
@@ -66,6 +67,15 @@ async def stages(tmp_path):
         routes = {"models": {"d": ["m"]}, "prefill_groups": {"d": ["p"]}, "has_stages": True}
         await stages.serve_with(*ranks, groups=["p", "d"], is_complete=True, **routes)
         yield stages
+
+
+async def test_both_stages_get_the_traceparent_and_the_request_has_one_line(stages, tmp_path):
+    await open_access_log(stages.relay, tmp_path)
+    assert (await stages.post(headers={"traceparent": TRACEPARENT}, prompt="one"))[0] == 200
+    assert (stages.prefill.traceparent, stages.decode.traceparent) == (TRACEPARENT, TRACEPARENT)
+    [entry] = await wait_for_entries(tmp_path, 1)
+    [attempt] = entry["attempts"]
+    assert (entry["traceparent"], entry["outcome"], attempt["group"]) == (TRACEPARENT, "completed", "d")
 
 
 async def test_each_sequence_gets_its_own_blocks_and_the_cache_count_of_prefill(stages):

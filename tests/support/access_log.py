@@ -5,6 +5,8 @@ import json
 from tests.support.waiting import until
 from yrnode.relay.records.access_log import list_log_files
 
+TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+
 
 async def open_access_log(relay, directory, max_bytes=1 << 28):
     await relay.publish(access_log={"directory": str(directory), "max_bytes": max_bytes})

@@ -57,6 +57,7 @@ class StageRank:
         self.received_ids = set()
         self.template = ""
         self.key = ""
+        self.traceparent = ""
         self.further_params = {}
         self.submitted = []
         self.released = []
@@ -162,6 +163,7 @@ class StageRank:
         if scope["method"] != "POST":
             return await asgi.send_error(send, 405, "wrong method")
         body = json.loads((await asgi.read_body(receive))["body"])
+        self.traceparent = asgi.read_header(scope, "traceparent")
         if self.key and asgi.read_header(scope, "authorization") != f"Bearer {self.key}":
             return await asgi.send_error(send, 401, "wrong key")
         if self.fails_transfers:

@@ -27,9 +27,9 @@ NEW_SETTINGS = {
     VERSION_0_2_0: ("0.3.0", {"nodes.n0.ssh": "npu1"}),
     VERSION_0_3_0: ("0.4.0", {"deploy.python": "python3"}),
     VERSION_0_4_0: ("0.5.0", {"warn_only": ["connections"]}),
-    VERSION_0_5_0: (None, {"groups.serve.args.seed": 1}),
+    VERSION_0_5_0: ("0.6.0", {"router": {"node": "n0", "kind": "relay", "gateways": ["10.0.0.5"]}}),
 }
-"""By a release: the version that accepts it first, and an edit that the release rejects. 0.5.0 has all settings."""
+"""By a release: the version that accepts it first, and an edit that the release rejects."""
 ADDED = {release: set() for release in VERSIONS} | {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}}
 """What ranks get since each release."""
 
@@ -117,11 +117,10 @@ def test_an_upgrade_with_a_way_back(release):
         assert kill_rank(cluster, "n0") == old_command
         assert read_versions(cluster) == list_stored_versions(release)
         needed, changes = NEW_SETTINGS[release]
-        if needed:
-            text = second.config.read_text()
-            rejection = apply_changes(second, changes, code=2)
-            assert f"needs yrnode {needed} on all nodes; it does not run on node n0" in rejection
-            second.config.write_text(text)
+        text = second.config.read_text()
+        rejection = apply_changes(second, changes, code=2)
+        assert f"needs yrnode {needed} on all nodes; it does not run on node n0" in rejection
+        second.config.write_text(text)
 
         events = first.events()
         first.upgrade()

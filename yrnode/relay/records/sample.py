@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from dataclasses import asdict
 from typing import Any, TypedDict
+
+from pydantic_core import to_jsonable_python
 
 from yrnode.relay.records.record import RequestRecord
 
@@ -49,7 +50,8 @@ class _Reservoir:
             self._records[position] = record
 
     def take(self) -> RecordSample:
-        sample = RecordSample(count=self.count, records=list(map(asdict, self._records)))
+        # `asdict` would cost a tenth of the CPU time of a request.
+        sample = RecordSample(count=self.count, records=to_jsonable_python(self._records))
         self.count = 0
         self._records = []
         return sample
