@@ -67,7 +67,7 @@ def build_state(rank_url: str, log_dir: Path, *, is_earlier: bool) -> dict[str, 
     keys = {"models": ["demo"], "keys": [KEY], "next_keys": [KEY], "generation": "1"}
     access = {"is_guarded": True, "groups": {"serve": keys}, "has_outdated_router": False, "health_path": "/health"}
     access |= {"further_paths": [], "node_secrets": [], "node_addresses": [], "gateways": ["127.0.0.1"]}
-    backend = {"url": rank_url, "group": "serve", "rank": "rank/serve/0", "capacity": 128}
+    backend = {"url": rank_url, "group": "serve", "rank": "rank/serve/0", "capacity": 128, "max_load": 160}
     state = {"departures": {}, "groups": ["serve"], "is_complete": True, "has_substitute": False, "refused": []}
     state |= {"router_kind": "relay", "models": {"serve": ["demo"]}, "backends": [backend], "access": access}
     if is_earlier:

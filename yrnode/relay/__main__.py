@@ -40,7 +40,7 @@ class _PlacesOnly(logging.Handler):
         kind, _, trace = record.exc_info or (None, None, None)
         place = f"{self._clock.formatTime(record)} {record.levelname} {record.name}:{record.lineno}"
         text = f"{place} {kind.__name__ if kind else ''}\n{''.join(traceback.format_tb(trace))}"
-        self._output.add(text.rstrip().encode(errors="replace"))
+        self._output.add(text.rstrip())
 
 
 def main(settings: RelaySettings) -> int:

@@ -25,6 +25,9 @@ from yrnode.relay.records.request_id import shorten_id
 from yrnode.relay.records.trace import get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"
+_UNBUFFERED = {"X-Accel-Buffering": "no"}
+"""Otherwise nginx holds events and comments back until its buffer is full."""
+_OWN_STREAM_HEADERS = {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache", **_UNBUFFERED}
 UNAVOIDED_SHARE = 1 / 16
 """So many requests are routed as if no replica were avoided."""
 _RANDOM = random.SystemRandom()
@@ -51,7 +54,7 @@ class RelayClient:
         )
         self.trace.record.max_tokens = read_max_tokens(fields)
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
-        self.response = _create_response(200, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache"})
+        self.response = web.StreamResponse(headers=_OWN_STREAM_HEADERS)
         self._has_upstream_headers = False
         self.steps = bytearray()
         """The step marks of all that it has received."""
@@ -73,13 +76,13 @@ class RelayClient:
         others = {name: value for name, value in fields.items() if name != marks.ARGUMENTS}
         if not (others and isinstance(arguments, dict)):
             return
-        opening = encode_body({marks.ARGUMENTS: arguments}).removeprefix(b"{").removesuffix(b"}}")
         body = self._body.strip()
         if marks.ARGUMENTS in fields or not (body.startswith(b"{") and body.endswith(b"}")):
             body = encode_body(others)
         self._body = body
         self._arguments_at = len(body) - len(b"}")
-        self._open_arguments = opening + b"," if arguments else opening
+        own_arguments = encode_body(arguments)[1:-1] + b"," if arguments else b""
+        self._open_arguments = b'"%s":{%s' % (marks.ARGUMENTS.encode(), own_arguments)
 
     @property
     def short_id(self) -> str:
@@ -155,8 +158,7 @@ class RelayClient:
 def _create_response(status: int, headers: Mapping[str, str]) -> web.StreamResponse:
     response = web.StreamResponse(status=status, headers=copy_headers(headers))
     if response.content_type == EVENT_STREAM:
-        # Otherwise nginx holds events and comments back until its buffer is full.
-        response.headers["X-Accel-Buffering"] = "no"
+        response.headers.update(_UNBUFFERED)
     return response
 
 

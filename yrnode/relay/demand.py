@@ -62,7 +62,7 @@ class Demand:
     @property
     def has_response_id_in_path(self) -> bool:
         """Such a request has no body, so the response may be of any model."""
-        return _BY_RESPONSE_ID.fullmatch(f"{self.method} {self.path}") is not None
+        return "/responses/" in self.path and _BY_RESPONSE_ID.fullmatch(f"{self.method} {self.path}") is not None
 
     @property
     def needs_stored_response(self) -> bool:
@@ -77,23 +77,24 @@ class Demand:
 
 def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) -> Demand:
     """`fields`: the parsed body. It is empty if the body is no JSON object."""
+    prompts = _count_prompts(fields)
     return Demand(
         method,
         path,
         _read_model(fields, body),
         hash_conversation(fields),
         _fits_vllm_router(path, fields),
-        _count_prompts(fields),
+        prompts,
         len(body),
         is_later_turn(fields),
         path.endswith(marks.RESPONSES) and bool(fields.get("previous_response_id")),
         has_side_effects=_has_side_effects(path, fields),
-        sequences=_count_sequences(fields),
+        sequences=_count_sequences(fields, prompts),
     )
 
 
-def _count_sequences(fields: Mapping[str, Any]) -> int:
-    prompts = max(1, _count_prompts(fields), _count_items(fields.get("input")))
+def _count_sequences(fields: Mapping[str, Any], prompts: int) -> int:
+    prompts = max(1, prompts, _count_items(fields.get("input")))
     choices = fields.get("n")
     return min(prompts * max(1, choices if isinstance(choices, int) else 1), MAX_SEQUENCES)
 
@@ -120,12 +121,9 @@ def _count_prompts(fields: Mapping[str, Any]) -> int:
 
 def _count_items(field: object) -> int:
     """A list of tokens or of messages is a single prompt."""
-    match field:
-        case None | []:
-            return 0
-        case [str() | list(), *others]:
-            return 1 + len(others)
-    return 1
+    if field is None or field == []:
+        return 0
+    return len(field) if isinstance(field, list) and isinstance(field[0], (str, list)) else 1
 
 
 def _read_model(fields: Mapping[str, Any], body: bytes) -> str:
@@ -144,7 +142,5 @@ def _fits_vllm_router(path: str, fields: Mapping[str, Any]) -> bool:
 
 
 def _is_complete_tool(tool: object) -> bool:
-    match tool:
-        case {"type": _, "function": {"parameters": _}}:
-            return True
-    return False
+    function = tool.get("function") if isinstance(tool, dict) and "type" in tool else None
+    return isinstance(function, dict) and "parameters" in function

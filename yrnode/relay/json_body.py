@@ -6,6 +6,8 @@ import json
 
 from pydantic_core import from_json
 
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+
 
 def parse_body(body: bytes) -> object:
     """Return or raise what `json.loads` does, in less time."""
@@ -18,4 +20,4 @@ def parse_body(body: bytes) -> object:
 
 def encode_body(value: object) -> bytes:
     """Return UTF-8, in which a lone surrogate is escaped."""
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+    return _ENCODER.encode(value).encode(errors="backslashreplace")

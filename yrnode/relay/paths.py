@@ -58,6 +58,8 @@ class PathKind(Enum):
 
 def classify_path(raw_path: str, health_path: str = "", further_paths: Iterable[str] = ()) -> PathKind:
     """`raw_path`: still encoded, as it is passed on. Only a plain spelling of an open path is open."""
+    if raw_path in INFERENCE_PATHS:
+        return PathKind.CLIENT
     decoded = unquote(raw_path)
     if _AMBIGUOUS.search(decoded):
         return PathKind.CLOSED

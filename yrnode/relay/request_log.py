@@ -21,8 +21,8 @@ BURST_LINES = 2048
 """An outage ends all waiting requests at once, and each of them should get its line."""
 LINES_PER_S = 5.0
 SUMMARY_PERIOD_S = 1.0
-ACCESS_BATCH_S = 0.1
-"""Opening the file and waking the thread would cost too much for each request."""
+ACCESS_BATCH_S = 0.2
+"""A line costs a fraction of the CPU time if it is encoded and written together with others."""
 _NOT_ADMITTED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
@@ -54,14 +54,15 @@ class RequestLog:
         if is_over_limit and record.status in _NOT_ADMITTED:
             self._flood_lines += 1
         else:
-            self._access_log.add(to_json(record))
+            self._access_log.add(record)
 
     def report_drops(self) -> DroppedLines:
         return DroppedLines(flood=self._flood_lines, disk=self._access_log.dropped, error=self._access_log.error)
 
-    def _append_to_access_log(self, data: bytes) -> None:
+    def _append_to_access_log(self, records: list[RequestRecord]) -> None:
         settings = self._settings
         if settings["max_bytes"]:
+            data = b"".join(to_json(record) + b"\n" for record in records)
             append_lines(Path(settings["directory"]), settings["max_bytes"], data)
 
     def _print_failure(self, record: RequestRecord) -> bool:
@@ -83,7 +84,7 @@ class RequestLog:
         self._omitted.clear()
 
     def _print_line(self, line: str) -> None:
-        self._output.add(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}".encode())
+        self._output.add(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}")
 
 
 def _describe_failure(record: RequestRecord) -> str:

@@ -6,25 +6,26 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
 from queue import SimpleQueue
+from typing import Generic, TypeVar
 
 MAX_WAITING_LINES = 4096
 BATCH_LINES = 256
+T = TypeVar("T")
 
 
-class LineWriter:
+class LineWriter(Generic[T]):
     """A queue of lines, and its thread. It must be created after the processes fork.
 
-    `write`: gets whole lines. It may block, or raise OSError. `batch_s`: for how long lines are collected first.
+    `write`: gets a batch. It may block, or raise OSError. `batch_s`: for how long lines are collected first.
     """
 
-    def __init__(self, write: Callable[[bytes], None], batch_s: float = 0.0) -> None:
+    def __init__(self, write: Callable[[list[T]], None], batch_s: float = 0.0) -> None:
         self.error = ""
         """Why lines were last dropped."""
         self._write = write
         self._batch_s = batch_s
-        self._lines: SimpleQueue[bytes] = SimpleQueue()
+        self._lines: SimpleQueue[T] = SimpleQueue()
         # Each thread has its own counter, so that no lock is needed.
         self._refused = 0
         self._failed = 0
@@ -34,7 +35,7 @@ class LineWriter:
     def dropped(self) -> int:
         return self._refused + self._failed
 
-    def add(self, line: bytes) -> None:
+    def add(self, line: T) -> None:
         if self._lines.qsize() < MAX_WAITING_LINES:
             self._lines.put(line)
         else:
@@ -49,15 +50,15 @@ class LineWriter:
             count = min(self._lines.qsize(), BATCH_LINES - 1)
             batch += (self._lines.get() for _ in range(count))
             try:
-                self._write(b"\n".join(batch) + b"\n")
+                self._write(batch)
             except OSError as e:
                 self._failed += len(batch)
                 self.error = str(e)
 
 
-def open_output(fd: int) -> LineWriter:
+def open_output(fd: int) -> LineWriter[str]:
     """Return a writer for stdout or stderr, which are the component's log."""
-    return LineWriter(partial(write_all, fd))
+    return LineWriter(lambda lines: write_all(fd, "".join(f"{line}\n" for line in lines).encode(errors="replace")))
 
 
 def write_all(fd: int, data: bytes) -> None:
