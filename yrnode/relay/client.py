@@ -34,7 +34,9 @@ _RANDOM = random.SystemRandom()
 
 
 class RelayClient:
-    def __init__(self, request: web.Request, body: bytes, access: Access, *, sends_tickets: bool) -> None:
+    def __init__(
+        self, request: web.Request, body: bytes, access: Access, *, sends_tickets: bool, has_router: bool = True
+    ) -> None:
         fields = _parse_fields(request, body)
         if marks.has_ticket(fields):
             raise RelayError(400, "reserved_argument", f"{marks.ARGUMENTS}.{marks.TICKET} is reserved; remove it")
@@ -42,7 +44,7 @@ class RelayClient:
         is_background = self.api == marks.RESPONSES and fields.get("background")
         self.request = request
         self.access = access
-        self.demand = read_demand(request.method, request.rel_url.raw_path, fields, body)
+        self.demand = read_demand(request.method, request.rel_url.raw_path, fields, body, has_router=has_router)
         if is_test_request(request) or _RANDOM.random() < UNAVOIDED_SHARE:
             self.demand = replace(self.demand, ignores_avoidance=True)
         self.is_inference = is_inference(request.method, request.path)
@@ -109,6 +111,8 @@ class RelayClient:
     async def write(self, data: bytes) -> None:
         """Waits while the client does not read, so that the rank's connection is not read either."""
         if not self.writes:
+            # The headers then share a system call with the first data, as those of a `web.Response` do.
+            self.response._send_headers_immediately = False
             await self.response.prepare(self.request)
         self.writes += 1
         self.trace.record_output(data)

@@ -20,8 +20,8 @@ _FIRST_ANSWER = re.compile(r"[\n>|\uff5c](?:[Aa]ssistant|ASSISTANT)[\n:<|\uff5c]
 
 def hash_conversation(fields: Mapping[str, Any]) -> bytes | None:
     """Hash all that precedes the first answer in a request of any API. Return None if it has no prompt."""
-    beginning = "".join(_list_beginning(fields))
-    return hashlib.sha256(beginning.encode(errors="replace")).digest() if beginning else None
+    beginning = b"".join(text.encode(errors="replace") for text in _list_beginning(fields))
+    return hashlib.sha256(beginning).digest() if beginning else None
 
 
 def is_later_turn(fields: Mapping[str, Any]) -> bool:

@@ -75,15 +75,15 @@ class Demand:
         return may_reach_engine(self.method, self.path)
 
 
-def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes) -> Demand:
-    """`fields`: the parsed body. It is empty if the body is no JSON object."""
+def read_demand(method: str, path: str, fields: Mapping[str, Any], body: bytes, *, has_router: bool = True) -> Demand:
+    """`fields`: the parsed body. It is empty if the body is no JSON object. `has_router`: one is behind the relay."""
     prompts = _count_prompts(fields)
     return Demand(
         method,
         path,
         _read_model(fields, body),
         hash_conversation(fields),
-        _fits_vllm_router(path, fields),
+        has_router and _fits_vllm_router(path, fields),
         prompts,
         len(body),
         is_later_turn(fields),

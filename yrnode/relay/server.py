@@ -136,7 +136,10 @@ class RelayServer:
                 add_cors_headers(request, answer, context.balancer.table.cors_rules)
                 return answer
             body = await self._read_body(request, sizes)
-            client = RelayClient(request, body, access, sends_tickets=context.settings.sends_tickets)
+            settings = context.settings
+            client = RelayClient(
+                request, body, access, sends_tickets=settings.sends_tickets, has_router=bool(settings.router_url)
+            )
             # The client keeps its own copy, with the ticket.
             del body
         except RelayError as e:
