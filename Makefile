@@ -225,6 +225,9 @@ else ifeq ($(ONLY),routing)
 # TTFT on simulated ranks, beside 0.4.0 and vllm-router. `ARGS=--help` lists the options.
 bench: $(VENV)/.dev $(ROUTER)/bin/vllm-router
 	@$(PY) -m bench.routing $(ROUTER)/bin/vllm-router $(ARGS)
+else ifeq ($(ONLY),fairness)
+bench: $(VENV)/.dev
+	@$(PY) -m bench.fairness $(ARGS)
 else ifeq ($(ONLY),affinity)
 bench: $(VENV)/.dev etcd $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
 	@$(WITH_VLLM) $(PY) -m bench.affinity $(ROUTER)/bin/vllm-router

@@ -28,6 +28,7 @@ from tests.support.ports import allocate_ports
 from tests.support.relay import RunningRelay, accepts_connections, build_command, create_settings, open_client
 from tests.support.releases import VERSION_0_4_0
 from tests.support.waiting import until
+from yrnode.programs.vllm.spec.capacity import add_own_queue
 
 RELAY = "relay"
 EARLIER = "relay of 0.4.0"
@@ -117,7 +118,8 @@ async def run_relay(name: str, urls: Sequence[str], capacity: int, http: aiohttp
         with run_program(argv) as process:
             await until(lambda: all(map(accepts_connections, settings.list_sockets())))
             relay = RunningRelay(settings, process, http)
-            backends = [{"url": url, "group": "serve", "capacity": capacity} for url in urls]
+            limits = {"capacity": capacity, "max_load": add_own_queue(capacity)}
+            backends = [{"url": url, "group": "serve", **limits} for url in urls]
             await relay.publish(groups=["serve"], is_complete=True, models={"serve": ["demo"]}, backends=backends)
             yield relay.url
 

@@ -14,6 +14,7 @@ from tests.policy.test_policy_ladder import (
     set_router,
 )
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import OperatorRequest
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import Phase
 from yrnode.model.incident import Incident, NodeTime
@@ -77,6 +78,14 @@ def test_why_a_group_was_removed(snapshot, cause):
 def test_a_restart_shows_whether_it_is_for_a_hang(reason):
     removal = build_relay_state(restart(Cause(reason, "")))["departures"]["pre 2.0"]
     assert (removal["cause"], removal.get("restarts_for_hang", False)) == ("other", reason is Reason.HUNG)
+
+
+@pytest.mark.parametrize(
+    ("request_of_node", "has_drain"),
+    [(OperatorRequest(1, drain_s=300.0), True), (OperatorRequest(1, should_run=False), False)],
+)
+def test_only_a_drain_lets_leaving_ranks_finish_their_requests(request_of_node, has_drain):
+    assert build_relay_state(replace(SERVICE, operator_requests={"n1": request_of_node}))["has_drain"] == has_drain
 
 
 def test_a_removed_router_has_no_group():

@@ -14,8 +14,11 @@ import pytest
 from aiohttp import web
 
 from tests.node.revisions.two_revisions import load
+from tests.relay.test_capacity import choose, create_balancer
 from tests.support.ports import allocate_ports
-from tests.support.relay import create_settings, relay_before
+from tests.support.relay import create_settings, read_stream, relay_before
+from tests.support.revisions import run_command
+from tests.support.routed_node import routed_file, running
 from tests.support.waiting import until
 from yrnode.config.layout import list_backends
 from yrnode.config.running_cluster import combine_revisions
@@ -138,12 +141,12 @@ async def test_a_place_reaches_the_client_in_whichever_process_it_waits():
         for number in range(40):
             ranks.send(FLOOD, f"flood {number}")
             await ranks.wait_for(arrivals=min(number + 1, MAX_LOAD), kept=max(0, number + 1 - MAX_LOAD))
-        running = "flood 0"
+        last = "flood 0"
         for number in range(8):
             ranks.send(OTHER, f"other {number}")
             await ranks.wait_for(arrivals=MAX_LOAD + 2 * number, kept=39 - number)
-            assert await ranks.finish(running) == f"other {number}"
-            running = await ranks.finish(f"other {number}")
+            assert await ranks.finish(last) == f"other {number}"
+            last = await ranks.finish(f"other {number}")
         assert await ranks.finish_all() == {200: 48}
 
 
@@ -156,6 +159,18 @@ async def test_a_full_model_does_not_keep_the_requests_of_another():
         ranks.send(FLOOD, "small", model="small")
         await ranks.wait_for(arrivals=3, kept=8)
         assert ranks.groups["small"] == "green"
+
+
+async def test_a_client_that_may_use_only_some_groups_is_next_only_there():
+    async with held_ranks({"blue": ["m"], "green": ["m", "adapter"]}, processes=2) as ranks:
+        for number in range(12):
+            ranks.send(FLOOD, f"flood {number}")
+            await ranks.wait_for(arrivals=min(number + 1, 4), kept=max(0, number - 3))
+        ranks.send(OTHER, "adapter", model="adapter")
+        await ranks.wait_for(arrivals=4, kept=9)
+        running_at = {group: name for name, group in ranks.groups.items()}
+        assert await ranks.finish(running_at["blue"]) != "adapter"
+        assert await ranks.finish(running_at["green"]) == "adapter"
 
 
 async def test_tests_and_retries_are_not_kept():
@@ -314,6 +329,16 @@ async def test_a_rank_that_stands_still_gets_a_few_more_requests(monkeypatch):
     assert not any(balancer.loads.read(balancer.table.ranks).values())
 
 
+@pytest.mark.parametrize(("found_ranks_full", "stays"), [(False, False), (True, True)])
+def test_a_kept_conversation_waits_longer_for_the_rank_with_its_prompt(found_ranks_full, stays):
+    balancer = create_balancer(capacity=8, max_load=10)
+    home = choose(balancer)
+    for rank in balancer.table.ranks:
+        balancer.loads.add(rank, 12 if rank == home else 9)
+    demand = Demand("POST", TEXT, "m", b"one", size=200_000, found_ranks_full=found_ranks_full)
+    assert (balancer.choose(demand, Access()) == home) == stays
+
+
 def test_a_process_is_woken_while_its_turn_lasts(monkeypatch):
     turns = SharedTurns(2)
     waiting = turns.wake_socket
@@ -344,6 +369,7 @@ def test_a_request_counts_with_half_of_its_sequences(fields, expected):
 
 
 KNOWN = {"router.kind": "relay", "groups.blue.args.max-num-seqs": 8, "groups.blue.ranks": {"a": 1, "b": 1}}
+STAGES = {"router.groups": None, "router.prefill": "green", "router.decode": "blue"}
 OFF = {"router.relay.fair_queue": False}
 
 
@@ -363,7 +389,8 @@ def list_max_loads(cluster):
         ({"groups.blue.nodes.b.args.scheduling_policy": "priority"}, [10, None]),
         ({"groups.blue.args.config": "/vllm.yaml"}, [None, None]),
         ({"groups.blue.args.config": "/vllm.yaml", "groups.blue.args.scheduling-policy": "fcfs"}, [10, 10]),
-        ({"router.groups": None, "router.prefill": "green", "router.decode": "blue"}, [16, 16]),
+        (STAGES, [16, 16]),
+        ({**STAGES, "groups.green.args.scheduling-policy": "priority"}, [None, None]),
         ({"router.kind": "vllm-router", "router.relay": True}, [None, None]),
         (OFF, [None, None]),
     ],
@@ -373,5 +400,30 @@ def test_where_the_queue_applies(edits, expected):
 
 
 def test_the_queue_is_turned_off_without_a_rollout():
-    running = dict.fromkeys(("router", "blue"), load(1, KNOWN).cluster)
-    assert list_max_loads(combine_revisions(load(2, KNOWN, OFF).cluster, running)) == [None, None]
+    old = dict.fromkeys(("router", "blue"), load(1, KNOWN).cluster)
+    assert list_max_loads(combine_revisions(load(2, KNOWN, OFF).cluster, old)) == [None, None]
+
+
+@pytest.mark.long
+async def test_the_status_shows_a_flood_and_the_restart_of_the_last_replica_finishes_it():
+    group = {"args": {"served-model-name": "demo", "fake-token-time": 0.05, "max-num-seqs": 4}}
+    with running(routed_file({"blue": group}, {"kind": "relay", "groups": ["blue"]})) as node:
+        node.wait_members(blue="in")
+        node.wait_ready()
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(local_addr=(FLOOD, 0))) as http:
+            streams = (read_stream(http, node.router, {"prompt": "a", "max_tokens": 60}) for _ in range(24))
+            flood = asyncio.gather(*streams)
+
+            async def read_queue():
+                traffic = json.loads(await asyncio.to_thread(run_command, node, "status", "--json"))["traffic"]
+                return traffic if traffic["relays"]["n0"]["queued"] else None
+
+            traffic = await until(read_queue)
+            assert traffic["clients"]["waiting"] >= traffic["relays"]["n0"]["queued"]
+            assert traffic["busiest_client"]["client"] == FLOOD
+            assert FLOOD in await asyncio.to_thread(run_command, node, "status")
+            assert not any(FLOOD in node.get(path)[1] for path in ("/status?traffic=1", "/traffic", "/metrics"))
+            await asyncio.to_thread(run_command, node, "restart", "blue", "--drain", "5m", "--yes")
+            assert [stream.usage[1] for stream in await flood] == [60] * 24
+        counts = json.loads(node.get("/traffic")[1])["relays"]["n0"]
+        assert (counts["delayed"], counts["resumed"]) == (0, 0)

@@ -91,7 +91,7 @@ async def test_a_stream_survives_its_rank_its_router_and_the_daemon():
             assert await read_stream(http, url, REQUEST, lambda count: count == 5 and node.kill()) == whole
         node.start()
         node.wait_for_state()
-        expected = {"answered": 4, "delayed": 0, "resumed": 2, "refused": 0, "lost": 0, "waiting": 0}
+        expected = {"answered": 4, "delayed": 0, "resumed": 2, "refused": 0, "lost": 0, "waiting": 0, "queued": 0}
         node.wait("the counts", lambda: node.read_counts() == expected)
         assert node.pids()["relay"] == relay
         assert json.loads(node.get("/availability")[1])["relays"] == {"n0": expected}

@@ -21,6 +21,7 @@ from yrnode.api.rejected_requests import RejectionLog
 from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.request_types import MAX_BODY_BYTES, MAX_DIGITS, MAX_EVENT_WAIT_S, STREAM, Route
 from yrnode.api.scrape_targets import list_scrape_targets
+from yrnode.api.socket_peer import is_control_socket
 from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
@@ -219,6 +220,9 @@ async def _get_status(request: web.Request) -> web.Response:
         status = get_current_status(node)
         if reports:
             status["traffic"] = traffic.build_traffic(node.get_running_cluster(), reports)
+            # Like the logs, the addresses of clients are only for root and the daemon's user.
+            if is_control_socket(request) and (busiest := traffic.find_busiest_client(reports)):
+                status["traffic"]["busiest_client"] = busiest
         return web.json_response(add_deprecated_keys("status", status))
 
     return await request.app[LIMITS].run_in_turn(build_response)

@@ -54,6 +54,11 @@ class SocketPeer:
         return Requester(user or f"uid {self.uid}", f"{users} ({ids})" if users else ids)
 
 
+def is_control_socket(request: web.Request) -> bool:
+    connection: socket.socket | None = request.get_extra_info("socket")
+    return connection is not None and connection.family == socket.AF_UNIX
+
+
 def get_socket_peer(request: web.Request) -> SocketPeer:
     """ConnectionError if the client has disconnected."""
     if request.transport is None:

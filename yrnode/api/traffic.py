@@ -21,12 +21,14 @@ from yrnode.model.traffic import (
     RelayErrors,
     Traffic,
     select_failed_requests,
+    sum_open_requests,
     sum_traffic,
 )
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, list_decode_groups
 
 if TYPE_CHECKING:
     from yrnode.interface.traffic import (
+        BusiestClientJson,
         EndpointJson,
         FailedRequestJson,
         RelayCountsJson,
@@ -70,16 +72,23 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
             figures["first_token_s"] = None
     errors = _list_error_responses(cluster, reports)
     clients = [part.rates for part in _list_client_traffic(cluster, reports)]
+    queued = sum(report.relay.queued for report in _list_known(reports) if report.relay)
     return {
         "endpoints": list(_list_endpoints(cluster)),
         "window_s": WINDOW_S,
         "total": total,
         "groups": groups,
-        "clients": _build_client_figures(sum(clients, Flow()), total) if clients else None,
+        "clients": _build_client_figures(sum(clients, Flow()), total, queued) if clients else None,
         "error_responses_per_s": _round(sum(part.rate for part in errors)) if errors else None,
         "relays": build_relays(reports),
         "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
     }
+
+
+def find_busiest_client(reports: Reports) -> BusiestClientJson | None:
+    """Return the client with the most open requests, while any relay keeps requests."""
+    requests = sum_open_requests(report.busiest_clients for report in _list_known(reports))
+    return next(({"client": client, "requests": count} for client, count in requests.most_common(1)), None)
 
 
 def build_relays(reports: Reports) -> Relays:
@@ -158,7 +167,7 @@ def _build_figures(traffic: Traffic | None, rates: Flow | None) -> TrafficFigure
     }
 
 
-def _build_client_figures(rates: Flow, total: TrafficFiguresJson) -> TrafficFiguresJson:
+def _build_client_figures(rates: Flow, total: TrafficFiguresJson, queued: int) -> TrafficFiguresJson:
     """A relay times the tokens only of streams, and does not always see their number. The ranks give the rest."""
     first_token_s = rates.estimate_first_token_s()
     if first_token_s is None and total["first_token_s"] is not None:
@@ -168,6 +177,7 @@ def _build_client_figures(rates: Flow, total: TrafficFiguresJson) -> TrafficFigu
         **total,
         "requests_per_s": _round(rates.requests),
         "errors_per_s": _round(rates.errors),
+        "waiting": (total["waiting"] or 0) + queued if queued else total["waiting"],
         "first_token_s": _round(first_token_s),
         "per_token_s": _round(rates.mean_token_gap_s) if rates.token_gaps else total["per_token_s"],
     }

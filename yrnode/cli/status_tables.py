@@ -63,6 +63,8 @@ def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
     columns = "req/s", "tokens/s", "errors/s", "running", "waiting", "TTFT", "TPOT", "KV cache"
     yield StatusTable(("last minute", *columns), rows)
     yield build_relay_table(traffic.get("relays", {}))
+    if busiest := traffic.get("busiest_client"):
+        yield StatusTable(("busiest client", "open requests"), [(busiest["client"], busiest["requests"])])
     by_reason = group_pairs((reason, node) for node, reason in traffic["missing_nodes"].items())
     yield StatusTable(("not counted", "reason"), [(shorten_names(nodes), why) for why, nodes in by_reason.items()])
 

@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from typing_extensions import TypedDict
+from typing_extensions import NotRequired, TypedDict
 
 from yrnode.interface.doc import Doc
 
@@ -46,6 +46,11 @@ ErrorResponses = Annotated[
 ]
 
 
+class BusiestClientJson(TypedDict):
+    client: Annotated[str, Doc("its address, and the position of its API key")]
+    requests: Annotated[int, Doc("its running and queued requests")]
+
+
 class TrafficJson(TypedDict):
     endpoints: Annotated[list[EndpointJson], Doc("where clients send their requests")]
     window_s: Annotated[float, Doc("the time window of the rates and latencies")]
@@ -57,11 +62,15 @@ class TrafficJson(TypedDict):
         TrafficFiguresJson | None,
         Doc(
             "`total` with the requests, errors, TTFT and TPOT that the relays have recorded. Errors are error "
-            "responses to clients. Null unless every active relay runs 0.6.0 or later"
+            "responses to clients, and `waiting` includes the relays' `queued`. Null unless every active relay runs "
+            "0.6.0 or later"
         ),
     ]
     error_responses_per_s: ErrorResponses
     relays: Relays
+    busiest_client: NotRequired[
+        Annotated[BusiestClientJson, Doc("only in the status of the control socket, while requests are `queued`")]
+    ]
     missing_nodes: Annotated[dict[str, str], Doc("why a node's ranks are not counted, keyed by node")]
 
 

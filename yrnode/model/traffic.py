@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import zip_longest
@@ -189,6 +190,13 @@ class RelayUsage:
     cpu_s: float
     refusals: Mapping[str, int]
     """The refused requests since its start, by error code."""
+    busiest_clients: Mapping[str, int] = field(default_factory=dict)
+    """The open requests of the clients that have the most. Empty unless the fair queue keeps requests."""
+
+
+def sum_open_requests(parts: Iterable[Mapping[str, int]]) -> Counter[str]:
+    """Add the `busiest_clients` of several processes or relays."""
+    return sum(map(Counter, parts), Counter())
 
 
 @dataclass(frozen=True)
@@ -207,3 +215,5 @@ class NodeTraffic:
     failed_requests: tuple[FailedRequest, ...] = ()
     recorded_groups: tuple[str, ...] = ()
     """The node compares their speed by the records of its relay."""
+    busiest_clients: Mapping[str, int] = field(default_factory=dict)
+    """See `RelayUsage`. Only nodes and the control socket may see these addresses."""

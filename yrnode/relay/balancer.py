@@ -14,6 +14,7 @@ from yrnode.relay.last_ranks import LastRanks
 from yrnode.relay.messages import RelayClusterState, RelaySettings
 from yrnode.relay.preferences import leave_out_avoided, select_siblings
 from yrnode.relay.rank_choice import (
+    FULL_RANKS_MOVE_WEIGHT,
     CachedPrompt,
     Target,
     WaitEstimator,
@@ -164,7 +165,8 @@ class Balancer:
         if last_rank is None and demand.is_later_turn and not failed:
             # Another relay has passed the earlier turns, probably to this rank.
             last_rank = choose_by_hash(conversation, ranks)
-        cached = CachedPrompt(last_rank, demand.size) if last_rank else None
+        weight = FULL_RANKS_MOVE_WEIGHT if demand.found_ranks_full and not self.table.prefill_ranks else 1
+        cached = CachedPrompt(last_rank, weight * demand.size) if last_rank else None
         return choose_rank(conversation, ranks, self.loads.read(ranks), failed, cached, estimate_waits)
 
     @contextmanager

@@ -107,6 +107,7 @@ class RelayDelivery:
                 continue
             if self._comparison.rejection and (attempt.rejection or not self._client.writes):
                 return await self._pass_on_rejection(self._comparison.rejection, attempt, result)
+            self._context.queue.hold_failed_place(target, self._client.demand)
             if (error := await self._handle_failure(attempt, result)) is not None:
                 self._record_end(error.status, "upstream_error", is_lost=True)
                 return await self._client.end_with(error)
@@ -157,7 +158,6 @@ class RelayDelivery:
         """Return None when the next attempt is due, or the error to pass on. Raise RelayError to refuse."""
         client = self._client
         failed_at = time.monotonic()
-        self._context.queue.hold_failed_place(attempt.target, client.demand.load)
         place = f" (group {attempt.group})" if attempt.group else ""
         client.trace.record.last_failure = outcome.value + place
         if attempt.stream.refusal:

@@ -41,6 +41,8 @@ class Demand:
     has_previous_response: bool = False
     sequences: int = 1
     """How many of `max-num-seqs` it needs, for all its prompts and choices."""
+    found_ranks_full: bool = False
+    """The fair queue has kept it for that reason."""
     searched_ranks: frozenset[Target] = frozenset()
     """The ranks that do not have the stored response which it needs."""
     has_side_effects: bool = False

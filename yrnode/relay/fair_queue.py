@@ -1,6 +1,6 @@
 """Keep new requests while all their ranks are full, and give each free place to the client with the fewest running.
 
-The queue decides only when a request begins. The balancer then chooses its rank as for any other request.
+The queue decides only when a request begins. The balancer then chooses its rank.
 """
 
 from __future__ import annotations
@@ -9,9 +9,11 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
 
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
+from yrnode.relay.demand import Demand
 from yrnode.relay.messages import RelayClusterState, RelaySettings
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.routes import read_ranks, select_groups
@@ -63,7 +65,12 @@ class FairQueue:
         request = QueuedRequest(tuple(groups), client.trace.record.client, client.demand.load)
         self._open_requests[request.client] += 1
         try:
-            if self._must_wait(request):
+            ranks = self._list_limited_ranks(request.groups)
+            is_full = bool(ranks) and not self._select_free(ranks)
+            if is_full:
+                client.demand = replace(client.demand, found_ranks_full=True)
+            # A free place may be due to a request that already waits.
+            if is_full or (ranks and self._has_waiting):
                 await self._keep(request)
             else:
                 self._count_running(request)
@@ -88,11 +95,11 @@ class FairQueue:
             self._shared.record_movement(target)
             self._announce_place()
 
-    def hold_failed_place(self, target: Target | None, load: int) -> None:
+    def hold_failed_place(self, target: Target | None, demand: Demand) -> None:
         """Keep the place of a failed attempt taken for a moment."""
         if target is not None and target.max_load is not None and self._has_waiting:
             place = ExitStack()
-            place.enter_context(self._balancer.count_load(target, load))
+            place.enter_context(self._balancer.count_load(target, demand.measure_load(target)))
             asyncio.get_running_loop().call_later(FAILED_PLACE_S, place.close)
 
     async def prepare_drain(self, state: RelayClusterState) -> None:
@@ -116,11 +123,6 @@ class FairQueue:
     @property
     def _has_waiting(self) -> bool:
         return bool(self._lines) or self._shared.has_waiting_others
-
-    def _must_wait(self, request: QueuedRequest) -> bool:
-        ranks = self._list_limited_ranks(request.groups)
-        # A free place may be due to a request that already waits.
-        return bool(ranks) and (self._has_waiting or not self._select_free(ranks))
 
     async def _keep(self, request: QueuedRequest) -> None:
         loop = asyncio.get_running_loop()
@@ -224,6 +226,7 @@ class FairQueue:
         """List the ranks whose places a request waits for. Without any, nothing is kept, as in an outage."""
         table = self._balancer.table
         permitted = [rank for rank in table.ranks if rank.group in groups]
+        # An avoided replica may reject each request at once, and so always have room.
         ranks = [rank for rank in permitted if not rank.is_among(table.avoided)] or permitted
         has_limits = all(rank.max_load is not None for rank in ranks)
         return ranks if has_limits and not self._is_stopped else ()

@@ -22,6 +22,8 @@ EXTERNAL_CACHE_SPEEDUP = 10
 """Loading a prompt from the external cache is assumed to be this much faster than computing it."""
 NEW_CONVERSATION_WEIGHT = 2
 """A new conversation counts each load twice, which leaves room for the conversations that are between two turns."""
+FULL_RANKS_MOVE_WEIGHT = 4
+"""While all ranks are full, computing a prompt again also delays the kept requests."""
 LOAD_FACTOR = 1.25
 SMALL_BATCH = 5
 """So many requests hardly slow each other down, so they may share a rank while the others are idle."""

@@ -62,7 +62,7 @@ function drawTraffic(traffic, incidents, now) {
     more > 0 && h("p", {class: "soft"}, t("{0} more", more)),
     drawTrafficTable(traffic),
     Object.entries(traffic.relays).map(([node, counts]) => h("p", {class: "num"}, t("relay on {0}, since its start", node) + colon() +
-      ["answered", "delayed", "resumed", "refused", "lost", "waiting"].map((key) => t("{0} " + key, counts[key])).join(comma()))),
+      ["answered", "delayed", "resumed", "refused", "lost", "waiting", "queued"].map((key) => t("{0} " + key, counts[key])).join(comma()))),
     drawMissingNodes(traffic.missing_nodes),
     h("ul", {class: "two"}, Object.entries({...RATE_PLOTS, ...LATENCY_PLOTS}).map(([key, plot]) =>
       drawTrafficPlot(key, plot, history, incidents ?? [], now))),

@@ -19,6 +19,7 @@ const ZH = {
   // traffic
   "relay": "中继", "relay on {0}, since its start": "{0} 上的中继（自启动以来）", "{0} answered": "已应答 {0}", "{0} delayed": "曾等待 {0}",
   "{0} resumed": "已续传 {0}", "{0} refused": "已拒绝 {0}", "{0} lost": "已丢失 {0}", "{0} waiting": "等待中 {0}",
+  "{0} queued": "排队中 {0}",
   "Traffic": "流量", "requests/s": "请求数/秒", "tokens/s": "输出 token/秒", "errors/s": "错误数/秒", "waiting": "等待中",
   "TTFT": "首 token 时延", "TPOT": "token 间隔", "KV cache": "KV cache 使用率", "total": "合计", "clients": "客户端", "model": "模型",
   "peak {0}": "峰值 {0}", "without {0}": "未计入 {0}", "shaded: incidents": "阴影为故障时段", "spare": "备用节点",

@@ -20,7 +20,7 @@ from yrnode.model.limits import DAY_S
 from yrnode.model.npu import NodeNpus
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.traffic import NodeTraffic
+from yrnode.model.traffic import NodeTraffic, sum_open_requests
 from yrnode.model.traffic_check import RelayEvidence
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery, RecoveryRequest
 from yrnode.node.daemon.supervisor import Supervisor
@@ -78,12 +78,14 @@ class NodeHandle:
     def report_traffic(self) -> NodeTraffic:
         """Of this node alone."""
         now = time.monotonic()
+        open_requests = sum_open_requests(usage.busiest_clients for usage in self.supervisor.node_state.relay_usage)
         return replace(
             self.metrics.clients.extend_report(self.metrics.traffic.build_report(now), now),
             relay=self.supervisor.node_state.relay_counts,
             failed_requests=list_failed_requests(self.metrics.requests.list_since(now - KEPT_S)),
             holds_address=self.supervisor.node_state.holds_router_address,
             recorded_groups=self.supervisor.node_state.recorded_groups,
+            busiest_clients=dict(open_requests),
         )
 
     async def collect_npus(self) -> dict[str, NodeNpus | str]:

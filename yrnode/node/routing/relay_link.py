@@ -90,7 +90,9 @@ class RelayLink:
             self.clients.add_reports(reports, time.monotonic())
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
         state.relay_usage = tuple(
-            RelayUsage(report["buffered_bytes"], report["cpu_s"], report["refusals"])
+            RelayUsage(
+                report["buffered_bytes"], report["cpu_s"], report["refusals"], report.get("busiest_clients", {})
+            )
             for report in reports
             if "cpu_s" in report
         )

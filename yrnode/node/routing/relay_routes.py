@@ -57,11 +57,8 @@ def _describe_server(cluster: Cluster, server: Server) -> RelayBackend:
         "capacity": compute_capacity(server, group),
         "has_external_cache": any(store.reads_cache for store in stores),
     }
-    router = cluster.router
-    if router is not None and router.has_fair_queue:
-        max_load = compute_max_load(server, group, follows_prefill=server.group in (router.decode or ()))
-        if max_load is not None:
-            backend["max_load"] = max_load
+    if max_load := compute_max_load(cluster, server):
+        backend["max_load"] = max_load
     return backend
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Any
 
 from yrnode.config.arguments import merge_rank_args
+from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.layout import Server, list_group_servers
 from yrnode.config.vllm_arguments import parse_flags
@@ -25,12 +27,22 @@ def compute_capacity(server: Server, group: Group) -> int:
     return sum(count * (_read_max_sequences(flags) or DEFAULT_CAPACITY) for count, flags in engines)
 
 
-def compute_max_load(server: Server, group: Group, *, follows_prefill: bool) -> int | None:
-    """Return the load at which the relay keeps further requests, or None if it must leave their order to vLLM."""
-    engines = _list_engines(server, group)
-    if not all(_read_max_sequences(flags) and _schedules_by_arrival(flags) for _, flags in engines):
+def compute_max_load(cluster: Cluster, server: Server) -> int | None:
+    """Return the load at which the relay keeps further requests, or None if it leaves their order to vLLM."""
+    router = cluster.router
+    if router is None or not router.has_fair_queue:
         return None
-    capacity = compute_capacity(server, group)
+    group = cluster.groups[server.group]
+    follows_prefill = server.group in (router.decode or ())
+    engines = [flags for _, flags in _list_engines(server, group)]
+    prefill_engines = _list_prefill_engines(cluster, router.prefill or ()) if follows_prefill else []
+    if not all(map(_read_max_sequences, engines)) or not all(map(_schedules_by_arrival, engines + prefill_engines)):
+        return None
+    return add_own_queue(compute_capacity(server, group), follows_prefill=follows_prefill)
+
+
+def add_own_queue(capacity: int, *, follows_prefill: bool = False) -> int:
+    """Return how many requests a rank runs and queues together."""
     return capacity + math.ceil(capacity * (DECODE_QUEUE_SHARE if follows_prefill else QUEUE_SHARE))
 
 
@@ -39,6 +51,12 @@ def _list_engines(server: Server, group: Group) -> list[tuple[int, dict[str, Any
     servers = list_group_servers(server.group, group) if group.mode == "headless" else (server,)
     heads = (each for each in servers if each.part == 0)
     return [(each.rank_count, parse_flags(merge_rank_args(group, each.node, each.first_rank))) for each in heads]
+
+
+def _list_prefill_engines(cluster: Cluster, names: Iterable[str]) -> list[dict[str, Any]]:
+    groups = {name: cluster.groups[name] for name in names}
+    servers = (server for name, group in groups.items() for server in list_group_servers(name, group) if server.port)
+    return [flags for server in servers for _, flags in _list_engines(server, groups[server.group])]
 
 
 def _read_max_sequences(flags: dict[str, Any]) -> int:
