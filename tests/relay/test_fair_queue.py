@@ -415,15 +415,16 @@ async def test_the_status_shows_a_flood_and_the_restart_of_the_last_replica_fini
             flood = asyncio.gather(*streams)
 
             async def read_queue():
-                traffic = json.loads(await asyncio.to_thread(run_command, node, "status", "--json"))["traffic"]
+                status = await asyncio.to_thread(node.cli, "status", "-o", "json")
+                traffic = json.loads(status.stdout)["traffic"]
                 return traffic if traffic["relays"]["n0"]["queued"] else None
 
             traffic = await until(read_queue)
             assert traffic["clients"]["waiting"] >= traffic["relays"]["n0"]["queued"]
             assert traffic["busiest_client"]["client"] == FLOOD
-            assert FLOOD in await asyncio.to_thread(run_command, node, "status")
+            assert FLOOD in (await asyncio.to_thread(node.cli, "status")).stdout
             assert not any(FLOOD in node.get(path)[1] for path in ("/status?traffic=1", "/traffic", "/metrics"))
-            await asyncio.to_thread(run_command, node, "restart", "blue", "--drain", "5m", "--yes")
+            await asyncio.to_thread(run_command, node, "restart", "blue", "--drain", "5m")
             assert [stream.usage[1] for stream in await flood] == [60] * 24
         counts = json.loads(node.get("/traffic")[1])["relays"]["n0"]
         assert (counts["delayed"], counts["resumed"]) == (0, 0)

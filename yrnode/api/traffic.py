@@ -88,7 +88,10 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
 def find_busiest_client(reports: Reports) -> BusiestClientJson | None:
     """Return the client with the most open requests, while any relay keeps requests."""
     requests = sum_open_requests(report.busiest_clients for report in _list_known(reports))
-    return next(({"client": client, "requests": count} for client, count in requests.most_common(1)), None)
+    if not requests:
+        return None
+    [(client, count)] = requests.most_common(1)
+    return {"client": client, "requests": count}
 
 
 def build_relays(reports: Reports) -> Relays:

@@ -33,9 +33,9 @@ def compute_max_load(cluster: Cluster, server: Server) -> int | None:
     if router is None or not router.has_fair_queue:
         return None
     group = cluster.groups[server.group]
-    follows_prefill = server.group in (router.decode or ())
+    follows_prefill = server.group in router.decode_groups
     engines = [flags for _, flags in _list_engines(server, group)]
-    prefill_engines = _list_prefill_engines(cluster, router.prefill or ()) if follows_prefill else []
+    prefill_engines = _list_prefill_engines(cluster, router.prefill_groups) if follows_prefill else []
     if not all(map(_read_max_sequences, engines)) or not all(map(_schedules_by_arrival, engines + prefill_engines)):
         return None
     return add_own_queue(compute_capacity(server, group), follows_prefill=follows_prefill)
