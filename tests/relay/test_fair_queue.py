@@ -50,12 +50,15 @@ class HeldRanks:
         self.requests = {}
         self.quick_groups = set()
         """These respond at once."""
+        self.rejecting_groups = set()
         self._responses = {}
 
     async def respond(self, request):
         name = (await request.json())["prompt"]
         self.arrivals.append(name)
         self.groups[name] = request.path.split("/")[1]
+        if self.groups[name] in self.rejecting_groups:
+            return web.json_response({}, status=404)
         if self.groups[name] in self.quick_groups:
             return web.json_response({})
         self._responses[name] = asyncio.get_running_loop().create_future()
@@ -282,6 +285,27 @@ async def test_a_dead_rank_does_not_draw_all_kept_requests():
         await ranks.relay.publish(backends=[*ranks.describe("blue"), dead])
         await until(lambda: len(ranks.arrivals) > 4)
         assert (await ranks.relay.read_counts()).queued > 28
+
+
+async def test_a_rank_that_rejects_everything_does_not_draw_all_kept_requests():
+    async with held_ranks({"blue": ["m"], "green": ["m"]}) as ranks:
+        await ranks.flood(60, kept=56)
+        ranks.rejecting_groups.add("green")
+        for name in [name for name, group in ranks.groups.items() if group == "green"]:
+            ranks.end(name)
+        # Each of its two places has gone to a request that is compared now.
+        await ranks.wait_for(arrivals=8, kept=54)
+        ranks.rejecting_groups.clear()
+        assert await ranks.finish_all() == {200: 60}
+
+
+async def test_a_request_that_needs_no_engine_is_not_kept():
+    async with held_ranks() as ranks:
+        await ranks.flood(3, kept=1)
+        ranks.quick_groups.add("blue")
+        async with ranks.relay.http.post(f"{ranks.relay.url}/v1/messages/count_tokens", json={"prompt": ""}) as count:
+            assert count.status == 200
+        await ranks.wait_for(arrivals=3, kept=1)
 
 
 async def test_a_kept_stream_gets_comments_and_then_the_error_of_its_rank():

@@ -93,6 +93,23 @@ def create_record(outcome=COMPLETED, group="blue"):
     return RequestRecord("id", 0.0, "127.0.0.1", outcome=outcome, attempts=[AttemptRecord(group=group)])
 
 
+@pytest.mark.parametrize(("outcome", "is_dispute"), [("completed", True), ("cancelled", True), ("rejected", False)])
+def test_the_error_event_of_a_second_replica_is_not_an_acceptance(outcome, is_dispute):
+    record = create_record()
+    record.attempts = [AttemptRecord(group="a", outcome="rejected"), AttemptRecord(outcome=outcome, events=2)]
+    assert bool(record.find_dispute()) is is_dispute
+
+
+async def test_a_key_in_the_wrong_field_is_not_recorded():
+    key = "sk-of-the-batch-job"
+    async with relay_before_ranks(count_up) as relay:
+        await relay.publish(versions=VERSIONS)
+        headers = {"Authorization": f"Bearer {key}", "X-Request-Id": f"job {key}"}
+        await relay.http.post(f"{relay.url}/{key}{TEXT}", json={"model": key}, headers=headers)
+        [record] = await relay.wait_for_records(1)
+    assert (record.id, record.api, record.model) == ("job ***", f"/***{TEXT}", "***")
+
+
 def test_a_flood_of_good_requests_hides_no_failed_one():
     sampler = RecordSampler()
     for outcome in [LOST, *[COMPLETED] * 1000]:

@@ -130,7 +130,7 @@ class Balancer:
         self, demand: Demand, ranks: Sequence[Target], loads: Mapping[Target, int], failed: Sequence[Target]
     ) -> Sequence[Target]:
         if demand.rejected_by:
-            return select_siblings(self.table, ranks, demand.rejected_by)
+            return select_siblings(self.table, ranks, demand.rejected_by, failed)
         if demand.ignores_avoidance or demand.needs_stored_response or not self.table.avoided:
             return ranks
         return leave_out_avoided(self.table, ranks, loads, failed)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hmac
 import secrets
 import time
+from contextlib import ExitStack
 from dataclasses import replace
 from http import HTTPStatus
 
@@ -35,6 +36,7 @@ class RejectionComparison:
         self._context = context
         self._client = client
         self._charged_budget: RetryBudget | None = None
+        self._held_place = ExitStack()
 
     def begin(self, rejection: RankRejection) -> bool:
         """Record a rejection. Return whether the next attempt goes to another replica, which it then does at once."""
@@ -47,6 +49,9 @@ class RejectionComparison:
         if not (self._has_sibling(rejection.target) and self._take_credit(rejection)):
             return False
         client.demand = replace(client.demand, rejected_by=rejection.target)
+        if rejection.target.max_load is not None:
+            # A rank that rejects at once would otherwise always have room, and draw all kept requests.
+            self._held_place.enter_context(self._context.balancer.count_load(rejection.target, client.demand.load))
         digest = hmac.digest(_DIGEST_KEY, client.fingerprint.encode(), "sha256")
         client.trace.record.digest = digest.hex()[:DIGEST_LENGTH]
         return True
@@ -56,6 +61,11 @@ class RejectionComparison:
         if self._charged_budget:
             self._charged_budget.record_successful_retry()
             self._charged_budget = None
+        self.release_place()
+
+    def release_place(self) -> None:
+        """Free the place at the rejecting rank, which stays taken until the comparison has a result."""
+        self._held_place.close()
 
     def _keep_better(self, rejection: RankRejection) -> None:
         """After a 404, the error of a rank that has the model says more about the request."""

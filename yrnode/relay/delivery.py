@@ -72,6 +72,7 @@ class RelayDelivery:
                 return await client.end_with(e.create_response(client.request.path))
             finally:
                 self._leave_queues()
+                self._comparison.release_place()
 
     async def _repeat_attempts(self) -> web.StreamResponse:
         trace = self._client.trace

@@ -65,7 +65,7 @@ class FairQueue:
         request = QueuedRequest(tuple(groups), client.trace.record.client, client.demand.load)
         self._open_requests[request.client] += 1
         try:
-            ranks = self._list_limited_ranks(request.groups)
+            ranks = self._list_limited_ranks(request.groups) if client.demand.may_reach_engine else ()
             is_full = bool(ranks) and not self._select_free(ranks)
             if is_full:
                 client.demand = replace(client.demand, found_ranks_full=True)

@@ -65,6 +65,7 @@ class EntryGuard:
         forwarded = request.headers.getall("X-Forwarded-For", [])
         trace.record.address = self._gateways.find_client(request.remote or "", forwarded)
         trace.record.key = self._ring.find_position(keys)
+        trace.offered_keys = keys
         trace.is_routine = self._is_health_check(request) or self._is_from_daemon(request)
 
     def _is_health_check(self, request: web.BaseRequest) -> bool:

@@ -24,7 +24,9 @@ def leave_out_avoided(
     return preferred if has_room else ranks
 
 
-def select_siblings(table: RouteTable, ranks: Sequence[Target], rejecting: Target) -> Sequence[Target]:
+def select_siblings(
+    table: RouteTable, ranks: Sequence[Target], rejecting: Target, failed: Collection[Target] = ()
+) -> Sequence[Target]:
     """Keep the ranks that are most likely to accept a request which another one has rejected."""
     if not rejecting.group:
         # Behind a router, the rank that has rejected it must be found first.
@@ -38,6 +40,7 @@ def select_siblings(table: RouteTable, ranks: Sequence[Target], rejecting: Targe
         return (
             rank == rejecting or table.prefill_ranks.get(rank.group) == [rejecting],
             rank.group == rejecting.group,
+            rank in failed,
             rank.is_among(table.avoided),
             rank.is_among(table.watched),
             get_revision(rank) == get_revision(rejecting),

@@ -18,6 +18,8 @@ ID_HEADER = "x-yrnode-stream"
 """From the relay: a random ID of one attempt at a stream."""
 PATH = "/yrnode/streams/"
 CONTENT_TYPE = "application/x-yrnode-progress"
+MAX_ID_LENGTH = 64
+"""A relay of 0.5.0 passes on whatever a client sends in the header."""
 KEPT_ENDS = 10_000
 
 
@@ -39,7 +41,7 @@ class SentStreams:
     @contextlib.contextmanager
     def include(self, exchange: Exchange, stream_id: str) -> Iterator[None]:
         """`stream_id`: the value of `ID_HEADER`, or an empty string."""
-        if not stream_id:
+        if not 0 < len(stream_id) <= MAX_ID_LENGTH:
             yield
             return
         self._running[stream_id] = exchange

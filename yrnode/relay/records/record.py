@@ -136,7 +136,7 @@ class RequestRecord:
     def find_dispute(self) -> tuple[AttemptRecord, AttemptRecord] | None:
         """Find the attempt that a rank has rejected and the next one, if another rank has accepted that."""
         for first, second in pairwise(self.attempts):
-            is_accepted = second.outcome == COMPLETED or second.events > 0
+            is_accepted = second.outcome == COMPLETED or (second.events > 0 and second.outcome != REJECTED)
             if first.outcome == REJECTED and first.group and is_accepted:
                 return first, second
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 
 from aiohttp import web
@@ -19,6 +19,8 @@ MAX_ATTEMPTS = 16
 LAST_WRITES = 3
 """A stream may end with an event for the finish reason, one for the usage, and one that closes it."""
 TIME_DIGITS = 6
+MIN_KEY_LENGTH = 8
+"""A shorter key may be part of a name by chance."""
 
 
 class RequestTrace:
@@ -36,6 +38,7 @@ class RequestTrace:
         )
         self.is_routine = False
         """It is a health check, or a request of yrnode itself."""
+        self.offered_keys: Sequence[str] = ()
         self._is_id_final = bool(own_id)
         self._arrived_at = time.monotonic()
         self._waiting_since_s: float | None = None
@@ -110,6 +113,8 @@ class RequestTrace:
         if record.outcome == COMPLETED:
             read_response_end(b"".join(self._last_writes), record)
         _round_times(record)
+        for key in self.offered_keys:
+            _redact_key(record, key)
         return record
 
     def _end_wait(self, age_s: float) -> None:
@@ -131,6 +136,14 @@ def get_trace(request: web.BaseRequest) -> RequestTrace:
 def is_test_request(request: web.BaseRequest) -> bool:
     """Return whether it is a test of the daemon."""
     return request.query.get("probe") == "yrnode"
+
+
+def _redact_key(record: RequestRecord, key: str) -> None:
+    """A client may have put its key into the wrong field."""
+    if len(key) >= MIN_KEY_LENGTH:
+        record.id = record.id.replace(key, "***")
+        record.api = record.api.replace(key, "***")
+        record.model = record.model.replace(key, "***")
 
 
 def _round_times(record: RequestRecord) -> None:
