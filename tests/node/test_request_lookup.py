@@ -76,7 +76,6 @@ async def test_a_resumed_stream_has_both_attempts(nodes):
     assert (broken["rank"], broken["outcome"], last["outcome"]) == (first, "reset", "completed")
     assert min(broken["events"], last["events"]) > 0
     text = nodes["n1"].cli("requests", request_id).stdout
-    print(text, nodes["n1"].cli("requests").stdout)
     assert (broken["rank"] in text, last["rank"] in text) == (True, True)
     # The daemons' own tests are not listed.
     assert json.loads(nodes["n1"].cli("requests", "-o", "json").stdout)["count"] == 2

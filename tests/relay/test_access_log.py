@@ -24,14 +24,18 @@ from tests.support.access_log import (
     read_access_log,
     wait_for_entries,
 )
+from tests.support.cluster_file import cluster_file
 from tests.support.freezable_mount import FreezableMount
 from tests.support.relay import relay_before
 from tests.support.streams import TEXT
 from tests.support.waiting import scale, until
+from yrnode.config.layout import get_node_directories
+from yrnode.config.load import parse_cluster_file
+from yrnode.extras.deploy.own_files import list_data_entries
 from yrnode.relay import request_log
 from yrnode.relay.messages import NODE_HEADER
 from yrnode.relay.records import line_writer
-from yrnode.relay.records.access_log import FILE, append_lines, list_log_files
+from yrnode.relay.records.access_log import DIRECTORY, FILE, append_lines, list_log_files
 from yrnode.relay.records.record import LOST, REFUSED, RequestRecord
 from yrnode.relay.records.request_id import ID_HEADER, MAX_NAME_LENGTH, read_traceparent
 
@@ -204,6 +208,13 @@ for number in range(3000):
     for process in range(3):
         numbers = [number for writer, number in read_access_log(tmp_path) if writer == process]
         assert numbers == list(range(3000 - len(numbers), 3000))
+
+
+def test_a_purge_finds_every_file_of_the_log(tmp_path):
+    cluster = parse_cluster_file(str(cluster_file(1)).encode(), "cluster.yaml", tmp_path).cluster
+    own = list_data_entries(cluster, "n0")
+    for path in list_log_files(get_node_directories(cluster, "n0").log_dir / DIRECTORY):
+        assert any(entries.directory == path.parent and entries.matches(path.name) for entries in own)
 
 
 def test_a_link_in_place_of_the_log_is_not_followed(tmp_path):
