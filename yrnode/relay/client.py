@@ -25,6 +25,8 @@ from yrnode.relay.records.request_id import shorten_id
 from yrnode.relay.records.trace import get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"
+SMALL_WRITE_BYTES = 8192
+"""With so few bytes in its buffer, a transport does not make its writer wait."""
 _UNBUFFERED = {"X-Accel-Buffering": "no"}
 """Otherwise nginx holds events and comments back until its buffer is full."""
 _OWN_STREAM_HEADERS = {"Content-Type": EVENT_STREAM, "Cache-Control": "no-cache", **_UNBUFFERED}
@@ -58,6 +60,8 @@ class RelayClient:
         self.fingerprint = hashlib.sha256(body).hexdigest()[:32]
         self.response = web.StreamResponse(headers=_OWN_STREAM_HEADERS)
         self._has_upstream_headers = False
+        self.is_complete = False
+        """The next write may end the response, or has ended it."""
         self.steps = bytearray()
         """The step marks of all that it has received."""
         self.writes = 0
@@ -116,7 +120,13 @@ class RelayClient:
             await self.response.prepare(self.request)
         self.writes += 1
         self.trace.record_output(data)
-        await self.response.write(data)
+        transport = self.request.transport
+        if self.is_complete and transport and transport.get_write_buffer_size() + len(data) <= SMALL_WRITE_BYTES:
+            # That saves a system call. It must not wait, or the ended response could still be interrupted.
+            await self.response.write_eof(data)
+        else:
+            self.is_complete = False
+            await self.response.write(data)
 
     def offer_event(self, event: bytes, step_mark: bytes) -> bool:
         """Write a further chunk of a chunked response unless that would wait. Return whether it is written."""
@@ -137,7 +147,7 @@ class RelayClient:
                 # A browser would discard the stream, so it waits for the headers of a rank.
                 return
             self.response.headers.update(cors_headers)
-        if self.response.content_type == EVENT_STREAM:
+        if self.response.content_type == EVENT_STREAM and not self.is_complete:
             with contextlib.suppress(ConnectionError):
                 await self.response.prepare(self.request)
                 await self.response.write(b": waiting\n\n")

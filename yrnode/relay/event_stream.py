@@ -71,6 +71,7 @@ class EventStreamReader:
         if self._has_failed or self.has_generation_error:
             return False
         if self._is_complete:
+            client.is_complete = True
             await client.write(self._release(len(self._held)))
             return True
         # The relay does not know the last event of other APIs.

@@ -12,7 +12,7 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 def parse_body(body: bytes) -> object:
     """Return or raise what `json.loads` does, in less time."""
     try:
-        return from_json(body, allow_inf_nan=True, cache_strings="keys")
+        return from_json(body, allow_inf_nan=True, cache_strings="all")
     except ValueError:
         # Only `json.loads` accepts a BOM, UTF-16, UTF-32, lone surrogates and more than 200 levels.
         return json.loads(body)

@@ -14,7 +14,7 @@ from pydantic_core import to_json
 from yrnode.relay.messages import AccessLogSettings, DroppedLines
 from yrnode.relay.records.access_log import append_lines
 from yrnode.relay.records.line_writer import LineWriter, open_output
-from yrnode.relay.records.record import RequestRecord
+from yrnode.relay.records.record import AttemptRecord, RequestRecord
 from yrnode.relay.records.request_id import shorten_id
 
 BURST_LINES = 2048
@@ -23,6 +23,7 @@ LINES_PER_S = 5.0
 SUMMARY_PERIOD_S = 1.0
 ACCESS_BATCH_S = 0.2
 """A line costs a fraction of the CPU time if it is encoded and written together with others."""
+TIME_DIGITS = 6
 _NOT_ADMITTED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
@@ -62,7 +63,7 @@ class RequestLog:
     def _append_to_access_log(self, records: list[RequestRecord]) -> None:
         settings = self._settings
         if settings["max_bytes"]:
-            data = b"".join(to_json(record) + b"\n" for record in records)
+            data = b"".join(map(_encode_line, records))
             append_lines(Path(settings["directory"]), settings["max_bytes"], data)
 
     def _print_failure(self, record: RequestRecord) -> bool:
@@ -85,6 +86,19 @@ class RequestLog:
 
     def _print_line(self, line: str) -> None:
         self._output.add(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}")
+
+
+def _encode_line(record: RequestRecord) -> bytes:
+    """Its times are rounded in place, which does not matter to the other readers."""
+    record.time = round(record.time, TIME_DIGITS)
+    record.wait_s = round(record.wait_s, TIME_DIGITS)
+    for attempt in record.attempts:
+        attempt.began_s = round(attempt.began_s, TIME_DIGITS)
+    parts: list[RequestRecord | AttemptRecord] = [record, *record.attempts]
+    for part in parts:
+        part.duration_s = round(part.duration_s, TIME_DIGITS)
+        part.ttft_s = part.ttft_s and round(part.ttft_s, TIME_DIGITS)
+    return to_json(record) + b"\n"
 
 
 def _describe_failure(record: RequestRecord) -> str:

@@ -170,6 +170,9 @@ class RelayServer:
                 raise RelayError(503, "too_many_bytes", "the relay has no room for the request")
             self._context.buffered_bytes += len(data)
             sizes.append(len(data))
+            if not body.tell() and request.content.at_eof() and len(data) <= settings.max_body:
+                # A body that has arrived at once needs no copy.
+                return data
             body.write(data)
         raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")
 

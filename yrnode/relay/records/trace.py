@@ -18,7 +18,6 @@ MAX_ATTEMPTS = 16
 """A request may make hundreds during an outage. Its record has the first and the last ones."""
 LAST_WRITES = 3
 """A stream may end with an event for the finish reason, one for the usage, and one that closes it."""
-TIME_DIGITS = 6
 MIN_KEY_LENGTH = 8
 """A shorter key may be part of a name by chance."""
 
@@ -30,7 +29,7 @@ class RequestTrace:
         own_id = clean_name(request.headers.get(ID_HEADER, ""))
         self.record = RequestRecord(
             own_id or secrets.token_hex(8),
-            round(time.time(), TIME_DIGITS),
+            time.time(),
             request.remote or "",
             traceparent=read_traceparent(request.headers.get(TRACE_HEADER, "")),
             method=clean_name(request.method),
@@ -112,7 +111,6 @@ class RequestTrace:
         record.events += sum(attempt.events for attempt in record.attempts)
         if record.outcome == COMPLETED:
             read_response_end(b"".join(self._last_writes), record)
-        _round_times(record)
         for key in self.offered_keys:
             _redact_key(record, key)
         return record
@@ -144,16 +142,6 @@ def _redact_key(record: RequestRecord, key: str) -> None:
         record.id = record.id.replace(key, "***")
         record.api = record.api.replace(key, "***")
         record.model = record.model.replace(key, "***")
-
-
-def _round_times(record: RequestRecord) -> None:
-    record.wait_s = round(record.wait_s, TIME_DIGITS)
-    for attempt in record.attempts:
-        attempt.began_s = round(attempt.began_s, TIME_DIGITS)
-    parts: list[RequestRecord | AttemptRecord] = [record, *record.attempts]
-    for part in parts:
-        part.duration_s = round(part.duration_s, TIME_DIGITS)
-        part.ttft_s = part.ttft_s and round(part.ttft_s, TIME_DIGITS)
 
 
 def classify_status(status: int) -> str:
