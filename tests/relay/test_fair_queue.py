@@ -31,8 +31,9 @@ from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.shared_turns import ClientTurn, SharedTurns
 
 TEXT = "/v1/completions"
-FLOOD = "127.0.0.2"
-OTHER = "127.0.0.3"
+FLOOD = "127.0.77.2"
+OTHER = "127.0.77.3"
+"""The nodes of the tests have other addresses."""
 MAX_LOAD = 2
 
 
