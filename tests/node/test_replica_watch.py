@@ -13,8 +13,10 @@ from yrnode.node.routing import replica_watch
 from yrnode.policy.published_health import build_health
 from yrnode.policy.routing.avoidance import MIN_HOLD_S
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, SampledRequest
-from yrnode.policy.routing.rejecting_replicas import ADAPTERS, MIN_PROOF, MIN_SUCCESSES, QUIET_S
+from yrnode.policy.routing.rejecting_replicas import MIN_PROOF, MIN_SUCCESSES, QUIET_S
+from yrnode.policy.routing.rejections import ADAPTERS, RANK_ERROR
 from yrnode.policy.routing.relay_state import build_relay_state
+from yrnode.relay.records.error_kinds import ABORTED
 from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
 BLUE, GREEN = "rank/blue/0", "rank/green/0"
@@ -42,7 +44,7 @@ class WatchedReplicas(TwoRevisions):
         for _ in range(times):
             name = str(next(self._numbers))
             fields = {"model": model, "digest": digest or name, "outcome": attempts[-1].outcome}
-            record = RequestRecord(name, 0.0, "127.0.0.1", attempts=attempts, **fields)
+            record = RequestRecord(name, self.now, "127.0.0.1", attempts=attempts, **fields)
             self.watch.requests.add([SampledRequest(record, self.now)], self.now)
 
     def reject(self, times=MIN_PROOF, status=400, error="", ranks=(BLUE, GREEN), second=COMPLETED, **fields):
@@ -111,6 +113,26 @@ async def test_an_error_that_hits_all_replicas_by_chance_blames_none(monkeypatch
     replicas.reject(20)
     replicas.reject(10, ranks=(GREEN, BLUE))
     assert await replicas.observe() == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "error", "saver", "successes", "avoided"),
+    [
+        (1, "", GREEN, 1, [BLUE]),
+        pytest.param(0, "", GREEN, 1, [], id="one hiccup"),
+        pytest.param(1, ABORTED, GREEN, 1, [], id="failed loads"),
+        pytest.param(1, "", BLUE, 1, [], id="its own retries succeed"),
+        pytest.param(1, "", GREEN, 0, [], id="its node reports that it does not answer"),
+    ],
+)
+async def test_server_errors_that_a_sibling_does_not_have(monkeypatch, pause_s, error, saver, successes, avoided):
+    replicas = WatchedReplicas(monkeypatch)
+    for _ in range(MIN_PROOF):
+        replicas.add([replicas.create_attempt(BLUE, RANK_ERROR, 500, error), replicas.create_attempt(saver)], 1)
+        replicas.now += pause_s
+    replicas.now += 1
+    replicas.add([replicas.create_attempt(BLUE)], successes)
+    assert await replicas.observe() == (avoided, [])
 
 
 async def test_a_rollout_that_lowers_a_limit_blames_none(monkeypatch):

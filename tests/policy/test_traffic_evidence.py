@@ -5,8 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from tests.policy.test_response_comparison import cut_to
 from tests.support.simulated_replicas import Replica, SimulatedReplicas
-from yrnode.policy.revisions.traffic_evidence import GroupUpdate, find_evidence
+from yrnode.policy.revisions import traffic_evidence
+from yrnode.policy.revisions.traffic_evidence import GroupUpdate, RelayRecords
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, SampledRequest
 from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
@@ -25,25 +27,29 @@ def describe_update(before=None, after=None, green=None):
     return GroupUpdate("blue", STARTED_AT, before, after or {}, replicas, {"blue": 2, "green": 1, "red": 2})
 
 
-def reject(error="", attempt=BLUE):
-    return replace(attempt, outcome=REJECTED, status=400, error=error)
+def find_evidence(update, requests, now=STARTED_AT):
+    return traffic_evidence.find_evidence(update, RelayRecords(requests), now)
+
+
+def reject(error="", attempt=BLUE, status=400):
+    return replace(attempt, outcome=REJECTED, status=status, error=error)
 
 
 def crash(outcome="rank_error", attempt=BLUE):
     return replace(attempt, outcome=outcome, status=500)
 
 
-def send(*attempts, count=3, at=STARTED_AT + 1):
-    """Return different requests with these attempts."""
-    fields = {"is_inference": True, "outcome": attempts[-1].outcome, "attempts": list(attempts)}
+def send(*attempts, count=3, at=STARTED_AT + 3, pause_s=1.0, model=""):
+    """Return different requests with these attempts. The last one arrives `at` this time."""
+    fields = {"is_inference": True, "model": model, "outcome": attempts[-1].outcome, "attempts": list(attempts)}
     return [
-        SampledRequest(RequestRecord("id", at, "client", conversation=next(_NUMBERS), **fields), at)
-        for _ in range(count)
+        SampledRequest(RequestRecord("id", at - left * pause_s, "client", conversation=next(_NUMBERS), **fields), at)
+        for left in reversed(range(count))
     ]
 
 
-def send_before(*attempts):
-    return send(replace(attempts[0], generation=1), *attempts[1:], at=STARTED_AT - 1)
+def send_before(*attempts, count=3):
+    return send(replace(attempts[0], generation=1), *attempts[1:], count=count, at=STARTED_AT - 1)
 
 
 def count_errors(update, requests):
@@ -60,6 +66,7 @@ def count_errors(update, requests):
         ("context_length", {}, SHORT, None, 0),
         ("context_length", SHORT, {**SHORT, "seed": 1}, LONG, 0),
         ("context_length", LONG, {}, None, 3),
+        ("context_length", SHORT, {"max-model-len": "32k"}, None, 3),
         ("context_length", LONG, {"max-model-len": "auto"}, None, 3),
         ("context_length", {}, {"gpu-memory-utilization": 0.5}, None, 3),
         ("tool_calls", TOOLS | LONG, SHORT, None, 3),
@@ -99,6 +106,42 @@ def test_only_an_old_replica_that_completes_the_request_is_evidence(requests, co
     assert count_errors(describe_update(), requests) == count
 
 
+OLD_ERROR = (reject(attempt=GREEN), BLUE)
+NO_MODEL = (reject("unknown_model", status=404), GREEN)
+UNEQUAL = describe_update(green=TOOLS)
+RULES = {
+    "the old replica has more": (None, send(reject(), GREEN) + send(*OLD_ERROR, count=20), 0, ""),
+    "the lead is small": (None, send(reject(), GREEN, count=9) + send(*OLD_ERROR), 0, "3 had this error too"),
+    "the old one has another error": (None, send(reject("tool_calls"), GREEN) + send(*OLD_ERROR, count=20), 3, ""),
+    "one hiccup": (None, send(crash(), GREEN, count=9, pause_s=0), 1, ""),
+    "one old 500": (None, send(crash(), GREEN, count=40) + send(crash(attempt=GREEN), BLUE, count=1), 40, ""),
+    "one earlier 400": (UNEQUAL, send_before(reject(), GREEN, count=1) + send(reject(), GREEN, count=40), 40, ""),
+    "no past": (UNEQUAL, send(reject(), GREEN), 0, "differs in enable-auto-tool-choice"),
+    "another capacity": (replace(describe_update(), was_as_fast=False), send(reject(), GREEN), 3, ""),
+    "a lost adapter": (None, send(*NO_MODEL, model="sql"), 0, "dropped the LoRA adapters"),
+    "a lost model": (replace(describe_update(), models=["m"]), send(*NO_MODEL, model="m"), 3, ""),
+    "not compared": (None, send(reject(status=401)) + send(BLUE) + send(GREEN), 0, "3 of its latest 6 requests"),
+    "not compared, on both": (None, send(reject()) + send(reject(attempt=GREEN)), 0, ""),
+    "not compared, as before": (None, send_before(reject()) + send(reject()) + send(GREEN), 0, ""),
+    "invalid for both": (None, send(reject(), reject(attempt=GREEN)) + send(GREEN), 0, ""),
+    "the replica has the change": (
+        describe_update(TOOLS, green={}),
+        send_before(BLUE) + send(reject("tool_calls"), reject("tool_calls", GREEN)),
+        0,
+        "none of 3 before the update",
+    ),
+}
+
+
+@pytest.mark.parametrize(("update", "requests", "proof", "warning"), RULES.values(), ids=RULES)
+def test_an_error_is_proof_or_a_warning_or_usual(update, requests, proof, warning):
+    update = update or describe_update()
+    assert count_errors(update, requests) == proof
+    changes = find_evidence(update, requests).changes
+    assert [warning in change.text for change in changes] == ([True] if warning else [])
+    assert not any(change.is_clear for change in changes if "before the update" not in change.text)
+
+
 def test_the_errors_of_prefill():
     through_blue, through_green = (replace(GREEN, group="decode", prefill=f"rank/{n}/0") for n in ("blue", "green"))
     assert count_errors(describe_update(), send(reject(), through_green)) == 3
@@ -108,7 +151,7 @@ def test_the_errors_of_prefill():
 
 def test_only_requests_for_the_same_model_end_idleness():
     assert find_evidence(describe_update(), send(replace(GREEN, group="other")), STARTED_AT + 5).quiet_s is None
-    assert find_evidence(describe_update(), send(GREEN), STARTED_AT + 5).quiet_s == 4
+    assert find_evidence(describe_update(), send(GREEN), STARTED_AT + 5).quiet_s == 2
 
 
 def test_without_a_replica_only_new_errors_are_reported():
@@ -154,6 +197,18 @@ def test_a_replica_that_was_slower_before_is_not_blamed(before, after, update, i
     changes = find_evidence(update, simulate(before, after), STARTED_AT).changes
     assert any(change.is_clear and "TPOT" in change.text for change in changes) == is_found
     assert bool(changes) == is_found
+
+
+@pytest.mark.parametrize(("before", "after", "is_clear"), [(LONG, SHORT, False), (SHORT, LONG, True)])
+def test_only_a_lower_limit_excuses_truncated_responses(before, after, is_clear):
+    changes = find_evidence(describe_update(before, after), simulate({}, {"spoil": cut_to(5, "length")})).changes
+    assert [change.is_clear for change in changes if "truncated" in change.text] == [is_clear]
+
+
+def test_the_responses_of_an_earlier_step_are_not_compared_again():
+    update = replace(describe_update(), reads_only_errors=True)
+    evidence = find_evidence(update, simulate({}, {"decode_slowdown": 8}) + send(reject(), GREEN))
+    assert (len(evidence.errors), evidence.changes) == (1, ())
 
 
 def test_a_slow_start_that_has_ended_is_not_reported():

@@ -119,7 +119,7 @@ class PeerRoutes:
             query = codec.load_record(TrafficQuery, parse_json_or(await request.read(), None))
         except codec.InvalidValueError as e:
             raise UsageError(f"invalid request: {e}") from None
-        return web.json_response(asdict(self._node.report_evidence(query)))
+        return web.json_response(asdict(await self._node.report_evidence(query)))
 
     def _create_rank(self, request: web.Request) -> RankToVerify:
         spec = self._find_spec(request)

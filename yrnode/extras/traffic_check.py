@@ -31,7 +31,11 @@ def watch_traffic(
     has_new_image: bool = False,
 ) -> list[TrafficResult]:
     """Return a result for each group, or those that are known when the first group has failed."""
-    query = {"groups": {group.name: group.old_replicas for group in groups}, "has_new_image": has_new_image}
+    query = {
+        "groups": {group.name: group.old_replicas for group in groups},
+        "has_new_image": has_new_image,
+        "only_errors": [group.name for group in groups if group.is_earlier],
+    }
     started_at = time.monotonic()
     first: dict[str, RelayEvidence] = {}
     relays: dict[str, RelayEvidence] = {}

@@ -38,6 +38,11 @@ class NewError:
     requests: tuple[str, ...]
     """A value for each request, which is equal for equal requests."""
 
+    def describe(self) -> str:
+        count = len(set(self.requests))
+        requests = "1 request" if count == 1 else f"{count} different requests"
+        return f"fails {requests} that {self.completed_by} completes, with {self.error}"
+
 
 @dataclass(frozen=True)
 class ResponseChange:

@@ -17,6 +17,8 @@ _MAX_DURATION_S = 366 * 24 * 3600.0
 _MAX_SIZE = 1 << 60
 _SECONDS = {"h": Fraction(3600), "m": Fraction(60), "s": Fraction(1), "ms": Fraction(1, 1000)}
 _BYTES = {"TB": 1 << 40, "GB": 1 << 30, "MB": MB, "KB": 1 << 10, "B": 1}
+_LENGTH = re.compile(r"^(\d+(?:\.\d+)?)([kKmMgG]?)$")
+_LENGTH_UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 _TIME_UNITS = {
     **dict.fromkeys(("ms", "msec"), _SECONDS["ms"]),
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), _SECONDS["s"]),
@@ -99,3 +101,9 @@ def _describe_value(value: object) -> str:
         return str(value).lower()
     kinds = {list | tuple: "a list", dict: "a mapping", type(None): "nothing"}
     return next((name for kind, name in kinds.items() if isinstance(value, kind)), str(value))
+
+
+def parse_model_length(value: object) -> int | None:
+    """Parse `max-model-len` like vLLM: a number, 200k (thousands) or 198K (times 1024). None for anything else."""
+    match = _LENGTH.match(str(value).strip())
+    return int(float(match[1]) * _LENGTH_UNITS[match[2]]) if match else None

@@ -34,7 +34,7 @@ from yrnode.relay.outcome import (
 from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.error_kinds import classify_rejection
+from yrnode.relay.records.error_kinds import ABORTED, classify_rejection
 from yrnode.relay.records.trace import classify_status
 from yrnode.relay.silence_watch import CHECK_PERIOD_S, SilenceWatch
 from yrnode.relay.stages import require_carried_path
@@ -153,6 +153,8 @@ class RelayAttempt:
         if isinstance(result, AttemptOutcome):
             result = self._refine(result)
             upstream.record.outcome = result.name.lower()
+            if self.has_generation_error:
+                upstream.record.error = ABORTED
         else:
             upstream.record.status = self.stream.passed_status or upstream.record.status
             upstream.record.outcome = classify_status(upstream.record.status)

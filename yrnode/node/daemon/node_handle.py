@@ -216,12 +216,12 @@ class NodeHandle:
         nodes = cluster.router.all_nodes if cluster.router and cluster.router.relay else ()
         others = [node for node in nodes if node != state.node_name]
         found = await self.peer_traffic.read_evidence(cluster, others, state.absent_nodes, asdict(query))
-        return [self.report_evidence(query), *found] if state.node_name in nodes else found
+        return [await self.report_evidence(query), *found] if state.node_name in nodes else found
 
-    def report_evidence(self, query: TrafficQuery) -> RelayEvidence:
+    async def report_evidence(self, query: TrafficQuery) -> RelayEvidence:
         """Return that of this node's relay."""
         snapshot = self.supervisor.node_state.create_snapshot(time.monotonic())
-        return build_evidence(query, self.metrics.requests, self.supervisor.revisions.library.loaded, snapshot)
+        return await build_evidence(query, self.metrics.requests, self.supervisor.revisions.library.loaded, snapshot)
 
     async def request_etcd_recovery(self, request: RecoveryRequest, requester: Requester) -> EtcdRecoveryJson:
         """It is completed also if the client disconnects."""

@@ -22,7 +22,7 @@ from yrnode.policy.routing.avoidance import (
     list_present_findings,
 )
 from yrnode.policy.routing.poor_responses import PoorResponseFinder, list_recorded_groups
-from yrnode.policy.routing.recent_requests import RecentRequests
+from yrnode.policy.routing.recent_requests import EVIDENCE_S, RecentRequests
 from yrnode.policy.routing.rejecting_replicas import (
     find_rejecting_replicas,
     find_rejecting_settings,
@@ -33,8 +33,6 @@ from yrnode.programs.vllm.spec.speed_settings import describe_speed_settings
 from yrnode.telemetry.events import EventLog
 
 PERIOD_S = 2.0
-EVIDENCE_S = 600.0
-"""Finders get the requests of this time."""
 
 
 def _create_finders() -> dict[str, ReplicaFinder]:

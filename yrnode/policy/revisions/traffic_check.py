@@ -109,7 +109,7 @@ def _evaluate_group(
     if not (proof or is_over or _is_enough(evidence, watched_s)):
         return None
     changes = [*map(_weaken_error, evidence.errors), *evidence.changes]
-    failures = list(map(_describe_error, proof))
+    failures = [error.describe() for error in proof]
     if options.check is TrafficCheck.ALL and group.old_replicas:
         failures += (change.text for change in changes if change.is_clear)
     return TrafficResult(
@@ -166,15 +166,9 @@ def _is_enough(evidence: TrafficEvidence, watched_s: float) -> bool:
     return evidence.requests >= ENOUGH_REQUESTS and watched_s >= MIN_WATCH_S
 
 
-def _describe_error(error: NewError) -> str:
-    count = len(set(error.requests))
-    requests = "1 request" if count == 1 else f"{count} different requests"
-    return f"fails {requests} that {error.completed_by} completes, with {error.error}"
-
-
 def _weaken_error(error: NewError) -> ResponseChange:
     """A client that repeats one request proves nothing about others, but chance does not explain its errors."""
-    return ResponseChange(_describe_error(error), is_clear=len(error.requests) >= PROOF_REQUESTS)
+    return ResponseChange(error.describe(), is_clear=len(error.requests) >= PROOF_REQUESTS)
 
 
 def _describe_gap(relay: RelayEvidence) -> str:

@@ -6,34 +6,38 @@ so whatever the group's previous settings or its previous generation explain is 
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
 from yrnode.model.grouping import group_pairs
 from yrnode.model.traffic_check import PROOF_REQUESTS, NewError, ResponseChange, TrafficEvidence
-from yrnode.policy.routing.recent_requests import SampledRequest
-from yrnode.policy.routing.rejections import Rejection, list_rejections
+from yrnode.model.units import parse_model_length
+from yrnode.policy.routing.recent_requests import EVIDENCE_S, KEPT_RECORDS, SampledRequest, thin_out
+from yrnode.policy.routing.rejections import (
+    ADAPTERS,
+    RANK_ERROR,
+    Rejection,
+    Settings,
+    count_different,
+    has_lead,
+    identify_requests,
+    list_explanations,
+    list_rejections,
+)
 from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
-from yrnode.relay.outcome import AttemptOutcome
-from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.records.record import REJECTED, AttemptRecord, RequestRecord
 
 CONTEXT_LIMIT = "max-model-len"
 LIMITS = (CONTEXT_LIMIT, "max-logprobs", "limit-mm-per-prompt")
-_STATED_LIMIT = re.compile(r"[0-9{]")
-"""A number or a mapping, unlike a value such as `auto`."""
-_RANK_ERROR = AttemptOutcome.RANK_ERROR.name.lower()
-"""Unlike overload or the death of an engine, it is the response of a working rank to one request."""
-_SERVER_ERROR = 500
 _LENGTH_FLAWS = (Flaw.SHORTER, Flaw.TRUNCATED)
 
-Settings = Mapping[str, object]
+_Filter = Callable[[RequestRecord, AttemptRecord], bool]
 
 
 @dataclass(frozen=True)
 class GroupUpdate:
-    """An updated group, and what it is compared with."""
+    """An updated group, and what it is compared with. Its settings are those that decide what a rank accepts."""
 
     name: str
     started_at: float
@@ -43,20 +47,48 @@ class GroupUpdate:
     old_replicas: Mapping[str, Settings]
     generations: Mapping[str, int]
     """The present ones of the group and of all its replicas."""
+    models: Collection[str] = ()
+    """The names of its models and adapters in the cluster file."""
+    was_as_fast: bool = True
+    """Whether it had the same settings for speed as all its old replicas."""
+    reads_only_errors: bool = False
+    """An earlier step has compared its responses."""
 
-    @property
-    def changed_limits(self) -> list[str]:
-        """Those that the plan shows with a new value. If that rejects requests, the operator has lowered it."""
-        limits = (flag for flag in LIMITS if _STATED_LIMIT.match(str(self.after.get(flag))))
-        return [flag for flag in limits if self.after[flag] != self.before.get(flag)]
+    @cached_property
+    def lowered_limits(self) -> list[str]:
+        return [flag for flag in LIMITS if _is_lowered(self.before.get(flag), self.after.get(flag))]
 
 
-def find_evidence(update: GroupUpdate, requests: Sequence[SampledRequest], now: float) -> TrafficEvidence:
-    """`requests`: the latest ones, oldest first. The result lacks their number, because these are only a window."""
-    records = _GroupRecords(update, [request for request in requests if request.record.is_inference])
-    evidence = _compare_with_replicas(records) if update.old_replicas else _compare_with_past(records)
-    ends = [request.ended_at for request in records.requests if _may_be_for_pool(request.record, update)]
-    return replace(evidence, quiet_s=now - ends[-1] if ends else None)
+def _is_lowered(before: object, after: object) -> bool:
+    """A limit that was not stated, or that is a mapping, may have been higher."""
+    if str(after).startswith("{"):
+        return after != before
+    old, new = parse_model_length(before), parse_model_length(after)
+    return new is not None and (old is None or new < old)
+
+
+class RelayRecords:
+    """The inference requests of a relay, sorted by group once for all updates."""
+
+    def __init__(self, requests: Iterable[SampledRequest]) -> None:
+        """`requests`: the latest ones, oldest first."""
+        self.requests = [request for request in requests if request.record.is_inference]
+        firsts = ((request, first) for request in self.requests for first in request.record.attempts[:1])
+        self.by_group = group_pairs((name, request) for request, first in firsts for name in _list_groups(first))
+        rejections = list_rejections(self.requests)
+        self.rejections = group_pairs((name, each) for each in rejections for name in _list_groups(each.rejected))
+
+
+def _list_groups(attempt: AttemptRecord) -> Collection[str]:
+    return {attempt.group, attempt.prefill_group} if attempt.prefill else (attempt.group,)
+
+
+def find_evidence(update: GroupUpdate, relay: RelayRecords, now: float) -> TrafficEvidence:
+    """The result lacks the number of requests, because the records are only a window."""
+    records = _GroupRecords(update, relay)
+    evidence = _compare_with_replicas(records, now) if update.old_replicas else _compare_with_past(records)
+    last = next((each for each in reversed(relay.requests) if _may_be_for_pool(each.record, update)), None)
+    return replace(evidence, quiet_s=now - last.ended_at if last else None)
 
 
 @dataclass(frozen=True)
@@ -64,7 +96,7 @@ class _GroupRecords:
     """Tells the attempts of the updated group from those of its previous generation and of its replicas."""
 
     update: GroupUpdate
-    requests: Sequence[SampledRequest]
+    relay: RelayRecords
 
     def is_present(self, record: RequestRecord, attempt: AttemptRecord) -> bool:
         if attempt.prefill_group == self.update.name:
@@ -73,111 +105,137 @@ class _GroupRecords:
         return (attempt.group, attempt.generation) == (self.update.name, self.update.generations[self.update.name])
 
     def is_previous(self, record: RequestRecord, attempt: AttemptRecord) -> bool:
-        is_own = self.update.name in (attempt.group, attempt.prefill_group)
-        return is_own and not self.is_present(record, attempt)
+        return not self.is_present(record, attempt)
 
     def is_old(self, _: RequestRecord, attempt: AttemptRecord) -> bool:
-        return bool(self.get_old_replica(attempt))
-
-    def get_old_replica(self, attempt: AttemptRecord) -> str:
         if attempt.prefill_group in self.update.old_replicas:
-            return attempt.prefill_group
+            return True
         is_current = attempt.generation == self.update.generations.get(attempt.group)
-        return attempt.group if is_current and attempt.group in self.update.old_replicas else ""
+        return is_current and attempt.group in self.update.old_replicas
 
-    def select(self, is_chosen: Callable[[RequestRecord, AttemptRecord], bool]) -> list[RequestRecord]:
+    def get_accepting_replica(self, rejection: Rejection) -> str:
+        """Return the old replica that has accepted the request, or an empty string."""
+        return next((name for name in _list_groups(rejection.accepted) if name in self.update.old_replicas), "")
+
+    def select(self, group: str, is_chosen: _Filter) -> list[RequestRecord]:
         """Select by the first attempt."""
-        records = (request.record for request in self.requests)
-        return [record for record in records if record.attempts and is_chosen(record, record.attempts[0])]
+        records = (request.record for request in self.relay.by_group.get(group, ()))
+        return [record for record in records if is_chosen(record, record.attempts[0])]
+
+    def select_rejections(self, group: str, is_chosen: _Filter) -> list[Rejection]:
+        rejections = self.relay.rejections.get(group, ())
+        return [each for each in rejections if is_chosen(each.request.record, each.rejected)]
 
     @cached_property
     def present(self) -> list[RequestRecord]:
-        return self.select(self.is_present)
+        return self.select(self.update.name, self.is_present)
 
     @cached_property
     def previous(self) -> list[RequestRecord]:
-        return self.select(self.is_previous)
+        return self.select(self.update.name, self.is_previous)
+
+    @cached_property
+    def old(self) -> list[list[RequestRecord]]:
+        """Those of each old replica."""
+        return [self.select(name, self.is_old) for name in self.update.old_replicas]
 
 
 def _may_be_for_pool(record: RequestRecord, update: GroupUpdate) -> bool:
     """A request has no group if a router has chosen the rank, or if no rank has got it."""
-    groups = {name for attempt in record.attempts for name in (attempt.group, attempt.prefill_group) if name}
+    groups = {name for attempt in record.attempts for name in _list_groups(attempt) if name}
     return not groups or not groups.isdisjoint(update.generations)
 
 
-def _compare_with_replicas(records: _GroupRecords) -> TrafficEvidence:
+def _compare_with_replicas(records: _GroupRecords, now: float) -> TrafficEvidence:
     update = records.update
-    failures = [*list_rejections(records.requests), *_list_server_errors(records)]
-    earlier = {each.description for each in failures if records.is_previous(each.request.record, each.rejected)}
-    new = (
-        failure
-        for failure in failures
-        if records.is_present(failure.request.record, failure.rejected)
-        if failure.accepted.group in update.old_replicas and not _is_old_difference(failure, earlier, records)
-    )
-    by_text, limits = _separate_limits(new, update)
-    errors = (NewError(text, like[-1].accepted.group, tuple(map(_identify, like))) for text, like in by_text.items())
-    changes = tuple(_list_new_flaws(records))
-    return TrafficEvidence(has_baseline=True, errors=tuple(errors), changes=changes, exceeded_limits=limits)
+    own = filter(records.get_accepting_replica, records.select_rejections(update.name, records.is_present))
+    by_text, limits = _separate_limits((each for each in own if not _is_intended(each, records)), update)
+    usual = list(_list_usual_errors(records, now)) if by_text else []
+    errors = []
+    changes = []
+    for text, like in by_text.items():
+        elsewhere = _find_most(text, usual)
+        if elsewhere and count_different(like) <= count_different(elsewhere):
+            continue
+        error = NewError(text, records.get_accepting_replica(like[-1]), tuple(identify_requests(like)))
+        if doubt := _find_doubt(like, elsewhere, records):
+            changes.append(ResponseChange(f"{error.describe()}; {doubt}"))
+        else:
+            errors.append(error)
+    if not update.reads_only_errors:
+        changes += [*_list_uncompared_errors(records), *_list_new_flaws(records)]
+        if update.before != update.after and all(each == update.after for each in update.old_replicas.values()):
+            # An earlier command may have given the replicas the same fault.
+            changes = changes or list(_compare_with_past(records).changes)
+    return TrafficEvidence(has_baseline=True, errors=tuple(errors), changes=tuple(changes), exceeded_limits=limits)
 
 
 def _separate_limits(
     failures: Iterable[Rejection], update: GroupUpdate
 ) -> tuple[dict[str, list[Rejection]], tuple[str, ...]]:
-    """Return the unplanned failures by their description, and the changed limits that explain the others."""
+    """Return the unplanned failures by their description, and the lowered limits that explain the others."""
     by_text = group_pairs((failure.description, failure) for failure in failures)
-    limits = {text: flag for text, like in by_text.items() for flag in like[0].flags if flag in update.changed_limits}
+    limits = {text: flag for text, like in by_text.items() for flag in like[0].flags if flag in update.lowered_limits}
     return {text: like for text, like in by_text.items() if text not in limits}, tuple(limits.values())
 
 
-def _list_server_errors(records: _GroupRecords) -> list[Rejection]:
-    """List the 5xx errors after which an old replica has completed the request, unless those have such errors too."""
-    found = []
-    for request in records.requests:
-        record = request.record
-        failed = [attempt for attempt in record.attempts if attempt.outcome == _RANK_ERROR]
-        is_recent = record.time >= records.update.started_at
-        if is_recent and record.outcome == COMPLETED and any(records.is_old(record, each) for each in failed):
-            # The fault is in something that they share, such as the cache.
-            return []
-        if failed and record.outcome == COMPLETED and (replica := records.get_old_replica(record.attempts[-1])):
-            accepted = replace(record.attempts[-1], group=replica)
-            found.append(Rejection(request, _with_error_status(failed[0]), accepted))
-    return found
-
-
-def _with_error_status(attempt: AttemptRecord) -> AttemptRecord:
-    """The error event of a stream follows status 200."""
-    return replace(attempt, status=max(attempt.status, _SERVER_ERROR)) if attempt.outcome == _RANK_ERROR else attempt
-
-
-def _is_old_difference(failure: Rejection, earlier: set[str], records: _GroupRecords) -> bool:
-    """Whether the group would have failed the request before its update too, or may have."""
+def _explain_by_past(rejection: Rejection, records: _GroupRecords) -> tuple[str, ...]:
+    """List the settings for which the group may have failed the request before its update too."""
     update = records.update
-    theirs = update.old_replicas[failure.accepted.group]
-    if update.before == theirs:
-        return False
-    if failure.description in earlier:
-        return True
-    if not failure.flags:
-        return not records.previous
-    is_unchanged = all(update.before.get(flag) == update.after.get(flag) for flag in failure.flags)
-    return is_unchanged and any(update.before.get(flag) != theirs.get(flag) for flag in failure.flags)
+    if any(update.before.get(flag) != update.after.get(flag) for flag in rejection.flags):
+        return ()
+    theirs = update.old_replicas[records.get_accepting_replica(rejection)]
+    return list_explanations(rejection, update.before, theirs, update.models)
 
 
-def _identify(failure: Rejection) -> str:
-    """Only a rejected request has a digest."""
-    record = failure.request.record
-    return failure.digest or f"{record.conversation} {record.size}"
+def _is_intended(rejection: Rejection, records: _GroupRecords) -> bool:
+    """Whether its error names a setting in which the replicas have always differed."""
+    return any(name in rejection.flags for name in _explain_by_past(rejection, records))
+
+
+def _list_usual_errors(records: _GroupRecords, now: float) -> Iterator[list[Rejection]]:
+    """List those of each old replica, and those of the previous generation if no replica stands for it."""
+    update = records.update
+    for name, theirs in update.old_replicas.items():
+        recent = (e for e in records.select_rejections(name, records.is_old) if now - e.request.ended_at < EVIDENCE_S)
+        yield [each for each in recent if all(theirs.get(flag) == update.before.get(flag) for flag in each.flags)]
+    if any(theirs != update.before for theirs in update.old_replicas.values()):
+        yield records.select_rejections(update.name, records.is_previous)
+
+
+def _find_most(description: str, by_replica: Iterable[Iterable[Rejection]]) -> list[Rejection]:
+    """Return the errors with this description of the replica that has most of them."""
+    found = ([each for each in errors if each.description == description] for errors in by_replica)
+    return max(found, key=count_different, default=[])
+
+
+def _find_doubt(errors: Sequence[Rejection], elsewhere: Sequence[Rejection], records: _GroupRecords) -> str:
+    """Return why the errors may not be due to the update, or an empty string."""
+    if not has_lead(errors, elsewhere):
+        return f"without the update, {count_different(elsewhere)} had this error too"
+    explanations = [_explain_by_past(each, records) for each in errors]
+    if all(names == (ADAPTERS,) for names in explanations):
+        return f"its restart has dropped {ADAPTERS}"
+    if all(explanations) and not records.previous:
+        return f"it may have done so before, because it differs in {explanations[-1][0]}"
+    return ""
+
+
+def _list_uncompared_errors(records: _GroupRecords) -> Iterator[ResponseChange]:
+    """The relay cannot try every request on another replica. Their clients may be at fault, so they prove nothing."""
+    uncompared = (record for record in records.present if len(record.attempts) == 1)
+    if any(records.old):
+        changes, _ = _list_new_errors(uncompared, [*records.old, records.previous], records, "without the update")
+        yield from (replace(change, is_clear=False) for change in changes)
 
 
 def _list_new_flaws(records: _GroupRecords) -> Iterator[ResponseChange]:
     update = records.update
-    reference = records.select(records.is_old)
+    reference = thin_out([record for each in records.old for record in each], 2 * KEPT_RECORDS)
     differences = _list_lasting_differences(records.present, reference, is_concurrent=True)
     if not differences:
         return
-    was_equal = all(settings == update.before for settings in update.old_replicas.values())
+    was_equal = update.was_as_fast and all(settings == update.before for settings in update.old_replicas.values())
     if not was_equal or compare_responses(records.previous, reference):
         # It must also have become worse than it was itself.
         flaws = {difference.flaw for difference in compare_responses(records.present, records.previous)}
@@ -202,7 +260,7 @@ def _list_lasting_differences(
 def _describe_flaw(difference: Difference, baseline: str, update: GroupUpdate) -> ResponseChange:
     """A lower context limit also ends responses earlier."""
     flaw = difference.flaw
-    is_planned = flaw in _LENGTH_FLAWS and CONTEXT_LIMIT in update.changed_limits
+    is_planned = flaw in _LENGTH_FLAWS and CONTEXT_LIMIT in update.lowered_limits
     text = f"has {flaw.value}: {difference.describe(baseline)}"
     return ResponseChange(text, difference.is_clear and not is_planned, flaw.is_slowness)
 
@@ -211,22 +269,32 @@ def _compare_with_past(records: _GroupRecords) -> TrafficEvidence:
     if not records.previous:
         return TrafficEvidence()
     update = records.update
-    earlier = {failure.description for failure in _list_failures(records.previous)}
-    new = (failure for failure in _list_failures(records.present) if failure.description not in earlier)
-    by_text, limits = _separate_limits(new, update)
-    changes = []
-    for text, like in by_text.items():
-        if len(like) >= PROOF_REQUESTS:
-            figures = f"{len(like)} of its latest {len(records.present)} requests"
-            before = f"none of {len(records.previous)} before the update"
-            changes.append(ResponseChange(f"fails {figures}, but {before}, with {text}", is_clear=True))
-    differences = _list_lasting_differences(records.present, records.previous)
-    changes += (_describe_flaw(each, "before the update", update) for each in differences)
+    changes, limits = _list_new_errors(records.present, [records.previous], records, "before the update")
+    if not update.reads_only_errors:
+        differences = _list_lasting_differences(records.present, records.previous)
+        changes += (_describe_flaw(each, "before the update", update) for each in differences)
     return TrafficEvidence(has_baseline=True, changes=tuple(changes), exceeded_limits=limits)
 
 
-def _list_failures(records: Sequence[RequestRecord]) -> list[Rejection]:
-    """No other replica has accepted them, so the failed attempt stands for both."""
+def _list_new_errors(
+    own: Iterable[RequestRecord], references: Sequence[Sequence[RequestRecord]], records: _GroupRecords, baseline: str
+) -> tuple[list[ResponseChange], tuple[str, ...]]:
+    """Return the errors that are far more frequent than in each reference, and the limits that explain others."""
+    by_text, limits = _separate_limits(_list_failures(own), records.update)
+    usual = list(map(_list_failures, references)) if by_text else []
+    changes = []
+    for text, like in by_text.items():
+        elsewhere = _find_most(text, usual)
+        if len(like) >= PROOF_REQUESTS and has_lead(like, elsewhere):
+            figures = f"{len(like)} of its latest {len(records.present)} requests"
+            count = sum(each.description == text for errors in usual for each in errors)
+            others = f"{count or 'none'} of {sum(map(len, references))} {baseline}"
+            changes.append(ResponseChange(f"fails {figures}, but {others}, with {text}", is_clear=True))
+    return changes, limits
+
+
+def _list_failures(records: Iterable[RequestRecord]) -> list[Rejection]:
+    """No other replica may have accepted them, so the failed attempt stands for both."""
     firsts = ((record, record.attempts[0]) for record in records)
-    failed = ((record, first) for record, first in firsts if first.outcome in (REJECTED, _RANK_ERROR))
-    return [Rejection(SampledRequest(record, 0.0), _with_error_status(first), first) for record, first in failed]
+    failed = ((record, first) for record, first in firsts if first.outcome in (REJECTED, RANK_ERROR))
+    return [Rejection(SampledRequest(record, 0.0), first, first) for record, first in failed]

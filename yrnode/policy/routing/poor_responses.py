@@ -14,15 +14,12 @@ from itertools import chain, product
 from yrnode.model.cause import Cause
 from yrnode.model.grouping import group_pairs
 from yrnode.policy.routing.avoidance import ReplicaEvidence, ReplicaFinding, get_generation
-from yrnode.policy.routing.recent_requests import SampledRequest
+from yrnode.policy.routing.recent_requests import EVIDENCE_S, KEPT_RECORDS, MIN_SPAN_S, SampledRequest, thin_out
 from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
 from yrnode.relay.records.record import RequestRecord
 
-EVIDENCE_S = 600.0
 RECORDS_PER_ROUND = 8
 """Of each rank. So its kept records span enough time for a clear difference at any rate."""
-KEPT_RECORDS = 256
-MIN_SPAN_S = 60.0
 MIN_COMPARED_RECORDS = 20
 COMPARISONS_PER_ROUND = 2
 """Each takes some milliseconds of the event loop."""
@@ -80,7 +77,7 @@ class PoorResponseFinder:
         for rank, found in group_pairs((rank, each) for each in new for rank in _list_ranks(each.record)).items():
             by_time = sorted(found, key=lambda each: each.record.time)
             kept = self._requests.setdefault(rank, deque(maxlen=KEPT_RECORDS))
-            kept.extend(by_time[:: math.ceil(len(by_time) / RECORDS_PER_ROUND)])
+            kept.extend(thin_out(by_time, RECORDS_PER_ROUND))
         for rank, kept in list(self._requests.items()):
             while kept and now - kept[0].ended_at > EVIDENCE_S:
                 kept.popleft()
@@ -152,7 +149,7 @@ class PoorResponseFinder:
         began_at = min((record.time for record in own), default=math.inf) - COMPARISON_PERIOD_S
         found = (each.record for rank in sorted(ranks) for each in self._requests.get(rank, ()))
         like = [record for record in found if record.time >= began_at and allowed.issuperset(_list_ranks(record))]
-        return _thin_out(like, 2 * KEPT_RECORDS)
+        return thin_out(like, 2 * KEPT_RECORDS)
 
     def _select_records(self, ranks: Sequence[str], since: float) -> list[RequestRecord]:
         """Return the newest records, in equal shares of the ranks. At a high rate, they spread over `MIN_SPAN_S`."""
@@ -161,7 +158,7 @@ class PoorResponseFinder:
         for rank in ranks:
             kept = [each for each in self._requests.get(rank, ()) if each.ended_at > since]
             recent = [each for each in kept if kept[-1].ended_at - each.ended_at < MIN_SPAN_S]
-            selected += _thin_out([each.record for each in max(recent, kept[-share:], key=len)], share)
+            selected += thin_out([each.record for each in max(recent, kept[-share:], key=len)], share)
         return selected
 
 
@@ -169,10 +166,6 @@ def list_recorded_groups(requests: Iterable[SampledRequest]) -> tuple[str, ...]:
     """List the groups for which the records are enough evidence, so that vLLM's metrics are not compared too."""
     counts = Counter(attempt.group for each in requests for attempt in each.record.attempts[:1] if attempt.rank)
     return tuple(group for group, count in counts.items() if count >= MIN_COMPARED_RECORDS)
-
-
-def _thin_out(records: list[RequestRecord], limit: int) -> list[RequestRecord]:
-    return records[:: max(1, math.ceil(len(records) / limit))]
 
 
 def _list_ranks(record: RequestRecord) -> list[str]:

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import islice
+from typing import TypeVar
 
 from yrnode.relay.records.record import AttemptRecord, RequestRecord
 
 KEPT_S = 3600.0
+EVIDENCE_S = 600.0
+"""Replicas are compared by the requests of this time."""
 KEPT_RECORDS = 256
 """So many records of each stratum are kept for each generation of a group."""
 MIN_SPAN_S = 60.0
 """At a high rate, the ordinary records are thinned out to cover this time, which a comparison of responses needs."""
 _KEPT_PER_SECOND = 4
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -50,7 +56,7 @@ class RecentRequests:
                 self._forget_generations(first.group, first.generation)
             kept = self._kept.setdefault(key, deque(maxlen=KEPT_RECORDS))
             if len(kept) == KEPT_RECORDS and record.is_ordinary and now - kept[0].ended_at < MIN_SPAN_S:
-                _thin_out(kept)
+                _merge_neighbors(kept)
             kept.append(request)
             if record.is_inference and record.attempts:
                 for group in {first.group, first.prefill_group or first.group}:
@@ -72,7 +78,12 @@ class RecentRequests:
         return sorted(found, key=lambda request: request.ended_at)
 
 
-def _thin_out(kept: deque[SampledRequest]) -> None:
+def thin_out(records: list[T], limit: int) -> list[T]:
+    """Return at most `limit` of them, evenly spread."""
+    return records[:: max(1, math.ceil(len(records) / limit))]
+
+
+def _merge_neighbors(kept: deque[SampledRequest]) -> None:
     """Remove a record from the oldest second that has many. Its neighbor stands for it."""
     later = islice(kept, _KEPT_PER_SECOND, None)
     pairs = enumerate(zip(kept, later, strict=False))

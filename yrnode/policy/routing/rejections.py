@@ -1,13 +1,26 @@
-"""Find the requests that one replica has rejected and another one has accepted."""
+"""Find the requests that one replica has failed and another one has accepted, and decide when that is proof.
+
+The watch of the replicas and the traffic check of a rollout share these rules.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 
 from yrnode.policy.routing.recent_requests import SampledRequest
-from yrnode.relay.records.error_kinds import ERROR_KINDS, MEDIA_DOWNLOAD
-from yrnode.relay.records.record import AttemptRecord
+from yrnode.relay.outcome import AttemptOutcome
+from yrnode.relay.records.error_kinds import ERROR_KINDS, MEDIA_DOWNLOAD, UNKNOWN_PATH
+from yrnode.relay.records.record import COMPLETED, AttemptRecord
+
+MIN_LEAD = 4
+"""An error may hit every replica by chance. So a faulty one must have it this many times as often as another."""
+ADAPTERS = "the LoRA adapters loaded at run time"
+RANK_ERROR = AttemptOutcome.RANK_ERROR.name.lower()
+"""Unlike overload or the death of an engine, it is the response of a working rank to one request."""
+
+Settings = Mapping[str, object]
 
 
 @dataclass(frozen=True)
@@ -19,9 +32,18 @@ class Rejection:
     accepted: AttemptRecord
 
     @property
-    def digest(self) -> str:
-        """It is equal for equal requests to one relay."""
-        return self.request.record.digest
+    def identity(self) -> str:
+        """It is equal for equal requests to one relay. Only a request that was compared has a digest."""
+        record = self.request.record
+        return record.digest or f"{record.conversation} {record.size}"
+
+    @property
+    def is_server_error(self) -> bool:
+        return self.rejected.outcome == RANK_ERROR
+
+    @property
+    def lacks_model(self) -> bool:
+        return self.rejected.status == HTTPStatus.NOT_FOUND and self.rejected.error != UNKNOWN_PATH
 
     @property
     def flags(self) -> tuple[str, ...]:
@@ -33,19 +55,57 @@ class Rejection:
     def description(self) -> str:
         """Such as "status 404: the model does not exist". It has no text of the request."""
         kind = ERROR_KINDS.get(self.rejected.error)
-        status = f"status {self.rejected.status}"
-        return f"{status}: {kind.description}" if kind else status
+        # The error event of a stream follows status 200.
+        status = max(self.rejected.status, HTTPStatus.INTERNAL_SERVER_ERROR if self.is_server_error else 0)
+        return f"status {status:d}: {kind.description}" if kind else f"status {status:d}"
 
 
 def list_rejections(requests: Iterable[SampledRequest]) -> list[Rejection]:
     """List them in the order of the requests. A download may fail on any replica by chance, so it is left out."""
     found = []
-    for request in requests:
-        if dispute := request.record.find_dispute():
+    for request in (each for each in requests if len(each.record.attempts) > 1):
+        record = request.record
+        if dispute := record.find_dispute():
             rejected, accepted = dispute
             if rejected.error != MEDIA_DOWNLOAD:
                 found.append(Rejection(request, rejected, _select_stage(accepted, rejected)))
+        elif record.outcome == COMPLETED:
+            failed = [attempt for attempt in record.attempts if attempt.outcome == RANK_ERROR and attempt.group]
+            found += (Rejection(request, each, _select_stage(record.attempts[-1], each)) for each in failed[:1])
     return found
+
+
+def identify_requests(rejections: Iterable[Rejection]) -> list[str]:
+    """Return the identity of each request. One hiccup of a rank fails many, so its errors count once in a second."""
+    by_occasion = {}
+    for position, each in enumerate(rejections):
+        failed_at = each.request.record.time + each.rejected.began_s + each.rejected.duration_s
+        by_occasion[each.is_server_error, int(failed_at) if each.is_server_error else position] = each.identity
+    return list(by_occasion.values())
+
+
+def count_different(rejections: Iterable[Rejection]) -> int:
+    return len(set(identify_requests(rejections)))
+
+
+def has_lead(own: Iterable[Rejection], usual: Iterable[Rejection]) -> bool:
+    """Return whether chance does not explain a replica's errors. `usual`: the same errors of another replica."""
+    return count_different(own) >= MIN_LEAD * count_different(usual)
+
+
+def list_explanations(
+    rejection: Rejection, own: Settings, other: Settings, models: Collection[str]
+) -> tuple[str, ...]:
+    """List the settings that may explain it. If its error names some of them, the others are left out.
+
+    `own` and `models`: what the cluster file gives the rank that has rejected it.
+    """
+    if rejection.lacks_model:
+        # No setting makes a rank deny a model that the cluster file gives it.
+        model = rejection.request.record.model
+        return () if not model or model in models else (ADAPTERS,)
+    different = sorted(name for name in {*own, *other} if own.get(name) != other.get(name))
+    return tuple([name for name in different if name in rejection.flags] or different)
 
 
 def _select_stage(accepted: AttemptRecord, rejected: AttemptRecord) -> AttemptRecord:

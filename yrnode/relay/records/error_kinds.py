@@ -8,6 +8,8 @@ from dataclasses import dataclass
 MAX_READ_BYTES = 2048
 UNKNOWN_PATH = "unknown_path"
 MEDIA_DOWNLOAD = "media_download"
+ABORTED = "aborted"
+"""It is no rejection: a working engine has ended the request, as after a failed cache load or transfer."""
 
 
 @dataclass(frozen=True)

@@ -40,7 +40,7 @@ class AttemptRecord:
     status: int = 0
     """The status of the rank's response, or 0 without one."""
     error: str = ""
-    """The kind of a rejection, if `error_kinds.py` has it."""
+    """The kind of its error, if `error_kinds.py` has it."""
     load: int = 0
     """How many other requests of this relay the rank had at the beginning."""
     capacity: int = 0

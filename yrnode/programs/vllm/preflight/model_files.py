@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from yrnode.config.arguments import merge_node_args
 from yrnode.config.group import Group
 from yrnode.config.layout import list_node_groups
 from yrnode.model.json_text import parse_json, parse_object
+from yrnode.model.units import parse_model_length
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext, Severity
 
 GLM5 = "glm_moe_dsa"
@@ -40,8 +40,6 @@ _HYBRID_KEYS = (
 _HYBRID_TYPES = ("gemma2", "gemma3_text", "llama4_text")
 """Their config.json may leave the layers with a sliding window or chunked attention to the defaults."""
 _TEXT_PARTS = ("text_config", "llm_config", "language_config", "thinker_config")
-_LENGTH = re.compile(r"^(\d+(?:\.\d+)?)([kKmMgG]?)$")
-_LENGTH_UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
 
 def check_model_access(context: PreflightContext) -> list[Finding]:
@@ -249,12 +247,6 @@ def get_max_context(config: Mapping[str, Any]) -> int | None:
     text = config.get("text_config")
     values = (part.get("max_position_embeddings") for part in (config, text) if isinstance(part, Mapping))
     return next((value for value in values if isinstance(value, int)), None)
-
-
-def parse_model_length(value: object) -> int | None:
-    """Parse `max-model-len` like vLLM: a number, 200k (thousands) or 198K (times 1024). None for anything else."""
-    match = _LENGTH.match(str(value).strip())
-    return int(float(match[1]) * _LENGTH_UNITS[match[2]]) if match else None
 
 
 def list_compared_files(path: Path) -> list[tuple[str, int]]:
