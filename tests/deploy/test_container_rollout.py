@@ -130,8 +130,8 @@ def test_an_image_that_fails_the_traffic_check_is_rolled_back(rollout):
 def test_only_replicas_in_old_containers_are_compared_with(rollout):
     rollout.run()
     watched = [call.args[0] for call in rollout.traffic.check_groups.call_args_list]
-    found = [(group.name, group.old_replicas, group.is_earlier) for [group] in watched]
-    assert found == [("blue", ("green",), False), ("blue", (), True)]
+    found = [(group.name, group.old_replicas, group.is_earlier) for groups in watched for group in groups]
+    assert found == [("blue", ("green",), False), ("green", (), False), ("blue", (), True)]
 
 
 def test_an_operator_who_stops_at_a_warning_keeps_both_replicas_as_they_are(rollout):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.policy.incident_snapshots import cluster
 from tests.policy.snapshots import record
-from tests.policy.test_response_comparison import add_mixed, add_uniform_loops, cut_to
+from tests.policy.test_response_comparison import add_uniform_loops, cut_to
 from tests.support.simulated_replicas import Replica, SimulatedReplicas
 from yrnode.config.load import parse_cluster_file
 from yrnode.model.layout import RouterLayout
@@ -119,6 +119,25 @@ def test_a_replica_with_empty_responses_does_not_make_the_other_one_slow():
     assert replicas.avoided == {"b"}
 
 
+def test_empty_responses_are_found_also_in_a_replica_that_differs_on_purpose():
+    replicas = WatchedReplicas("a", "b")
+    replicas.settings["b"]["b"] = "another capacity"
+    replicas.add_arrivals(3, lambda: replicas.create_prompt(size=12_000, tokens=20, is_stream=True))
+    replicas.replicas["b"].spoil = respond_at_once_with_nothing
+    assert replicas.watch(60, until=bool) == {("poor-responses", "b")}
+    replicas.replicas["b"].spoil = replicas.replicas["a"].spoil
+    replicas.watch_until_recovery(200)
+    assert replicas.findings == []
+
+
+def test_a_parser_that_sends_a_tool_call_in_one_event_is_not_blamed():
+    replicas = WatchedReplicas("a", "b")
+    replicas.settings["b"]["b"] = "another parser"
+    replicas.add_arrivals(3, lambda: replicas.create_prompt(tokens=20, is_stream=True))
+    replicas.replicas["b"].spoil = cut_to(1, "tool_calls")
+    assert replicas.watch(60) == set()
+
+
 def never_stop(each):
     each.attempts[0].events *= 20
     each.completion_tokens = each.completion_tokens and 20 * each.completion_tokens
@@ -160,13 +179,16 @@ def test_a_slow_prefill_rank_blames_no_decode_rank(choose_prefill, found):
     assert replicas.watch(70) == found
 
 
-def test_the_records_decide_only_about_groups_whose_ranks_the_relay_has_chosen():
-    replicas = SimulatedReplicas(1, Replica("a"), Replica("b"))
-    add_mixed(replicas)
-    replicas.run(60)
+def test_the_records_decide_only_about_groups_with_an_equal_whose_ranks_the_relay_has_chosen():
+    replicas = WatchedReplicas(*"abcd")
+    replicas.settings["c"]["c"] = "another capacity"
+    add_uniform_loops(replicas)
+    replicas.run(90)
     for each in replicas.split_records("b")[0]:
         each.attempts[0].rank = ""
-    assert list_recorded_groups(SampledRequest(each, 0) for each in replicas.records) == ("a",)
+    requests = [SampledRequest(each, 0) for each in replicas.records]
+    evidence = ReplicaEvidence(replicas.snapshot, requests, speed_settings=replicas.settings)
+    assert list_recorded_groups(evidence) == ("a", "d")
 
 
 @pytest.mark.parametrize(

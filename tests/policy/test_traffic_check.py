@@ -85,7 +85,7 @@ def test_after_a_long_restart_a_short_pause_is_not_idleness():
 def test_a_change_against_the_time_before_is_only_reported():
     assert classify(evaluate({"changes": (EMPTY,)}, check=ALL, group=ALONE)) == "report"
     result = evaluate({"requests": 0, "has_baseline": False}, watched_s=0, group=ALONE)
-    assert result.summary == "nothing was compared: there is no other replica, and no earlier request"
+    assert result.summary == "nothing was compared: there is no old replica, and no earlier request"
 
 
 @pytest.mark.parametrize(
@@ -125,11 +125,41 @@ def test_the_summary_names_what_was_not_compared(parts, summary):
 def test_the_watch_counts_from_its_beginning_and_outlasts_a_missed_response(monkeypatch):
     monkeypatch.setattr(watch, "POLL_PERIOD_S", 0)
     responses = [
+        RelayEvidence("", {}, "timeout", is_transient=True),
         RelayEvidence("n0", {"blue": replace(BUSY, requests=1000)}),
-        RelayEvidence("n0", {}, "timeout"),
+        RelayEvidence("n0", {}, "timeout", is_transient=True),
         RelayEvidence("n0", {"blue": replace(BUSY, requests=1007, quiet_s=99)}),
     ]
     lines = []
     [result] = watch.watch_traffic([BLUE], TrafficCheckOptions(), lambda _: [asdict(responses.pop(0))], lines.append)
     assert lines == ["blue: watching the requests for up to 1 min"]
     assert result.summary == "compared 7 requests with green: no difference"
+
+
+@pytest.mark.parametrize("standby", [[], [RelayEvidence("n1", {"blue": TrafficEvidence(has_baseline=True)})]])
+@pytest.mark.parametrize(
+    ("is_transient", "watched_s", "check", "expected"),
+    [
+        (True, 0, ERRORS, "wait"),
+        (True, TIMEOUT_S, ERRORS, "ask"),
+        (False, 0, ERRORS, "go on"),
+        (False, 0, ALL, "ask"),
+    ],
+)
+def test_a_relay_that_cannot_be_read(standby, is_transient, watched_s, check, expected):
+    relays = [RelayEvidence("n0", {}, "no response", is_transient), *standby]
+    assert classify(evaluate_traffic(BLUE, relays, TrafficCheckOptions(check), watched_s)) == expected
+
+
+@pytest.mark.parametrize(
+    ("evidence", "watched_s", "expected"),
+    [
+        ({"requests": 0, "quiet_s": None}, 0, "go on"),
+        ({"requests": 5}, 2, "wait"),
+        ({"requests": 5}, MIN_WATCH_S, "go on"),
+        ({"changes": (EMPTY,)}, 2, "report"),
+    ],
+)
+def test_the_last_replica_is_watched_briefly(evidence, watched_s, expected):
+    group = replace(ALONE, is_last=True)
+    assert classify(evaluate(evidence, watched_s=watched_s, check=ALL, group=group)) == expected

@@ -35,6 +35,10 @@ STREAM_TIMEOUT_S = 45.0
 _SEARCH_TIMEOUT_S = 2.0
 
 
+class UnknownRequest(CommandFailed):
+    """The daemon has no such route, as one of an earlier version may not."""
+
+
 class DaemonUnreachable(CommandFailed):
     """The daemon does not answer."""
 
@@ -370,4 +374,6 @@ def _check_status(status: int, data: Any) -> Any:
     error = str(data.get("error", data) if isinstance(data, dict) else data)
     if status == 400:
         raise UsageError(error)
+    if status == 404:
+        raise UnknownRequest(f"rejected by yrnode: {error}")
     raise CommandFailed(error if status == 409 else f"rejected by yrnode: {error}")

@@ -173,17 +173,22 @@ class Rollout:
 
     def _carry_out(self, steps: list[tuple[TargetJson, RolloutPlanJson]], config: ConfigJson) -> None:
         # An interrupted command may not have checked its last replica, whose siblings are about to follow it.
-        self._check_traffic(list_updated_replicas([target["name"] for target, _ in steps], config), config)
+        unchecked = list_updated_replicas([target["name"] for target, _ in steps], config)
+        self._confirm_warnings(self._check_traffic(unchecked, config))
         pending = {t["name"] for t in config["targets"] if t["pending"] and _parse_tier(t) is Tier.ENGINE}
         for position, (target, plan) in enumerate(steps, 1):
             started_at = time.monotonic()
             self._roll_out(target, allow_outage=plan["has_outage"])
             updated = pending.intersection((target["name"], *plan["joined"]))
             results = self._check_traffic(updated, config, time.monotonic() - started_at)
-            if position < len(steps) and any(result.needs_confirmation for result in results):
-                if self._args.stop_at_warning:
-                    raise CommandFailed(f"rollout: {STOPPED_AT_WARNING}")
-                require_confirmation(self._args, "rollout", CONTINUE_QUESTION)
+            if position < len(steps):
+                self._confirm_warnings(results)
+
+    def _confirm_warnings(self, results: list[TrafficResult]) -> None:
+        if any(result.needs_confirmation for result in results):
+            if self._args.stop_at_warning:
+                raise CommandFailed(f"rollout: {STOPPED_AT_WARNING}")
+            require_confirmation(self._args, "rollout", CONTINUE_QUESTION)
 
     def _check_traffic(
         self, updated: Collection[str], before: ConfigJson, restart_s: float = 0.0
@@ -206,7 +211,7 @@ class Rollout:
         config = read_config(self._client)
         command = format_rollback_command(name, config)
         request = {"target": name, "revision": self._config["id"], "failure": failure, "drain_s": self._args.drain}
-        obstacle = "its rollback has not begun"
+        obstacle = "its rollback has not begun, and is withdrawn if no other replica serves"
         try:
             self._client.post("/control/rollback", request)
         except CommandFailed as e:

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import print_progress
-from yrnode.cli.client import DaemonClient
+from yrnode.cli.client import DaemonClient, UnknownRequest
 from yrnode.extras.traffic_check import EVIDENCE_PATH, describe_missing_relay, format_result, watch_traffic
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.traffic_check import TrafficCheck, TrafficCheckOptions
+from yrnode.model.versions import SIXTH_VERSION
 from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup, choose_groups
 
 if TYPE_CHECKING:
@@ -63,13 +64,16 @@ def choose_watched_groups(
     planned = {target["name"]: target for target in before["targets"]}
     serving = {target["name"] for target in now["targets"] if target["progress"] == "ready"}
     on_trial = _list_groups_on_trial(now)
-    return choose_groups(
+    # With slow starts, the revision of an earlier step already counts as good, and cannot roll back.
+    changed = [t["name"] for t in now["targets"] if not t["pending"] and planned.get(t["name"], t)["pending"]]
+    groups = choose_groups(
         [name for name in on_trial if name in updated],
-        [name for name in on_trial if name not in updated],
+        [name for name in dict.fromkeys(on_trial + changed) if name not in updated],
         ([name for name in names if name in serving] for names in list_replica_sets(now)),
         restart_s,
         partial(_lacks_change, planned),
     )
+    return [group for group in groups if group.name in on_trial]
 
 
 def _lacks_change(planned: Mapping[str, TargetJson], other: str, group: str) -> bool:
@@ -115,9 +119,10 @@ class RolloutTraffic:
         self._read_config(updated)
         try:
             relays: list[object] = self._client.post(EVIDENCE_PATH, query)
+        except UnknownRequest:
+            return [describe_missing_relay("", f"the daemon is older than {SIXTH_VERSION}", is_transient=False)]
         except (CommandFailed, UsageError) as e:
-            problem = "the daemon is older than 0.6.0" if "there is no request" in str(e) else str(e)
-            return [describe_missing_relay("", problem)]
+            return [describe_missing_relay("", str(e), is_transient=isinstance(e, CommandFailed))]
         return relays
 
     def _print(self, *lines: str) -> None:

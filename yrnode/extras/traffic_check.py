@@ -38,17 +38,16 @@ def watch_traffic(
     }
     started_at = time.monotonic()
     first: dict[str, RelayEvidence] = {}
-    relays: dict[str, RelayEvidence] = {}
+    known: dict[str, RelayEvidence] = {}
     is_announced = False
     while True:
-        for relay in (codec.load_record(RelayEvidence, each) for each in read(query)):
-            if not relay.problem:
-                relays[relay.node] = count_since(first.setdefault(relay.node, relay), relay)
-            elif relay.node not in first:
-                # One missed response does not discard what a relay has already shown.
-                relays[relay.node] = relay
+        responses = [codec.load_record(RelayEvidence, each) for each in read(query)]
+        for relay in (each for each in responses if not each.problem):
+            known[relay.node] = count_since(first.setdefault(relay.node, relay), relay)
+        # One missed response does not discard what a relay has already shown.
+        relays = [*known.values(), *(each for each in responses if each.problem)]
         watched_s = time.monotonic() - started_at
-        found = (evaluate_traffic(group, list(relays.values()), options, watched_s) for group in groups)
+        found = (evaluate_traffic(group, relays, options, watched_s) for group in groups)
         results = list(filter(None, found))
         if len(results) == len(groups) or any(result.failure for result in results):
             return [result for result in results if result.summary]
@@ -59,9 +58,9 @@ def watch_traffic(
         time.sleep(POLL_PERIOD_S)
 
 
-def describe_missing_relay(node: str, problem: str) -> dict[str, Any]:
+def describe_missing_relay(node: str, problem: str, *, is_transient: bool) -> dict[str, Any]:
     """Return the JSON of a node whose evidence cannot be read."""
-    return {"node": node, "groups": {}, "problem": problem}
+    return {"node": node, "groups": {}, "problem": problem, "is_transient": is_transient}
 
 
 def format_result(result: TrafficResult, rollback: str) -> Iterator[str]:

@@ -77,3 +77,5 @@ class RelayEvidence:
     node: str
     groups: Mapping[str, TrafficEvidence]
     problem: str = ""
+    is_transient: bool = False
+    """Whether the next request may not have the problem."""

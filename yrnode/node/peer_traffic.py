@@ -41,6 +41,10 @@ PERIOD_PER_NODE_S = 0.1
 T = TypeVar("T")
 
 
+class _FailedRequest(str):
+    """Why a node has not responded this time. Any other problem lasts."""
+
+
 @dataclass(frozen=True)
 class _PeerRequest(Generic[T]):
     """`kind`: the type of its response. With a `body`, it is a POST."""
@@ -96,7 +100,12 @@ class PeerTraffic:
         request = _PeerRequest("/traffic-check", RelayEvidence, SIXTH_VERSION, EVIDENCE_TIMEOUT_S, query)
         present = [node for node in nodes if node in cluster.nodes and node not in absent]
         responses = dict.fromkeys(nodes, NOT_REPORTING) | await self._read_nodes(cluster, present, request)
-        return [RelayEvidence(n, {}, found) if isinstance(found, str) else found for n, found in responses.items()]
+        return [
+            RelayEvidence(node, {}, str(found), isinstance(found, _FailedRequest))
+            if isinstance(found, str)
+            else found
+            for node, found in responses.items()
+        ]
 
     async def _read_recent(
         self, cluster: Cluster, nodes: list[str], absent: Collection[str], request: _PeerRequest[T]
@@ -120,7 +129,7 @@ class PeerTraffic:
                 sending = self._send(cluster, node, context, request)
                 return await run_with_timeout(sending, request.timeout_s)
             except (aiohttp.ClientError, asyncio.TimeoutError, ValueError) as e:
-                return describe_request_error(e)
+                return _FailedRequest(describe_request_error(e))
 
         try:
             await run_with_timeout(context.reload(), TIMEOUT_S)
@@ -142,5 +151,5 @@ class PeerTraffic:
             if response.status == 404:
                 return f"yrnode is older than {request.added_in} there"
             if response.status != 200:
-                return f"HTTP {response.status}"
+                return _FailedRequest(f"HTTP {response.status}")
             return codec.load_record(request.kind, parse_json(await read_at_most(response, MAX_PAGE_BYTES)))

@@ -1,20 +1,25 @@
 """Which groups the traffic check watches, and the rollback that it requests. Blue has just got revision 2."""
 
+from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.commands import call_yrnode
 from yrnode import __version__
+from yrnode.cli.rollout import Rollout
 from yrnode.cli.traffic_check import choose_watched_groups
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.errors import RequestRejected
+from yrnode.model.errors import CommandFailed, RequestRejected
 from yrnode.model.revision import RolloutState
 from yrnode.node.operator.rollout import RollbackRequest, request_rollback
-from yrnode.policy.revisions.traffic_check import WatchedGroup
+from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup
+from yrnode.policy.revisions.withdrawal import decide_withdrawals
 
 CAUSE = Cause(Reason.OPERATOR, "rollback requested")
+DONE = ("updated", "good")
 
 
 def update_blue(version=__version__):
@@ -44,6 +49,29 @@ def test_the_request_ends_with_its_generation():
     assert two.decide_revisions() == {"blue": 2}
 
 
+def test_the_rollback_is_withdrawn_if_the_other_replica_fails_during_the_drain():
+    def list_withdrawals():
+        return list(decide_withdrawals(two.create_snapshot(), lambda _: nullcontext()))
+
+    request(two := update_blue())
+    two.state.pending_writes = frozenset()
+    assert list_withdrawals() == []
+    two.remove_node("c")
+    [withdrawal] = list_withdrawals()
+    assert withdrawal.request.restart is None
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_resumed_rollout_stops_at_a_warning_about_its_last_replica(is_confirmed):
+    config = build_config(a="updated", b="x")
+    rollout = Rollout(Mock(stop_at_warning=True, warning_confirmed=is_confirmed), Mock())
+    slow = TrafficResult(WatchedGroup("a", ("b",)), "compared", warnings=("is slow",))
+    vars(rollout).update(_check_traffic=Mock(return_value=[slow]), _roll_out=Mock())
+    with nullcontext() if is_confirmed else pytest.raises(CommandFailed, match="stopped after a warning"):
+        rollout._carry_out([(config["targets"][1], {"has_outage": False, "joined": {}})], config)
+    assert rollout._roll_out.called is is_confirmed
+
+
 def test_a_restart_that_would_do_harm_or_nothing_is_refused():
     with pytest.raises(RequestRejected, match=r"a yrnode before 0\.6\.0"):
         request(update_blue("0.5.0"))
@@ -60,15 +88,16 @@ def test_a_restart_that_would_do_harm_or_nothing_is_refused():
 
 
 def build_config(**states):
-    """A state is `updated`, `stopped`, or the flag that a pending group gets."""
+    """A state is `updated`, `good`, `stopped`, or the flag that a pending group gets."""
     targets = [
         {
             "name": name,
             "tier": "engine",
             "progress": "stopped" if state == "stopped" else "ready",
-            "revision": 2 if state == "updated" else 1,
-            "good": 1,
-            "changes": [] if state == "updated" else [{"key": f"groups.{name}.args.{state}", "new_value": 1}],
+            "revision": 2 if state in DONE else 1,
+            "good": 2 if state == "good" else 1,
+            "pending": state not in DONE,
+            "changes": [] if state in DONE else [{"key": f"groups.{name}.args.{state}", "new_value": 1}],
         }
         for name, state in states.items()
     ]
@@ -81,9 +110,12 @@ def build_config(**states):
         ("x x x", "updated x x", "a", {"a": ("b", "c")}),
         ("x x x", "updated updated x", "b", {"b": ("c",)}),
         ("x x x", "updated updated x", "ab", {"a": ("c",), "b": ("c",)}),
-        ("x x x", "updated updated updated", "c", {}),
+        ("x x x", "updated updated updated", "c", {"c": ()}),
+        ("x x x", "good updated x", "b", {"b": ("c",)}),
+        ("x x x", "good good updated", "c", {"c": ()}),
+        ("good x x", "good updated x", "b", {"b": ("a", "c")}),
         ("x x y", "updated updated updated", "c", {"c": ("a", "b")}),
-        ("updated updated x", "updated updated updated", "c", {}),
+        ("updated updated x", "updated updated updated", "c", {"c": ()}),
         ("x x x", "updated updated updated", "abc", {"a": (), "b": (), "c": ()}),
         ("x x x", "updated stopped stopped", "a", {"a": ()}),
     ],

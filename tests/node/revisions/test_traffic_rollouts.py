@@ -12,7 +12,7 @@ from tests.support.relayed_node import relayed
 from tests.support.revisions import apply_changes, change_file, run_command
 from tests.support.terminal import TerminalCommand
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands"), pytest.mark.timeout(400 + 2 * HEALTHY_S)]
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("quick_commands"), pytest.mark.timeout(400 + 3 * HEALTHY_S)]
 GROUPS = ("blue", "green")
 TOKEN_S = 0.01
 FULL_WATCH = "--traffic-timeout=1m"
@@ -105,12 +105,13 @@ def roll_out_healthy_change(node, args, build_body):
     run_command(node, "apply")
     with ChatTraffic(node.url, build_body, per_s=1 if HEALTHY_S else 10) as traffic:
         wait_for_requests(node, traffic)
-        done = node.cli("rollout", *HEALTHY_WATCH, "--yes", "-o", "json", timeout=180 + HEALTHY_S)
+        done = node.cli("rollout", *HEALTHY_WATCH, "--yes", "-o", "json", timeout=180 + 2 * HEALTHY_S)
     assert done.returncode == 0, done.stderr
     assert not any(target["pending"] for target in get_targets(node))
     assert node.status()["problems"] == []
-    [result] = json.loads(done.stdout)["traffic"]
-    print(result)
+    result, last = json.loads(done.stdout)["traffic"]
+    print(result, last)
+    assert (last["group"], last["warnings"]) == ("green", [])
     assert (result["group"], result["warnings"]) == ("blue", [])
     assert result["requests"] > 0
     return result

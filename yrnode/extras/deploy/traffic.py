@@ -21,12 +21,20 @@ from yrnode.extras.traffic_check import (
 from yrnode.model.errors import CommandFailed
 from yrnode.model.layout import ROUTER
 from yrnode.model.traffic_check import TrafficCheck
+from yrnode.model.versions import SIXTH_VERSION, is_before
 from yrnode.policy.revisions.traffic_check import WatchedGroup
 
 
 def choose_observer(members: Sequence[DeployedNode]) -> DeployedNode:
-    """Prefer a router's node. Without certificates, no other one can read the relay's records."""
-    return next((node for node in members if node.status and ROUTER in node.status["components"]), members[0])
+    """Prefer the router's node that has the clients. Without certificates, no other one can read its records."""
+    routers = [node for node in members if node.status and ROUTER in node.status["components"]]
+    return max(routers, key=_holds_address, default=members[0])
+
+
+def _holds_address(node: DeployedNode) -> bool:
+    # An earlier version may not report it.
+    router = node.status.get("routers", {}).get(node.name) if node.status else None
+    return bool(router and router.get("holds_address"))
 
 
 def run_checked_rollout(run: DeployRun, node: DeployedNode, command: Sequence[str]) -> None:
@@ -79,7 +87,9 @@ class ContainerTraffic:
             relays: list[object] | None = node.request_daemon(f"POST {EVIDENCE_PATH}", json.dumps(query))
         except CommandFailed as e:
             # The loss of another host says nothing about the new containers.
-            return [describe_missing_relay(node.name, str(e))]
+            return [describe_missing_relay(node.name, str(e), is_transient=True)]
         if relays is None:
-            return [describe_missing_relay(node.name, "its yrnode does not respond, or is older than 0.6.0")]
+            is_old = node.status is not None and is_before(node.status["version"], SIXTH_VERSION)
+            problem = f"its yrnode is older than {SIXTH_VERSION}" if is_old else "its yrnode does not respond"
+            return [describe_missing_relay(node.name, problem, is_transient=not is_old)]
         return relays

@@ -60,7 +60,7 @@ class ReplicaWatch:
         self._held = hold_findings(self._held, found, snapshot)
         findings = list_present_findings(self._held)
         state.avoided_replicas = frozenset(name for finding in findings for name in finding.avoided)
-        state.recorded_groups = list_recorded_groups(evidence.requests)
+        state.recorded_groups = list_recorded_groups(evidence)
         state.suspected_groups = frozenset(each.rejected.group for each in list_current_rejections(evidence))
         state.rejecting_settings = tuple(find_rejecting_settings(evidence))
         report_problems(state, self.events, "requests", {finding.subject: finding.cause for finding in findings})

@@ -39,6 +39,8 @@ class WatchedGroup:
     is_earlier: bool = False
     """An earlier step has updated and checked it. It may only now have got the conversations of the drained replica,
     so it is read again, but not waited for."""
+    is_last: bool = False
+    """All its replicas have passed the check with its change, so only a fault of its own nodes is left to find."""
 
 
 @dataclass(frozen=True)
@@ -67,15 +69,13 @@ def choose_groups(
     """Return the groups to watch after a step that has updated some. `replica_sets` have only serving groups.
 
     `earlier`: those of earlier steps. `lacks_change`: whether such a one has not got all changes of an updated group.
-    The last replica is left out if the others have its change, because they show what that does.
     """
     pools = {name: names for names in replica_sets for name in names}
     watched = []
     for name in updated:
         others = [other for other in pools.get(name, ()) if other not in updated]
         old = [other for other in others if other not in earlier or lacks_change(other, name)]
-        if old or not others:
-            watched.append(WatchedGroup(name, tuple(old), restart_s))
+        watched.append(WatchedGroup(name, tuple(old), restart_s, is_last=bool(others and not old)))
     for name in earlier:
         if not set(pools.get(name, ())).isdisjoint(updated):
             old = [other for other in pools[name] if other not in earlier and other not in updated]
@@ -100,15 +100,21 @@ def _evaluate_group(
 ) -> TrafficResult | None:
     found = [relay.groups[group.name] for relay in relays if group.name in relay.groups]
     gaps = [_describe_gap(relay) for relay in relays if relay.problem][:1]
-    if not found:
-        reasons = gaps or (["the router has no relay"] if group.old_replicas else [])
-        return TrafficResult(group, f"nothing was compared: {reasons[0]}" if reasons else "")
+    may_return = any(relay.is_transient for relay in relays)
     evidence = _merge_evidence(found)
     proof = [error for error in evidence.errors if len(set(error.requests)) >= PROOF_REQUESTS]
-    is_over = watched_s >= options.timeout_s or _is_idle(group, evidence, options)
-    if not (proof or is_over or _is_enough(evidence, watched_s)):
+    # The relay that cannot be read may be the one with the clients.
+    is_blind = may_return and not evidence.requests
+    is_done = not is_blind and (_is_idle(group, evidence, options) or _is_enough(group, evidence, watched_s))
+    if not (proof or is_done or watched_s >= options.timeout_s):
         return None
     changes = [*map(_weaken_error, evidence.errors), *evidence.changes]
+    if gaps and not (evidence.requests or changes):
+        is_expected = not may_return and options.check is not TrafficCheck.ALL
+        warnings = () if is_expected or not group.old_replicas else ("was not checked",)
+        return TrafficResult(group, f"nothing was compared: {gaps[0]}", warnings=warnings)
+    if not found:
+        return TrafficResult(group, "nothing was compared: the router has no relay" if group.old_replicas else "")
     failures = [error.describe() for error in proof]
     if options.check is TrafficCheck.ALL and group.old_replicas:
         failures += (change.text for change in changes if change.is_clear)
@@ -155,7 +161,7 @@ def _is_idle(group: WatchedGroup, evidence: TrafficEvidence, options: TrafficChe
     return evidence.quiet_s is None or evidence.quiet_s > limit_s
 
 
-def _is_enough(evidence: TrafficEvidence, watched_s: float) -> bool:
+def _is_enough(group: WatchedGroup, evidence: TrafficEvidence, watched_s: float) -> bool:
     """Any doubt prolongs the watch: a rare error may become proof, and a slow start may end."""
     if not evidence.has_baseline:
         return True
@@ -163,7 +169,7 @@ def _is_enough(evidence: TrafficEvidence, watched_s: float) -> bool:
         return False
     if evidence.changes:
         return any(change.is_clear and not change.is_slowness for change in evidence.changes)
-    return evidence.requests >= ENOUGH_REQUESTS and watched_s >= MIN_WATCH_S
+    return (group.is_last or evidence.requests >= ENOUGH_REQUESTS) and watched_s >= MIN_WATCH_S
 
 
 def _weaken_error(error: NewError) -> ResponseChange:
@@ -178,7 +184,7 @@ def _describe_gap(relay: RelayEvidence) -> str:
 
 def _summarize(group: WatchedGroup, evidence: TrafficEvidence, *, has_changes: bool) -> str:
     if evidence.quiet_s is not None and not evidence.has_baseline:
-        return "nothing was compared: there is no other replica, and no earlier request"
+        return "nothing was compared: there is no old replica, and no earlier request"
     if not (evidence.requests or has_changes):
         return "nothing was compared: it got no requests"
     requests = "1 request" if evidence.requests == 1 else f"{evidence.requests} requests"

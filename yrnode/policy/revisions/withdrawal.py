@@ -1,4 +1,7 @@
-"""Withdraw a rollout during its drain if no other group serves any more. Its group then returns to the router."""
+"""Withdraw a rollout or a rollback during its drain if no other group serves any more.
+
+Its group then returns to the router, because one that fails some requests is better than none.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from yrnode.model.action import Catch, PublishRequest
+from yrnode.model.cluster import RestartRequest
 from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.limits import END
@@ -14,6 +18,8 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests, writes
 from yrnode.policy.cluster.protocol import describe_mismatch
 from yrnode.policy.components.phase import describe_unready_nodes
+
+_NO_SUBSTITUTE = "no other group serves any more"
 
 
 def is_serving(name: str, snapshot: Snapshot) -> bool:
@@ -63,15 +69,34 @@ def decide_withdrawals(snapshot: Snapshot, catch: Catch) -> Iterator[PublishRequ
     for name, rollout in operator_requests.find_requested_rollouts(snapshot).items():
         with catch(f"rollout of {name}"):
             yield from filter(None, [_decide_withdrawal(name, rollout, snapshot)])
+    for name, restart in operator_requests.find_requested_restarts(snapshot).items():
+        if restart.failure:
+            with catch(f"rollback of {name}"):
+                yield from filter(None, [_decide_rollback_withdrawal(name, restart, snapshot)])
 
 
 def _decide_withdrawal(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> PublishRequest | None:
     """The attempt is set back. Otherwise the next fault would roll out the revision."""
-    request = snapshot.operator_requests[name]
-    is_stored = request == snapshot.cluster.operator_requests.get(name) and name not in snapshot.pending_writes
-    if name not in snapshot.groups or not is_stored or not must_withdraw(name, rollout, snapshot):
+    if not _may_withdraw(name, snapshot) or not must_withdraw(name, rollout, snapshot):
         return None
-    withdrawn = replace(rollout, attempt=0, withdrawn="no other group serves any more")
-    reason = f"rollout withdrawn: {withdrawn.withdrawn}"
-    request = replace(request, seq=(request.seq + 1) % END, reason=reason, restart=None, rollout=withdrawn)
+    return _withdraw(name, "rollout", replace(rollout, attempt=0, withdrawn=_NO_SUBSTITUTE), snapshot)
+
+
+def _decide_rollback_withdrawal(name: str, restart: RestartRequest, snapshot: Snapshot) -> PublishRequest | None:
+    """After the drain, the group would restart without the request too, but with the same revision."""
+    if not _may_withdraw(name, snapshot) or snapshot.groups[name].restart_request is not None:
+        return None
+    has_substitutes = list_substitutes((name, *restart.coupled_groups), snapshot)
+    return None if has_substitutes else _withdraw(name, "rollback", None, snapshot)
+
+
+def _may_withdraw(name: str, snapshot: Snapshot) -> bool:
+    is_stored = snapshot.operator_requests[name] == snapshot.cluster.operator_requests.get(name)
+    return name in snapshot.groups and is_stored and name not in snapshot.pending_writes
+
+
+def _withdraw(name: str, kind: str, rollout: RolloutRequest | None, snapshot: Snapshot) -> PublishRequest:
+    request = snapshot.operator_requests[name]
+    reason = f"{kind} withdrawn: {_NO_SUBSTITUTE}"
+    request = replace(request, seq=(request.seq + 1) % END, reason=reason, restart=None, rollout=rollout)
     return writes.publish_request(name, request, snapshot.cluster)

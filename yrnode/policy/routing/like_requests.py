@@ -61,7 +61,9 @@ class Work:
         if not self.is_complete or self.token_limit <= 1:
             return False
         if self.request.is_stream:
-            return self.attempt.events <= FRAMING_EVENTS + 1
+            # Some parsers send a whole tool call in one event.
+            is_tool_call = self.request.finish_reason in ("tool_calls", "tool_use")
+            return self.attempt.events <= FRAMING_EVENTS + 1 and not is_tool_call
         return self.request.is_blank or self.tokens in (0, 1)
 
     @property

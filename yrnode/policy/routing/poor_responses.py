@@ -1,6 +1,7 @@
 """Find the replicas whose responses are slow, broken, empty or short, and keep each finding until they recover.
 
-A group is compared with the equal groups of its pool, and a rank with the equal ranks of its group.
+A group is compared with the equal groups of its pool, and a rank with the equal ranks of its group. No setting
+explains empty or broken responses, so for these all groups of a pool count as equal.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ COMPARISONS_PER_ROUND = 2
 """Each takes some milliseconds of the event loop."""
 COMPARISON_PERIOD_S = 8.0
 """A subject with a difference that is not yet clear is compared in every round."""
+_FLAWS_OF_ANY_SETTINGS = (Flaw.EMPTY, Flaw.BROKEN)
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,15 @@ class _Subject:
     group: str
     ranks: Sequence[str]
     equals: Mapping[str, Sequence[str]]
+    unequals: Mapping[str, Sequence[str]]
+    """The replicas that differ on purpose."""
+
+    def list_comparisons(self) -> list[tuple[Collection[Flaw], Mapping[str, Sequence[str]]]]:
+        """List the flaws, with the replicas that are their reference."""
+        if not self.unequals:
+            return [(list(Flaw), self.equals)]
+        others = [flaw for flaw in Flaw if flaw not in _FLAWS_OF_ANY_SETTINGS]
+        return [(_FLAWS_OF_ANY_SETTINGS, {**self.equals, **self.unequals}), (others, self.equals)]
 
 
 @dataclass
@@ -101,17 +112,25 @@ class PoorResponseFinder:
     def _examine(self, subject: _Subject, now: float) -> None:
         verdict = self._verdicts[subject.name]
         verdict.compared_at = now
+        verdict.is_suspected = False
+        for flaws, replicas in subject.list_comparisons():
+            self._compare(subject, flaws, replicas, now)
+
+    def _compare(
+        self, subject: _Subject, flaws: Collection[Flaw], replicas: Mapping[str, Sequence[str]], now: float
+    ) -> None:
+        verdict = self._verdicts[subject.name]
         own = self._select_records(subject.ranks, verdict.since)
-        equals = {name: ranks for name, ranks in subject.equals.items() if not self._has_poor_output(name)}
+        equals = {name: ranks for name, ranks in replicas.items() if not self._has_poor_output(name)}
         reference = self._select_reference(subject, own, chain(*equals.values()))
-        if verdict.difference:
+        if found := verdict.difference:
             is_old = now - verdict.since > EVIDENCE_S
-            if has_recovered(verdict.difference, own, reference, accepts_few=is_old):
+            if found.flaw in flaws and has_recovered(found, own, reference, accepts_few=is_old):
                 verdict.difference = None
                 verdict.since = now
             return
-        differences = compare_responses(own, reference, is_concurrent=True)
-        verdict.is_suspected = any(not difference.is_clear for difference in differences)
+        differences = [each for each in compare_responses(own, reference, is_concurrent=True) if each.flaw in flaws]
+        verdict.is_suspected |= any(not difference.is_clear for difference in differences)
         for difference in differences:
             if difference.is_clear and self._is_own_flaw(difference.flaw, subject, equals.values()):
                 verdict.is_suspected = False
@@ -162,10 +181,13 @@ class PoorResponseFinder:
         return selected
 
 
-def list_recorded_groups(requests: Iterable[SampledRequest]) -> tuple[str, ...]:
-    """List the groups for which the records are enough evidence, so that vLLM's metrics are not compared too."""
-    counts = Counter(attempt.group for each in requests for attempt in each.record.attempts[:1] if attempt.rank)
-    return tuple(group for group, count in counts.items() if count >= MIN_COMPARED_RECORDS)
+def list_recorded_groups(evidence: ReplicaEvidence) -> tuple[str, ...]:
+    """List the groups whose speed the records compare with an equal, so that vLLM's metrics are not compared too."""
+    attempts = (attempt for each in evidence.requests for attempt in each.record.attempts[:1])
+    counts = Counter(attempt.group for attempt in attempts if attempt.rank)
+    recorded = {group for group, count in counts.items() if count >= MIN_COMPARED_RECORDS}
+    subjects = (each for each in _list_subjects(evidence) if each.name in recorded)
+    return tuple(each.name for each in subjects if not recorded.isdisjoint(each.equals))
 
 
 def _list_ranks(record: RequestRecord) -> list[str]:
@@ -177,18 +199,20 @@ def _list_subjects(evidence: ReplicaEvidence) -> Iterator[_Subject]:
     settings = evidence.speed_settings
     for pool in evidence.snapshot.router_layout.pools:
         groups = {name: settings[name] for name in pool if name in settings}
-        for equals in group_pairs((tuple(sorted(ranks.values())), name) for name, ranks in groups.items()).values():
-            yield from _list_equals({name: list(groups[name]) for name in equals})
+        texts = {name: sorted(ranks.values()) for name, ranks in groups.items()}
+        yield from _list_replicas({name: list(ranks) for name, ranks in groups.items()}, texts)
         for name, ranks in groups.items():
-            for equals in group_pairs((text, rank) for rank, text in ranks.items()).values():
-                yield from _list_equals({rank: [rank] for rank in equals}, name)
+            yield from _list_replicas({rank: [rank] for rank in ranks}, ranks, name)
 
 
-def _list_equals(equals: Mapping[str, Sequence[str]], group: str = "") -> Iterator[_Subject]:
-    """`equals`: the ranks of each. Without `group`, they are groups."""
-    for name, ranks in equals.items():
-        if others := {other: found for other, found in equals.items() if other != name}:
-            yield _Subject(name, group or name, ranks, others)
+def _list_replicas(
+    ranks: Mapping[str, Sequence[str]], settings: Mapping[str, object], group: str = ""
+) -> Iterator[_Subject]:
+    """`ranks` and `settings`: those of each replica. Without `group`, the replicas are groups."""
+    for name in ranks if len(ranks) > 1 else ():
+        equals = {other: ranks[other] for other in ranks if other != name and settings[other] == settings[name]}
+        unequals = {other: ranks[other] for other in ranks if settings[other] != settings[name]}
+        yield _Subject(name, group or name, ranks[name], equals, unequals)
 
 
 def _describe_verdicts(verdicts: Mapping[str, _Verdict]) -> Iterator[ReplicaFinding]:

@@ -17,6 +17,7 @@ _FINISH_REASON = re.compile(
 """Only known values count, because vLLM's `stop_reason` may be a text of the request."""
 _BLANK_TEXT = re.compile(rb'"(?:content|text)": ?(?:""|null|\[\])')
 _TOOL_CALL = re.compile(rb'"(?:arguments|tool_use)"')
+_REASONING = re.compile(rb'"reasoning(?:_content)?": ?"[^"]')
 
 
 def read_response_end(tail: bytes, record: RequestRecord) -> None:
@@ -28,4 +29,6 @@ def read_response_end(tail: bytes, record: RequestRecord) -> None:
     if reasons := _FINISH_REASON.findall(tail):
         record.finish_reason = reasons[-1].decode()
     if not record.is_stream:
-        record.is_blank = _BLANK_TEXT.search(tail) is not None and _TOOL_CALL.search(tail) is None
+        # Without a reasoning parser, a replica would return the unfinished reasoning as its text.
+        is_still_reasoning = record.finish_reason == "length" and _REASONING.search(tail)
+        record.is_blank = bool(_BLANK_TEXT.search(tail)) and not (_TOOL_CALL.search(tail) or is_still_reasoning)
