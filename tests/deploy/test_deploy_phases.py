@@ -2,6 +2,7 @@
 
 import json
 from contextlib import nullcontext
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -15,7 +16,7 @@ from yrnode.config.layout import get_startup_settings
 from yrnode.extras.deploy import phases, planning, steps
 from yrnode.extras.deploy.deploy_run import DeployRun
 from yrnode.extras.deploy.shell import ProgramFailed
-from yrnode.extras.deploy.traffic import run_checked_rollout
+from yrnode.extras.deploy.traffic import choose_observer, run_checked_rollout
 from yrnode.extras.traffic_check import STOPPED_AT_WARNING
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.preflight.finding import Finding
@@ -113,7 +114,14 @@ def test_a_warning_of_the_traffic_check_is_confirmed_on_the_operators_terminal()
     run = DeployRun(Mock(), Mock(), 0.0, confirm := Mock())
     run_checked_rollout(run, node, ("rollout", "--yes"))
     assert (confirm.call_count, node.run_yrnode.call_count, run.warnings) == (1, 2, ["blue is slow"])
-    assert "--stop-at-warning" in node.run_yrnode.call_args.args
+    first, second = (call.args[2:] for call in node.run_yrnode.call_args_list)
+    assert (first, second) == (("--stop-at-warning",), ("--stop-at-warning", "--warning-confirmed"))
+
+
+def test_the_traffic_is_read_on_the_node_that_holds_the_address():
+    routers = {"a": {"holds_address": False}, "b": {"holds_address": True}}
+    nodes = [SimpleNamespace(name=name, status={"components": ["router"], "routers": routers}) for name in routers]
+    assert choose_observer(nodes).name == "b"
 
 
 def test_a_removal_is_not_a_switch():

@@ -60,7 +60,7 @@ async def test_the_client_gets_the_response_of_the_replica_that_accepts_and_the_
     found = list_evidence(records)
     assert [each.description for each in found] == [description for _, description in errors]
     assert all({each.rejected.revision, each.accepted.revision} == {"1-a", "2-b"} for each in found)
-    assert len({each.digest for each in found}) == len(errors)
+    assert len({each.identity for each in found}) == len(errors)
     assert "secret" not in repr(records)
 
 

@@ -161,9 +161,10 @@ async def test_a_later_turn_is_cached_only_at_the_same_instance_of_its_rank():
         ({"content": None, "tool_calls": []}, True),
         ({"content": None, "tool_calls": [{"function": {"arguments": "{}"}}]}, False),
         ({"content": '{"content": ""}'}, False),
+        ({"content": None, "reasoning": "First,"}, False),
     ],
 )
 def test_a_response_without_any_output_is_blank(message, is_blank):
     record = create_record()
-    read_response_end(json.dumps({"choices": [{"message": message}]}).encode(), record)
+    read_response_end(json.dumps({"choices": [{"message": message, "finish_reason": "length"}]}).encode(), record)
     assert record.is_blank is is_blank

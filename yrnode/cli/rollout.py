@@ -70,6 +70,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="exit with 1 instead of restarting the next target after a warning of the traffic check",
     )
+    parser.add_argument(
+        "--warning-confirmed",
+        action="store_true",
+        help="continue after the warning at which the last command stopped",
+    )
     add_request_options(parser)
 
 
@@ -174,7 +179,9 @@ class Rollout:
     def _carry_out(self, steps: list[tuple[TargetJson, RolloutPlanJson]], config: ConfigJson) -> None:
         # An interrupted command may not have checked its last replica, whose siblings are about to follow it.
         unchecked = list_updated_replicas([target["name"] for target, _ in steps], config)
-        self._confirm_warnings(self._check_traffic(unchecked, config))
+        results = self._check_traffic(unchecked, config)
+        if not self._args.warning_confirmed:
+            self._confirm_warnings(results)
         pending = {t["name"] for t in config["targets"] if t["pending"] and _parse_tier(t) is Tier.ENGINE}
         for position, (target, plan) in enumerate(steps, 1):
             started_at = time.monotonic()

@@ -32,6 +32,7 @@ class RelayEvidenceJson(TypedDict):
     node: Annotated[str, Doc("the relay's node")]
     groups: Annotated[dict[str, TrafficEvidenceJson], Doc("the evidence, keyed by updated group")]
     problem: Annotated[str, Doc("why this relay has no evidence")]
+    is_transient: Annotated[bool, Doc("the next request may not have the problem")]
 
 
 class TrafficResultJson(TypedDict):

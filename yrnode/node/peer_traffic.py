@@ -73,6 +73,10 @@ def compute_period_s(nodes: int) -> float:
     return max(MIN_PERIOD_S, PERIOD_PER_NODE_S * nodes)
 
 
+def _describe_gap(node: str, problem: str) -> RelayEvidence:
+    return RelayEvidence(node, {}, str(problem), is_transient=isinstance(problem, _FailedRequest))
+
+
 class PeerTraffic:
     def __init__(self, node: str, http: aiohttp.ClientSession, credentials: Credentials) -> None:
         self._node = node
@@ -100,12 +104,7 @@ class PeerTraffic:
         request = _PeerRequest("/traffic-check", RelayEvidence, SIXTH_VERSION, EVIDENCE_TIMEOUT_S, query)
         present = [node for node in nodes if node in cluster.nodes and node not in absent]
         responses = dict.fromkeys(nodes, NOT_REPORTING) | await self._read_nodes(cluster, present, request)
-        return [
-            RelayEvidence(node, {}, str(found), isinstance(found, _FailedRequest))
-            if isinstance(found, str)
-            else found
-            for node, found in responses.items()
-        ]
+        return [_describe_gap(n, found) if isinstance(found, str) else found for n, found in responses.items()]
 
     async def _read_recent(
         self, cluster: Cluster, nodes: list[str], absent: Collection[str], request: _PeerRequest[T]

@@ -47,6 +47,7 @@ def run_checked_rollout(run: DeployRun, node: DeployedNode, command: Sequence[st
             if not (run.confirm and STOPPED_AT_WARNING in str(e)):
                 raise
             run.confirm(CONTINUE_QUESTION)
+            options = ["--stop-at-warning", "--warning-confirmed"]
         else:
             return
 

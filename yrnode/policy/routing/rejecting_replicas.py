@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from http import HTTPStatus
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.derived import derive_once
@@ -14,6 +13,7 @@ from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.routing.avoidance import ReplicaEvidence, ReplicaFinding, get_generation
 from yrnode.policy.routing.rejections import (
     ADAPTERS,
+    NOT_FOUND,
     Rejection,
     count_different,
     has_lead,
@@ -120,7 +120,7 @@ def _collect_successes(evidence: ReplicaEvidence) -> dict[str, list[float]]:
 def _describe_fault(ranks: Collection[str], rejections: Sequence[Rejection]) -> Cause:
     last = [each for each in rejections if each.rejected.rank in ranks][-1]
     detail = f"{last.description}; last request {last.request.record.id}, accepted by {last.accepted.rank}"
-    if last.rejected.status == HTTPStatus.NOT_FOUND:
+    if last.rejected.status == NOT_FOUND:
         detail += "; another server may listen on the rank's port"
     verb = "fails" if last.is_server_error else "rejects"
     message = f"{verb} requests at {shorten_names(sorted(ranks))} that another replica accepts"

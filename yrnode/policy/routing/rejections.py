@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from http import HTTPStatus
 
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.relay.outcome import AttemptOutcome
@@ -19,6 +18,8 @@ MIN_LEAD = 4
 ADAPTERS = "the LoRA adapters loaded at run time"
 RANK_ERROR = AttemptOutcome.RANK_ERROR.name.lower()
 """Unlike overload or the death of an engine, it is the response of a working rank to one request."""
+NOT_FOUND = 404
+_SERVER_ERROR = 500
 
 Settings = Mapping[str, object]
 
@@ -43,7 +44,7 @@ class Rejection:
 
     @property
     def lacks_model(self) -> bool:
-        return self.rejected.status == HTTPStatus.NOT_FOUND and self.rejected.error != UNKNOWN_PATH
+        return self.rejected.status == NOT_FOUND and self.rejected.error != UNKNOWN_PATH
 
     @property
     def flags(self) -> tuple[str, ...]:
@@ -56,8 +57,8 @@ class Rejection:
         """Such as "status 404: the model does not exist". It has no text of the request."""
         kind = ERROR_KINDS.get(self.rejected.error)
         # The error event of a stream follows status 200.
-        status = max(self.rejected.status, HTTPStatus.INTERNAL_SERVER_ERROR if self.is_server_error else 0)
-        return f"status {status:d}: {kind.description}" if kind else f"status {status:d}"
+        status = max(self.rejected.status, _SERVER_ERROR if self.is_server_error else 0)
+        return f"status {status}: {kind.description}" if kind else f"status {status}"
 
 
 def list_rejections(requests: Iterable[SampledRequest]) -> list[Rejection]:
