@@ -10,6 +10,7 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.api.config_status import build_config_status
 from yrnode.model.revision import RolloutState
 from yrnode.node.routing import replica_watch
+from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.published_health import build_health
 from yrnode.policy.routing.avoidance import MIN_HOLD_S
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, SampledRequest
@@ -93,6 +94,15 @@ async def test_a_replica_is_blamed_only_if_no_setting_explains_it(monkeypatch, e
     replicas = WatchedReplicas(monkeypatch, edits)
     replicas.reject(**rejections)
     assert await replicas.observe() == (avoided, settings)
+
+
+async def test_the_published_problem_names_the_node_of_the_replica(monkeypatch):
+    replicas = WatchedReplicas(monkeypatch)
+    replicas.reject(ranks=(GREEN, BLUE))
+    await replicas.observe()
+    [problem] = replicas.state.problems["requests"].values()
+    assert replicas.state.node_name == "a"
+    assert prepare_cause(problem.cause, "", replicas.create_snapshot()).culprit == "green on c"
 
 
 async def test_the_problem_names_the_rank_and_its_error_despite_a_flood_of_invalid_requests(monkeypatch):
