@@ -13,6 +13,7 @@ from tests.support.marked_streams import answer_request
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, KEPT_S, RecentRequests, SampledRequest
 from yrnode.relay.rank import switch
+from yrnode.relay.records.error_kinds import ABORTED
 from yrnode.relay.records.record import COMPLETED, LOST, AttemptRecord, RequestRecord
 from yrnode.relay.records.response_end import read_response_end
 from yrnode.relay.records.sample import SAMPLE_SIZE, RecordSampler
@@ -39,6 +40,19 @@ async def test_a_stream_that_was_sent_twice_has_both_attempts():
     assert 0 < record.wait_s <= record.ttft_s <= record.duration_s
     assert record.events == record.attempts[1].events > 0
     assert "secret" not in repr(record)
+
+
+async def test_an_attempt_that_a_working_engine_has_ended_is_marked():
+    errors = [create_error(message="Internal server error")]
+
+    async def rank(request):
+        return errors.pop() if errors else await count_up(request)
+
+    async with relay_before_ranks(rank) as relay:
+        await relay.publish(versions=VERSIONS)
+        assert (await relay.stream()).parts == WHOLE
+        [record] = await relay.wait_for_records(1)
+    assert [(each.outcome, each.error) for each in record.attempts] == [("rank_error", ABORTED), (COMPLETED, "")]
 
 
 async def test_each_end_of_a_request_has_its_outcome_and_the_daemons_tests_have_no_record():
