@@ -16,7 +16,7 @@ from typing import BinaryIO
 
 from pydantic import TypeAdapter, ValidationError
 
-from yrnode.interface.requests import ClientUsage, LoggedRequest, RequestSummary
+from yrnode.model.request_summary import ClientUsage, LoggedRequest, RequestSummary
 from yrnode.process.paths import open_regular
 from yrnode.relay.records.access_log import list_log_files
 from yrnode.relay.records.record import CANCELLED, COMPLETED

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from yrnode.cli.table import format_bytes, format_seconds, format_table
-from yrnode.interface.requests import ClientUsage, LoggedAttempt, LoggedRequest, RequestSummary
+from yrnode.model.request_summary import ClientUsage, LoggedAttempt, LoggedRequest, RequestSummary
 from yrnode.model.text import sanitize_text
 from yrnode.relay.records.record import name_client
 

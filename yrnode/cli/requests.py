@@ -21,9 +21,9 @@ from yrnode.cli.request_text import format_matches, format_overview
 from yrnode.cli.running_config import find_cluster_of_other_node, find_running_config, list_configured_secrets
 from yrnode.cli.table import print_json, print_result, print_warnings
 from yrnode.config.cluster import Cluster
-from yrnode.interface.requests import RequestSummary
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
+from yrnode.model.request_summary import RequestSummary
 from yrnode.programs.known_secrets import list_running_secrets
 from yrnode.relay.records import access_log
 from yrnode.relay.records.request_id import clean_name

@@ -7,7 +7,6 @@ from yrnode.interface.availability import AvailabilityJson
 from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson
 from yrnode.interface.etcd_recovery import EtcdRecoveryJson
 from yrnode.interface.notify import NotifyJson
-from yrnode.interface.requests import RequestSummary
 from yrnode.interface.revisions import RevisionJson
 from yrnode.interface.spares import ReplacementPlanJson
 from yrnode.interface.starts import RankStartsJson
@@ -23,6 +22,7 @@ from yrnode.interface.status import (
     StatusJson,
 )
 from yrnode.model.event import Event
+from yrnode.model.request_summary import RequestSummary
 
 
 # Two keys are in both, and have the value of the cluster's group.

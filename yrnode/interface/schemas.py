@@ -9,9 +9,12 @@ from pydantic_core import core_schema
 
 from yrnode.interface.doc import Doc
 from yrnode.interface.events import RECORD_KEYS
+from yrnode.interface.requests import REQUEST_KEYS
 from yrnode.model.event import Event
 
 REFERENCE = "#/components/schemas/"
+
+_DESCRIBED_RECORDS = RECORD_KEYS | REQUEST_KEYS
 
 
 class _Generator(GenerateJsonSchema):
@@ -30,13 +33,13 @@ class _Generator(GenerateJsonSchema):
         found = super().dataclass_schema(schema)
         kind = schema["cls"]
         found.pop("description", None)
-        if kind not in RECORD_KEYS:
+        if kind not in _DESCRIBED_RECORDS:
             return {**found, "additionalProperties": False}
         # Fields of a later version are not below this name, but beside the others.
         found["properties"].pop("unknown_fields", None)
         for key, value in found["properties"].items():
             value.pop("default", None)
-            value.update(RECORD_KEYS[kind][key].describe())
+            value.update(_DESCRIBED_RECORDS[kind][key].describe())
         # Only the event itself leaves out what is empty.
         return found if kind is Event else {**found, "required": list(found["properties"])}
 

@@ -1,0 +1,72 @@
+"""The result of a search in the access logs. `interface/requests.py` has the meanings of the fields."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+
+@dataclass
+class LoggedAttempt:
+    """The fields of an attempt's record that users can rely on."""
+
+    rank: str
+    group: str
+    revision: str
+    prefill: str
+    outcome: str
+    status: int
+    began_s: float
+    ttft_s: float | None
+    duration_s: float
+    events: int
+
+
+@dataclass
+class LoggedRequest:
+    """A line of the access log. The file has further keys, which may change, and lacks `node`."""
+
+    id: str
+    time: float
+    address: str
+    key: int | None
+    traceparent: str
+    method: str
+    api: str
+    model: str
+    size: int
+    status: int
+    outcome: str
+    code: str
+    last_failure: str
+    wait_s: float
+    ttft_s: float | None
+    duration_s: float
+    prompt_tokens: int | None
+    completion_tokens: int | None
+    finish_reason: str
+    attempts: list[LoggedAttempt]
+    node: str = ""
+
+
+@dataclass
+class ClientUsage:
+    """The requests of one client, in sum."""
+
+    address: str
+    key: int | None
+    requests: int
+    failed: int
+    duration_s: float
+
+
+@dataclass
+class RequestSummary:
+    """The requests of all relays that match the arguments. Each list has at most `-n` items."""
+
+    count: int = 0
+    failed_count: int = 0
+    latest: list[LoggedRequest] = field(default_factory=list)
+    failed: list[LoggedRequest] = field(default_factory=list)
+    slowest: list[LoggedRequest] = field(default_factory=list)
+    clients: list[ClientUsage] = field(default_factory=list)
+    missing_nodes: dict[str, str] = field(default_factory=dict)
