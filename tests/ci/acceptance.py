@@ -20,6 +20,7 @@ SCENARIOS = {
     ),
     "guides/changing.md": (
         "node/revisions/test_apply_and_rollout.py::test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns",
+        "node/revisions/test_traffic_rollouts.py::test_dropped_tool_flags_are_rolled_back_unless_that_is_intended",
     ),
     "guides/clients.md": (
         "relay/test_relayed_node.py::test_a_stream_survives_its_rank_its_router_and_the_daemon",

@@ -1,4 +1,4 @@
-"""Rollouts of two replicas behind the relay, with clients. The tests share one stack, in this order."""
+"""Rollouts of two replicas behind the relay, with clients. The tests share one stack."""
 
 import json
 import random
@@ -52,30 +52,32 @@ def test_an_idle_cluster_is_not_watched(node):
 
 
 def test_dropped_tool_flags_are_rolled_back_unless_that_is_intended(node):
+    old, new = get_targets(node)[0]["revision"], node.status()["config"]["revision"] + 1
     with ChatTraffic(node.url, use_tools_sometimes) as traffic:
         wait_for_requests(node, traffic)
         output = apply_changes(node, in_both(dict.fromkeys(TOOL_FLAGS, REMOVED)), "--rollout", FULL_WATCH, code=1)
         wait_for_requests(node, traffic)
     assert set(traffic.statuses) == {200}
     assert "that green completes, with status 400: tool calls need --enable-auto-tool-choice" in output
-    assert "--traffic-check off; blue rolls back to revision 2 automatically" in output
+    assert f"--traffic-check off; blue rolls back to revision {old} automatically" in output
     blue, green = get_targets(node)
-    assert (blue["revision"], green["revision"], blue["returned"]["from"]) == (2, 2, 3)
+    assert (blue["revision"], green["revision"], blue["returned"]["from"]) == (old, old, new)
     assert "--traffic-check off" in node.cli("status").stdout
-    assert "skipping blue: revision 3 failed" in run_command(node, "rollout")
+    assert f"skipping blue: revision {new} failed" in run_command(node, "rollout")
 
     with ChatTraffic(node.url, use_tools_sometimes) as traffic:
         wait_for_requests(node, traffic)
         assert "compared" not in run_command(node, "rollout", "blue", "--traffic-check", "off")
-        assert [target["revision"] for target in get_targets(node)] == [3, 2]
+        assert [target["revision"] for target in get_targets(node)] == [new, old]
         # It is as if the first command had been interrupted before its check.
-        assert "blue rolls back to revision 2" in run_command(node, "rollout", "green", FULL_WATCH, code=1)
+        assert f"blue rolls back to revision {old}" in run_command(node, "rollout", "green", FULL_WATCH, code=1)
         wait_for_requests(node, traffic)
     assert set(traffic.statuses) == {200}
     apply_changes(node, in_both(TOOL_FLAGS))
 
 
 def test_a_slowdown_is_confirmed_by_the_operator_and_rolls_back_only_with_all(node):
+    old = get_targets(node)[0]["revision"]
     change_file(node, in_both({"fake-token-time": 15 * TOKEN_S}))
     run_command(node, "apply")
     command = [node.program, "rollout", "--traffic-timeout=35s", "--config", node.config, "--node", node.name]
@@ -89,11 +91,11 @@ def test_a_slowdown_is_confirmed_by_the_operator_and_rolls_back_only_with_all(no
             assert terminal.wait() == 1
             print(output := terminal.read())
         assert "warning: blue has slow tokens (TPOT)" in output
-        assert "to roll back: yrnode apply --revision 2 --rollout" in output
+        assert f"to roll back: yrnode apply --revision {old} --rollout" in output
         assert [target["pending"] for target in get_targets(node)] == [False, True]
         output = run_command(node, "rollout", "--traffic-check=all", code=1)
         assert "has slow tokens (TPOT)" in output
-        assert "blue rolls back to revision 2" in output
+        assert f"blue rolls back to revision {old}" in output
         wait_for_requests(node, traffic)
     assert set(traffic.statuses) == {200}
     apply_changes(node, in_both({"fake-token-time": TOKEN_S}))
