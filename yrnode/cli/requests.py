@@ -44,8 +44,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--client", type=_parse_name, metavar="ADDRESS", help="only the requests from this address")
     limit = f"the length of each list (default: {DEFAULT_LIMIT})"
     parser.add_argument("-n", type=parse_count, default=DEFAULT_LIMIT, metavar="N", help=limit)
-    # For the peer API: search only this node's log.
-    parser.add_argument("--query", type=_parse_query, help=argparse.SUPPRESS)
+    query = "for other nodes: search only this node's log, with -o json"
+    parser.add_argument("--query", type=_parse_query, metavar="JSON", help=query)
     parser.epilog = (
         "Without an ID, it lists the failed requests, the slowest ones, and the busiest clients. A request appears "
         "when it has ended. Other nodes are reached only with the certificates of etcd.tls."
