@@ -60,7 +60,7 @@ def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None
     if not is_much_slower(Flaw.TPOT, own_s, other_s):
         return None
     detail = Flaw.TPOT.describe_figures(own_s, other_s, f"on {other}")
-    return Cause(Flaw.TPOT.reason, f"has {Flaw.TPOT.value}", detail, name)
+    return Cause(Reason.SLOW_REPLICA, f"has {Flaw.TPOT.value}", detail, name)
 
 
 def _is_timed(rates: Flow) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, product
 
-from yrnode.model.cause import Cause
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.grouping import group_pairs
 from yrnode.policy.routing.avoidance import ReplicaEvidence, ReplicaFinding, get_generation
 from yrnode.policy.routing.recent_requests import EVIDENCE_S, KEPT_RECORDS, MIN_SPAN_S, SampledRequest, thin_out
@@ -218,15 +218,16 @@ def _list_replicas(
 def _describe_verdicts(verdicts: Mapping[str, _Verdict]) -> Iterator[ReplicaFinding]:
     """A group has one finding of each reason. It names the first subject, and avoids all of them."""
     blamed = (
-        ((verdict.group, verdict.difference.flaw.reason), (name, verdict.difference.flaw))
+        ((verdict.group, verdict.difference.flaw.is_slowness), (name, verdict.difference.flaw))
         for name, verdict in verdicts.items()
         if verdict.difference
     )
-    for (group, reason), subjects in group_pairs(blamed).items():
+    for (group, is_slow), subjects in group_pairs(blamed).items():
         first, flaw = subjects[0]
         # Shorter responses may be the right ones.
         avoided = tuple(name for name, each in subjects if each is not Flaw.SHORTER)
         place = "" if first == group else f" at {first}"
         reaction = ", so the relay prefers the others" if avoided else ""
+        reason = Reason.SLOW_REPLICA if is_slow else Reason.POOR_RESPONSES
         cause = Cause(reason, f"has {flaw.value}{place}{reaction}", verdicts[first].detail, group)
         yield ReplicaFinding(group, cause, avoided)

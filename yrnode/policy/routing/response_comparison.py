@@ -19,7 +19,6 @@ from enum import Enum
 from itertools import islice, pairwise
 from statistics import mean, median
 
-from yrnode.model.cause import Reason
 from yrnode.policy.ranks.speed import MIN_DIFFERENCE_S, SLOW_FACTOR
 from yrnode.policy.routing import like_requests
 from yrnode.policy.routing.like_requests import MARGIN, Likeness, Work, list_work, pair_requests
@@ -56,10 +55,6 @@ class Flaw(Enum):
     @property
     def is_slowness(self) -> bool:
         return self in (Flaw.TTFT, Flaw.TPOT, Flaw.DURATION)
-
-    @property
-    def reason(self) -> Reason:
-        return Reason.SLOW_REPLICA if self.is_slowness else Reason.POOR_RESPONSES
 
     def describe_figures(self, own: float, reference: float, reference_name: str) -> str:
         measure = _MEASURES[self]
