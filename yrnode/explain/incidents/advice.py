@@ -189,10 +189,10 @@ ADVICE = {
         "该 rank 使用缓存期间，缓存故障可能导致其停顿或返回错误的响应；yrnode 不会因此重启任何组件。",
         "A rank has no circuit breaker",
     ),
-    Reason.KEY_COLLISION: _inform(
+    Reason.KEY_COLLISION: _act(
         "缓存键冲突",
-        "its responses can be wrong until the groups have keys of their own; nothing restarts for this",
-        "在各组使用各自的缓存键之前，其响应可能出错；yrnode 不会因此重启任何组件。",
+        "give the groups keys of their own, because responses can be wrong until then; nothing restarts for this",
+        "需要处理：请让各组使用各自的缓存键，否则响应可能出错；yrnode 不会因此重启任何组件。",
         "Groups have the same cache keys",
     ),
     Reason.SLOW_REPLICA: _watch(
