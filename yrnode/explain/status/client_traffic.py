@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
 from yrnode.model.layout import RELAY
@@ -18,7 +19,7 @@ from yrnode.relay.records.record import CANCELLED, COMPLETED, RequestRecord
 class ClientHistory:
     """Turns the totals of the relay's processes into rates. A relay of 0.5.0 reports only its errors."""
 
-    _history: TrafficHistory = field(default_factory=lambda: TrafficHistory(keeps_first_tokens=True))
+    _history: TrafficHistory = field(default_factory=partial(TrafficHistory, keeps_first_tokens=True))
     _total: Flow = field(default_factory=Flow)
     _read_at: float | None = None
     _latencies: Sequence[LatencyReport] = ()

@@ -81,13 +81,16 @@ class RelayLink:
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
         """Those of all processes. There are none after the end of the relay."""
         state = self.state
-        self._record_requests(reports)
+        # An error in what only describes the traffic must not fail the relay's check.
+        with state.catch("request records"):
+            self._record_requests(reports)
         reports = self._reports = _select_latest(reports, self._reports)
         if not reports:
             self._late_until = 0.0
             self._record_router_key(is_outdated=False)
         elif "errors" in reports[0]:
-            self.clients.add_reports(reports, time.monotonic())
+            with state.catch("client traffic"):
+                self.clients.add_reports(reports, time.monotonic())
         state.relay_counts = sum_relay_counts([report["counts"] for report in reports]) if reports else None
         state.relay_usage = tuple(
             RelayUsage(
