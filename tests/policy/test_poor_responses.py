@@ -106,6 +106,15 @@ def test_a_replica_that_differs_on_purpose_is_not_blamed():
     assert replicas.watch(90) == set()
 
 
+def test_long_prompts_that_only_look_cached_blame_no_replica():
+    replicas = WatchedReplicas("a", "b")
+    usual = {"tokens": 16, "max_tokens": 16, "is_stream": True}
+    long = {"conversation": 1, "size": 64_000, "only_at": "a", "misses_cache": True}
+    replicas.add_loops(2, lambda: replicas.create_prompt(**usual, **long), pause_s=0.1)
+    replicas.add_arrivals(3, lambda: replicas.create_prompt(**usual, size=200))
+    assert replicas.watch(200) == set()
+
+
 def respond_at_once_with_nothing(each):
     cut_to(0, "stop")(each)
     each.attempts[0].duration_s = each.attempts[0].ttft_s = 0.001

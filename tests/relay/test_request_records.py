@@ -165,6 +165,7 @@ async def test_a_later_turn_is_cached_only_at_the_same_instance_of_its_rank():
     assert [each.attempts[0].cached_size for each in (first, second, third)] == [0, first.size, 0]
     assert first.conversation == second.conversation == third.conversation != 0
     assert third.attempts[0].prompt_rate > second.attempts[0].prompt_rate > 0
+    assert second.attempts[0].body_rate > second.attempts[0].prompt_rate
     assert first.max_tokens == 5
 
 

@@ -123,7 +123,7 @@ class RunningRelay:
         """Do what the daemon does. Return the reports."""
         self.state |= changes
         reports = [await exchange_state(path, self.state) for path in self.settings.list_sockets()]
-        samples = (sample for report in reports for sample in report["samples"])
+        samples = (sample for report in reports for sample in report.get("samples", ()))
         self.records += [load_record(RequestRecord, record) for sample in samples for record in sample["records"]]
         return reports
 

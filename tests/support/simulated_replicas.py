@@ -26,6 +26,8 @@ class Prompt:
     max_tokens: int | None = None
     is_stream: bool = True
     only_at: str = ""
+    misses_cache: bool = False
+    """The rank computes all of it, although it looks like a later turn."""
 
 
 @dataclass
@@ -131,13 +133,13 @@ class SimulatedReplicas:
         record = RequestRecord("id", self.now, "127.0.0.1", is_inference=True, outcome=COMPLETED, attempts=[attempt])
         record.size, record.conversation = prompt.size, prompt.conversation
         record.is_stream, record.max_tokens = prompt.is_stream, prompt.max_tokens
-        inflow = self._work.add_inflow(replica.name, prompt.size - attempt.cached_size, self.now)
+        inflows = self._work.add_body(replica.name, self.now, prompt.size, attempt.cached_size)
         replica.load += 1
 
         def end():
             replica.load -= 1
             attempt.duration_s = self.now - record.time
-            attempt.prompt_rate = inflow.compute_rate_until(self._work.add_inflow(replica.name, 0, self.now))
+            inflows.record_rates(self._work.add_body(replica.name, self.now), attempt)
             attempt.events = prompt.tokens + 3 if prompt.is_stream else 0
             record.completion_tokens = None if prompt.is_stream else prompt.tokens
             record.finish_reason = "length" if prompt.tokens == prompt.max_tokens else "stop"
@@ -151,7 +153,8 @@ class SimulatedReplicas:
         [attempt] = record.attempts
         replica.ends = sorted(at for at in replica.ends if at > self.now)
         place_at = replica.ends[-replica.capacity] if len(replica.ends) >= replica.capacity else self.now
-        prefill_s = (prompt.size - attempt.cached_size) / PREFILL_BYTES_PER_S * replica.prefill_slowdown
+        cached_size = 0 if prompt.misses_cache else attempt.cached_size
+        prefill_s = (prompt.size - cached_size) / PREFILL_BYTES_PER_S * replica.prefill_slowdown
         replica.free_at = max(replica.free_at, self.now) + prefill_s
         replica.prefill_s += prefill_s
         first_at = max(replica.free_at, place_at + prefill_s) + 0.05 * self.random.lognormvariate(0, 0.5)

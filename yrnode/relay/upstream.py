@@ -17,7 +17,7 @@ from yrnode.relay.headers import build_request_headers
 from yrnode.relay.rank import handoffs, sent_streams
 from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.prompt_work import Inflow
+from yrnode.relay.records.prompt_work import RankInflows
 from yrnode.relay.records.record import AttemptRecord
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
@@ -58,7 +58,7 @@ class Upstream:
         own_load = self._client.demand.measure_load(self.chosen)
         self.record.load = max(0, balancer.loads.read([self.chosen])[self.chosen] - own_load)
         self.record.capacity = self.chosen.capacity if self.chosen.group else 0
-        inflow = self._record_prompt()
+        inflows = self._record_prompt()
         self._client.trace.begin_attempt(self.record)
         try:
             if self.chosen.prefill:
@@ -67,9 +67,9 @@ class Upstream:
         finally:
             self._prefill_load.close()
             self._client.trace.end_attempt()
-            self.record.prompt_rate = inflow.compute_rate_until(self._add_inflow(0))
+            inflows.record_rates(self._add_body(), self.record)
 
-    def _record_prompt(self) -> Inflow:
+    def _record_prompt(self) -> RankInflows:
         """Record how much of the prompt its rank has probably cached, and count the rest as the rank's work."""
         demand = self._client.demand
         work = self._context.balancer.prompt_work
@@ -81,11 +81,11 @@ class Upstream:
         # A shorter body has another history, and prompts without turns may share only their beginning.
         if demand.is_later_turn and previous <= demand.size:
             self.record.cached_size = previous
-        return self._add_inflow(demand.size - self.record.cached_size)
+        return self._add_body(demand.size, self.record.cached_size)
 
-    def _add_inflow(self, size: int) -> Inflow:
+    def _add_body(self, size: int = 0, cached_size: int = 0) -> RankInflows:
         rank = self.chosen.prefill or self.chosen
-        return self._context.balancer.prompt_work.add_inflow(rank.url, size, time.monotonic())
+        return self._context.balancer.prompt_work.add_body(rank.url, time.monotonic(), size, cached_size)
 
     def record_group(self, group: str) -> None:
         """Record the group that has the request, and what it ran when the attempt began."""

@@ -116,7 +116,9 @@ def has_like_limit(own: Work, partner: Work) -> bool:
 
 def has_like_neighbors(own: Work, partner: Work) -> bool:
     """Other prompts delay a request. A slow replica collects requests, so their inflow counts, not their number."""
-    return _is_at_most(own.attempt.prompt_rate, partner.attempt.prompt_rate) and has_like_prompt(own, partner)
+    has_like_misses = _is_at_most(own.attempt.prompt_rate, partner.attempt.prompt_rate)
+    has_like_bodies = _is_at_most(own.attempt.body_rate, partner.attempt.body_rate)
+    return has_like_misses and has_like_bodies and has_like_prompt(own, partner)
 
 
 def has_like_prefill(own: Work, partner: Work) -> bool:

@@ -9,17 +9,19 @@ import os
 import zlib
 from dataclasses import dataclass
 
+from yrnode.relay.records.record import AttemptRecord
+
 MEMORY_S = 15.0
 """A prompt delays other requests for a while, so its weight fades with this time constant."""
 _TURNS = 1 << 16
-_RANKS = 1 << 12
+_RANKS = 1 << 14
 _TURN_NUMBERS = 2
 _RANK_NUMBERS = 3
 
 
 @dataclass(frozen=True)
 class Inflow:
-    """The uncached bytes that a rank has got: lately, and since the relay's start."""
+    """The bytes that a rank has got: lately, and since the relay's start."""
 
     recent: float
     total: float
@@ -28,6 +30,18 @@ class Inflow:
     def compute_rate_until(self, later: Inflow) -> int:
         """Return the bytes per second shortly before and between both readings."""
         return round((self.recent + later.total - self.total) / (MEMORY_S + later.at - self.at))
+
+
+@dataclass(frozen=True)
+class RankInflows:
+    """The least and the most prompt work of a rank. A turn that looks cached may have been evicted, or edited."""
+
+    uncached: Inflow
+    whole: Inflow
+
+    def record_rates(self, later: RankInflows, attempt: AttemptRecord) -> None:
+        attempt.prompt_rate = self.uncached.compute_rate_until(later.uncached)
+        attempt.body_rate = self.whole.compute_rate_until(later.whole)
 
 
 class PromptWork:
@@ -56,9 +70,12 @@ class PromptWork:
         self._turns[at + 1] = min(size, 0xFFFF_FFFF)
         return previous
 
-    def add_inflow(self, url: str, size: int, now: float) -> Inflow:
-        """Count so many further bytes, and return the rank's inflow with them."""
-        at = zlib.crc32(url.encode()) % _RANKS * _RANK_NUMBERS
+    def add_body(self, url: str, now: float, size: int = 0, cached_size: int = 0) -> RankInflows:
+        """Count a further body, and return the rank's inflows with it."""
+        return RankInflows(self._add_inflow(url, size - cached_size, now), self._add_inflow(f"{url} all", size, now))
+
+    def _add_inflow(self, key: str, size: int, now: float) -> Inflow:
+        at = zlib.crc32(key.encode()) % _RANKS * _RANK_NUMBERS
         recent, total, updated_at = self._inflows[at : at + _RANK_NUMBERS]
         recent = recent * math.exp(min(0.0, updated_at - now) / MEMORY_S) + size
         total += size

@@ -49,6 +49,8 @@ class AttemptRecord:
     """The bytes of the body that this instance of the rank has got in the conversation's previous turn."""
     prompt_rate: int = 0
     """The uncached bytes per second that the rank has got shortly before and during the attempt."""
+    body_rate: int = 0
+    """The same with the bytes that the rank has probably cached."""
     began_s: float = 0.0
     """The time from the request's arrival to this attempt. The other times begin with the attempt."""
     ttft_s: float | None = None
