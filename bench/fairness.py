@@ -145,6 +145,8 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=20, help="of each row")
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    # Each row ends by cutting off its flood, and the simulated ranks would log every request of it.
+    logging.getLogger("aiohttp.server").disabled = True
     are_met = [report_capacity(capacity, options.seconds) for capacity in options.capacities]
     return 0 if all(are_met) else 1
 
