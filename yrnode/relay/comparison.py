@@ -68,7 +68,7 @@ class RejectionComparison:
         self._held_place.close()
 
     def _keep_better(self, rejection: RankRejection) -> None:
-        """After a 404, the error of a rank that has the model says more about the request."""
+        """After a 404, prefer the error of a rank that has the model, which is about the request itself."""
         lacks_model = self.rejection is not None and self.rejection.response.status == HTTPStatus.NOT_FOUND
         if self.rejection is None or (lacks_model and rejection.response.status in COMPARED_STATUSES):
             self.rejection = rejection

@@ -87,7 +87,7 @@ class ContainerTraffic:
         try:
             relays: list[object] | None = node.request_daemon(f"POST {EVIDENCE_PATH}", json.dumps(query))
         except CommandFailed as e:
-            # The loss of another host says nothing about the new containers.
+            # The loss of another host is not evidence against the new containers.
             return [describe_missing_relay(node.name, str(e), is_transient=True)]
         if relays is None:
             is_old = node.status is not None and is_before(node.status["version"], SIXTH_VERSION)

@@ -103,7 +103,7 @@ def _is_at_work(name: str, snapshot: Snapshot) -> bool:
 
 
 def list_published_causes(reason: Reason, group: str, snapshot: Snapshot) -> Iterator[Cause]:
-    """Return those of the problems about the ranks of a group. They only supply the words for a message."""
+    """Return those of the problems about the ranks of a group. They only supply the text of a message."""
     layout = snapshot.group_layouts.get(group)
     for node in filter(None, map(snapshot.cluster.nodes.get, layout.nodes if layout else ())):
         causes = (problem.cause for problem in node.health.problems)
