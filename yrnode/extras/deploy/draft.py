@@ -85,6 +85,7 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
     write = partial(write_recommendation, nodes, surveys, choices, pools)
     groups = _parse_draft(write("")).groups
     notes = [_describe_sizes(pool, groups[pool.first_group]) for pool in pools]
+    notes += (note for pool in pools for note in pool.notes)
     notes += dict.fromkeys(line_notes)
     if choices.prefill:
         notes += (f"{pool.name}: {note}" for pool in pools for note in _name_missing_flags(pool.line.args))

@@ -1,4 +1,4 @@
-"""Find the `vllm serve` process in what follows `--` of `yrnode init`. The importer reads it, and runs nothing."""
+"""Find the `vllm serve` processes in what follows `--` of `yrnode init`. The importer reads it, and runs nothing."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple, NoReturn
 
+from yrnode.extras.deploy.pasted_launcher import LAUNCHER_CALL, read_launch, split_launcher
 from yrnode.extras.deploy.pasted_text import describe_odd_characters, repair_script, repair_words, split_plain_command
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
 from yrnode.extras.importer.model.partial_values import MARKS
 from yrnode.extras.importer.model.started_process import StartedProcess, locate_serve_command
 from yrnode.extras.importer.shell.context import FoundProcess, RunContext
+from yrnode.extras.importer.shell.launch_online_dp import LAUNCHER, build_rank_shells, find_launcher
 from yrnode.extras.importer.shell.limits import StepBudget
 from yrnode.extras.importer.shell.script_files import GivenScripts
 from yrnode.extras.importer.shell.script_run import NO_KEY, list_unused_variables, run_script
@@ -28,8 +30,8 @@ _OTHER_COMMAND = "if it is needed, run it on the hosts before yrnode starts"
 
 
 class PastedCommand(NamedTuple):
-    process: StartedProcess
-    """Its words and variables may have unknown parts."""
+    servers: Sequence[StartedProcess]
+    """Those of a whole group if they have a `launch`, or else of one host. Their values may have unknown parts."""
     is_whole: bool
     """False if the operator has given only flags."""
     notes: Sequence[str] = ()
@@ -41,6 +43,10 @@ def read_pasted_command(words: Sequence[str]) -> PastedCommand:
         raise UsageError("the input after -- is not text; pass the block of the model's guide")
     if len(words) == 1 and not re.match(r"--[^\s=]+=", words[0]):
         return _read_text(words[0])
+    if any(map(LAUNCHER_CALL.search, words)) and QUOTED_COMMAND.search(" ".join(words)):
+        return _read_text("\n".join(words))
+    if any(os.path.basename(word) == LAUNCHER for word in words):
+        raise UsageError(f"{LAUNCHER} must be in one block with its template; {BLOCK_ADVICE}")
     return _read_words(repair_words(words))
 
 
@@ -48,7 +54,7 @@ def _read_words(words: tuple[str, ...]) -> PastedCommand:
     start = locate_serve_command(words)
     if start is None:
         _reject_leading_variable(" ".join(words))
-        return PastedCommand(StartedProcess(ALL_SCRIPTS, ("vllm", "serve", *words)), is_whole=False)
+        return PastedCommand([StartedProcess(ALL_SCRIPTS, ("vllm", "serve", *words))], is_whole=False)
     variables_first = sorted(words[:start], key=lambda word: not ASSIGNMENT.fullmatch(word))
     command = unwrap_command(("env", *variables_first, *words[start:]))
     if command.wrappers or command.argv != words[start:]:
@@ -56,7 +62,7 @@ def _read_words(words: tuple[str, ...]) -> PastedCommand:
         raise UsageError(f"{program!r} before vllm serve is not a variable; remove it, {BLOCK_ADVICE}")
     env = {name: value for name, value in command.variables.items() if value is not None}
     unset = tuple(name for name in command.variables if name not in env)
-    return PastedCommand(StartedProcess(ALL_SCRIPTS, command.argv, env, unset=unset), is_whole=True)
+    return PastedCommand([StartedProcess(ALL_SCRIPTS, command.argv, env, unset=unset)], is_whole=True)
 
 
 def _reject_leading_variable(text: str) -> None:
@@ -65,6 +71,9 @@ def _reject_leading_variable(text: str) -> None:
 
 
 def _read_text(text: str) -> PastedCommand:
+    template, launcher = split_launcher(text)
+    if launcher:
+        return _read_launch(repair_script(template), repair_script(launcher))
     if words := split_plain_command(text):
         return _read_words(repair_words(words))._replace(notes=describe_odd_characters(text))
     script = repair_script(text)
@@ -72,39 +81,72 @@ def _read_text(text: str) -> PastedCommand:
     if not is_whole:
         _reject_leading_variable(text)
         script = repair_script(f"vllm serve {text}")
-    context = _follow_script(script)
-    servers = [found for found in context.findings.processes if found.process.serve_arguments is not None]
-    if not servers and context.findings.unread:
-        _reject(context.findings.unread[-1])
-    if len(servers) != 1:
-        raise UsageError(f"{_NAME} starts vllm serve {len(servers)} times; keep one command, or use yrnode import")
-    (server,) = servers
-    _reject_uncertain(context, server)
-    process = replace(server.process, argv=repair_words(server.process.argv))
-    return PastedCommand(process, is_whole, _describe_omissions(context, process))
-
-
-def _follow_script(text: str) -> RunContext:
     budget = StepBudget()
+    scripts = _parse_block(script, budget)
+    context = _follow_script(scripts, budget, ShellState(_NAME, os.getcwd()))
+    servers = _list_servers(context)
+    return PastedCommand(servers, is_whole, _describe_omissions(context, servers))
+
+
+def _read_launch(template: str, launcher: str) -> PastedCommand:
+    """Follow the template for each rank of the group, as if each host had the same launcher line."""
+    if not QUOTED_COMMAND.search(template):
+        raise UsageError(f"{LAUNCHER} has no template; put the guide's script with vllm serve above its line")
+    budget = StepBudget()
+    caller = run_script(_parse_block(launcher, budget), budget, ShellState(_NAME, os.getcwd()), ScriptLine(_NAME, 0))
+    calls = [found for found in caller.findings.processes if find_launcher(found.process.argv) is not None]
+    _reject_uncertain(caller, calls, LAUNCHER)
+    processes = [found.process for found in calls]
+    launch = read_launch(processes)
+    scripts = _parse_block(template, budget)
+    runs = [
+        _follow_script(scripts, budget, state)
+        for first_rank in range(0, launch.group_size, launch.rank_count)
+        for state in build_rank_shells(processes[0], replace(launch, first_rank=first_rank), scripts[_NAME])
+    ][: launch.group_size]
+    started = [_list_servers(run) for run in runs]
+    if any(len(servers) > 1 for servers in started):
+        raise UsageError(f"the template starts vllm serve several times; remove its loop, or the line of {LAUNCHER}")
+    used = caller.used | runs[0].used
+    servers = [replace(server, launch=launch, used_variables=used) for (server,) in started]
+    notes = [*_describe_omissions(runs[0], started[0]), *_describe_omissions(caller, processes)]
+    return PastedCommand(servers, True, list(dict.fromkeys(notes)))
+
+
+def _parse_block(text: str, budget: StepBudget) -> GivenScripts:
     scripts = GivenScripts((), budget, ImportNotes())
-    script = scripts.add_text(_NAME, text, budget)
+    scripts.add_text(_NAME, text, budget)
+    return scripts
+
+
+def _follow_script(scripts: GivenScripts, budget: StepBudget, state: ShellState) -> RunContext:
     # In a text that neither exports nor reads variables, each NAME=VALUE can only be meant for vLLM.
-    exports_all = not _HANDLES_VARIABLES.search(re.sub("'[^']*'", "", script.code))
-    state = ShellState(_NAME, os.getcwd(), exports_all=exports_all)
+    state.exports_all = not _HANDLES_VARIABLES.search(re.sub("'[^']*'", "", scripts[_NAME].code))
     return run_script(scripts, budget, state, ScriptLine(_NAME, 0))
 
 
-def _reject_uncertain(context: RunContext, server: FoundProcess) -> None:
+def _list_servers(context: RunContext) -> list[StartedProcess]:
+    servers = [found for found in context.findings.processes if found.process.serve_arguments is not None]
+    _reject_uncertain(context, servers, "vllm serve")
+    return [replace(server.process, argv=repair_words(server.process.argv)) for server in servers]
+
+
+def _reject_uncertain(context: RunContext, started: Sequence[FoundProcess], program: str) -> None:
     """An unknown value is not rejected here, because it may be one that yrnode sets itself."""
-    for doubt in sorted(server.doubts.difference(context.unknown_parts.values())):
+    if not started and context.findings.unread:
+        _reject(context.findings.unread[-1])
+    if not started:
+        raise UsageError(f"{_NAME} starts {program} 0 times; keep one command, or use yrnode import")
+    doubts = {doubt for found in started for doubt in found.doubts}
+    for doubt in sorted(doubts.difference(context.unknown_parts.values())):
         _reject(doubt)
     # What follows the command may be a part of it that has been cut off, such as its API key.
     for doubt in context.findings.unread:
-        if doubt.reason == NO_KEY or doubt.source.line >= server.process.source.line:
+        if doubt.reason == NO_KEY or doubt.source.line >= started[0].process.source.line:
             _reject(doubt)
     last = context.findings.processes[-1].process
-    if last is not server.process:
-        raise UsageError(f"{last.source}: another command follows vllm serve; remove it, or join it with a backslash")
+    if last is not started[-1].process:
+        raise UsageError(f"{last.source}: another command follows {program}; remove it, or join it with a backslash")
 
 
 def _reject(doubt: Doubt) -> NoReturn:
@@ -113,18 +155,20 @@ def _reject(doubt: Doubt) -> NoReturn:
     raise UsageError(format_notes("not read", redacted)[0])
 
 
-def _describe_omissions(context: RunContext, process: StartedProcess) -> list[str]:
+def _describe_omissions(context: RunContext, started: Sequence[StartedProcess]) -> list[str]:
     omitted = NoteList()
     for doubt in context.findings.unread:
         omitted.add(*doubt)
     for doubt in list_unused_variables(context):
         omitted.add(doubt.source, doubt.text, "not exported, so vLLM does not get it")
-    for other in context.findings.processes[:-1]:
-        omitted.add(other.process.source, other.process.text, _OTHER_COMMAND)
+    commands = {(process.source, process.text) for process in started}
+    for other in (found.process for found in context.findings.processes):
+        if (other.source, other.text) not in commands:
+            omitted.add(other.source, other.text, _OTHER_COMMAND)
     for doubt in context.dropped:
         # A variable or a flag may name that directory.
         if doubt.text.startswith("mkdir "):
             omitted.add(doubt.source, doubt.text, _OTHER_COMMAND)
-    for path in process.sourced:
+    for path in started[0].sourced:
         omitted.add(ALL_SCRIPTS, f"source {path}", "add it to env_from, unless the file or the image has it")
     return format_notes("ignored", omitted)

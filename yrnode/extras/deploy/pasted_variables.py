@@ -25,10 +25,15 @@ def list_placement_variables(process: StartedProcess, removed_values: Collection
     env = process.env
     own = [name for name in _PLACEMENT_VARIABLES if name in env]
     values = {*removed_values, *map(env.get, own)}
-    used = (name for name in env if name in process.used_variables and not _ENGINE_VARIABLE.fullmatch(name))
+    used = (name for name in env if is_helper_variable(process, name))
     # Two numbers may be equal by chance.
     helpers = [name for name in used if env[name] in values and not env[name].isdecimal()]
     return list(dict.fromkeys(own + helpers))
+
+
+def is_helper_variable(process: StartedProcess, name: str) -> bool:
+    """Whether the block reads the variable itself, and vLLM probably does not."""
+    return name in process.used_variables and not _ENGINE_VARIABLE.fullmatch(name)
 
 
 def format_variables(process: StartedProcess, env: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from yrnode.extras.deploy.on_host.survey import Survey
 from yrnode.extras.deploy.serve_line import ROLE_NAMES, ServeLine
@@ -17,6 +17,8 @@ class Pool:
     line: ServeLine
     shape: Shape
     groups: Mapping[str, Sequence[str]]
+    notes: Sequence[str] = ()
+    """Where the groups differ from the line."""
 
     @property
     def name(self) -> str:
@@ -26,6 +28,13 @@ class Pool:
     def first_group(self) -> str:
         return next(iter(self.groups))
 
+    def build_rank_settings(self, is_headless: bool) -> dict[int, dict[str, object]]:
+        """Return `per_rank` of a group. In the mode `headless`, only the first rank of a host has a server."""
+        own, shape = self.line.rank_env, self.shape
+        count = shape.hosts * shape.ranks // shape.nodes_per_rank if own else 0
+        ranks = range(0, count, shape.ranks if is_headless else 1)
+        return {rank: {"env": own[rank % len(own)]} for rank in ranks}
+
 
 def form_pools(
     surveys: Mapping[str, Survey], lines: Sequence[ServeLine], prefill: Sequence[str], spares: Sequence[str]
@@ -33,13 +42,25 @@ def form_pools(
     """Form as many groups for each line as fit its hosts. If all hosts prefill, they also decode."""
     others = [host for host in surveys if host not in prefill and host not in spares] or prefill
     pools = []
-    for line in lines:
+    for given in lines:
+        # Roles that share their hosts need their NPUs as they are given.
+        fills_hosts = given.is_one_rank and others != prefill
+        line = replace(given, devices=(), ranks_per_host=0) if fills_hosts else given
         hosts = prefill if line.role == "producer" else others
         shape = choose_shape([surveys[host] for host in hosts], line)
         names = _name_groups(line, len(hosts) // shape.hosts, surveys)
         groups = {name: hosts[n * shape.hosts :][: shape.hosts] for n, name in enumerate(names)}
-        pools.append(Pool(line, shape, groups))
+        pools.append(Pool(line, shape, groups, list(_describe_changes(given, shape, fills_hosts))))
     return pools
+
+
+def _describe_changes(line: ServeLine, shape: Shape, fills_hosts: bool) -> Iterator[str]:
+    name = ROLE_NAMES[line.role]
+    if fills_hosts:
+        effect = f"each host runs {shape.ranks} with its flags and variables, and yrnode assigns their NPUs"
+        yield f"{name}: the command is for one rank; {effect}"
+    elif line.ranks_per_host not in (0, shape.ranks):
+        yield f"{name}: to fit the hosts evenly, the ranks per host are {shape.ranks}, not {line.ranks_per_host}"
 
 
 def _name_groups(line: ServeLine, count: int, nodes: Collection[str]) -> list[str]:

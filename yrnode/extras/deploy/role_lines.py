@@ -111,5 +111,5 @@ def _reject_launcher_arguments(line: ServeLine) -> None:
     for name, value in values.items():
         if found := re.search(rf"""['"]({LAUNCHER_ARGUMENT.pattern})['"]""", repr(value)):
             raise UsageError(
-                f"{name} of {ROLE_NAMES[line.role]} has {found[1]}; replace it with its value, or use yrnode import"
+                f"{name} of {ROLE_NAMES[line.role]} has {found[1]}; add the guide's launcher line below the block"
             )

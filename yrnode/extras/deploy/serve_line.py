@@ -16,6 +16,8 @@ from yrnode.config.ports import LAST_PORT
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.extras.deploy.node_paths import list_flag_paths
 from yrnode.extras.deploy.pasted_command import QUOTED_COMMAND, read_pasted_command
+from yrnode.extras.deploy.pasted_launcher import LAUNCHER_CALL
+from yrnode.extras.deploy.pasted_ranks import RANK_FLAG, fold_ranks
 from yrnode.extras.deploy.pasted_text import LAUNCHERS, needs_value
 from yrnode.extras.deploy.pasted_variables import format_variables, list_placement_variables
 from yrnode.extras.importer.flags import (
@@ -31,7 +33,7 @@ from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
 from yrnode.extras.importer.model.partial_values import PARAMETER, format_unknown, is_known, mark_unknown
 from yrnode.extras.importer.model.started_process import StartedProcess, find_serve_arguments
 from yrnode.extras.importer.shell.wrappers import ASSIGNMENT
-from yrnode.extras.importer.vllm import DEVICES, parse_devices
+from yrnode.extras.importer.vllm import DEVICES
 from yrnode.extras.importer.vllm_flags import parse_serve_flags
 from yrnode.model.errors import UsageError
 
@@ -57,6 +59,8 @@ class ServeLine:
     args: Mapping[str, Any] = field(default_factory=dict)
     """The flags that have no key in the cluster file."""
     env: Mapping[str, str] = field(default_factory=dict)
+    rank_env: Sequence[Mapping[str, str]] = ()
+    """The variables in which the ranks differ, from the first rank on. Further ranks repeat them."""
     unset: Sequence[str] = ()
     tensor_parallel: int = 0
     data_parallel: int = 0
@@ -64,6 +68,8 @@ class ServeLine:
     hosts_per_replica: int = 0
     is_sized: bool = False
     """Whether it is a whole command with parallel sizes, which no estimate may override."""
+    is_one_rank: bool = False
+    """Whether it starts one of several ranks, so that `devices` and `ranks_per_host` do not describe a host."""
     devices: Sequence[int] = ()
     port: int = 0
     rpc_port: int = 0
@@ -84,6 +90,8 @@ def split_lines(words: Sequence[str]) -> list[list[str]]:
     lines: list[list[str]] = [[]]
     has_command = False
     for at, word in enumerate(words):
+        if word == "--" and has_command and _is_launcher_block(words[at + 1 : at + 2]):
+            continue
         if word == "--":
             lines.append([])
             has_command = False
@@ -98,6 +106,10 @@ def split_lines(words: Sequence[str]) -> list[list[str]]:
     return [line for line in lines if line]
 
 
+def _is_launcher_block(words: Sequence[str]) -> bool:
+    return any(LAUNCHER_CALL.search(word) and not QUOTED_COMMAND.search(word) for word in words)
+
+
 def _reject_unclear_end(word: str) -> None:
     """A variable of the next command looks like a value of the last flag."""
     if not QUOTED_COMMAND.search(word) and (word in LAUNCHERS or ASSIGNMENT.fullmatch(word)):
@@ -106,11 +118,14 @@ def _reject_unclear_end(word: str) -> None:
 
 def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLine:
     """`has_role`: whether it must be for prefill or decode alone. Raises UsageError."""
-    process, is_whole, omissions = read_pasted_command(words)
+    servers, is_whole, omissions = read_pasted_command(words)
     if has_role:
-        process = _restore_launcher_arguments(process)
+        servers = [_restore_launcher_arguments(server) for server in servers]
+    parsed = [_parse_flags(server.argv) for server in servers]
+    flags, notes = parsed[0]
+    ranks = fold_ranks(servers, [own for own, _ in parsed])
+    process = ranks.process
     env = dict(process.env)
-    flags, notes = _parse_flags(process.argv)
     role = find_role(flags)
     if has_role:
         notes += _complete_template(flags, role)
@@ -119,15 +134,13 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
     model = flags.pop_text("model")
     if model and not is_whole and "/" not in model:
         raise UsageError(f"{format_unknown(model)!r} does not belong to an option of init or a flag of vllm serve")
-    devices = parse_devices(env)
-    if env.pop(DEVICES, None) is not None and not devices:
-        raise UsageError(f"{DEVICES}: must be a list of NPU IDs, such as 0,1")
     is_sized = is_whole and any(name.endswith("-parallel-size") for name in flags)
     for name in flags.keys() & {*PARALLEL_FLAGS, DECODE_CONTEXT_FLAG}:
         flags[name] = str(_pop_count(flags, name))
     tensor = _pop_count(flags, "tensor-parallel-size")
     data = _pop_count(flags, "data-parallel-size")
-    ranks = _pop_count(flags, "data-parallel-size-local", lowest=0)
+    local = _pop_count(flags, "data-parallel-size-local", lowest=0)
+    is_one_rank = RANK_FLAG in flags and not ranks.per_host
     hosts = _pop_count(flags, "nnodes")
     port = _pop_count(flags, "port")
     rpc_port = _pop_count(flags, "data-parallel-rpc-port")
@@ -140,18 +153,20 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
         model=model,
         args=_format_args(flags),
         env=env,
+        rank_env=ranks.own_env,
         unset=process.unset,
         tensor_parallel=tensor,
         data_parallel=data,
-        ranks_per_host=ranks,
+        ranks_per_host=ranks.per_host or local,
         hosts_per_replica=hosts,
         is_sized=is_sized,
-        devices=devices,
+        is_one_rank=is_one_rank,
+        devices=ranks.devices,
         port=port,
         rpc_port=rpc_port,
         tls=tls,
         role=role,
-        notes=[*notes, *reserved, *omissions],
+        notes=[*notes, *ranks.notes, *reserved, *omissions],
     )
     if path := next(filter(_RELATIVE_PATH.fullmatch, [*line.tls.values(), *list_flag_paths(line.args)]), None):
         raise UsageError(f"{path} after -- is for vLLM; use its absolute path on the hosts")

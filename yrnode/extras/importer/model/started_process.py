@@ -30,6 +30,13 @@ class RankLaunch:
     rpc_port: str
     port: int
     """Port of the first rank of the node."""
+    prefill_context_parallel: int = 1
+    pipeline_parallel: int = 1
+
+    @property
+    def rank_width(self) -> int:
+        """How many devices one rank gets."""
+        return self.tensor_parallel * self.prefill_context_parallel * self.pipeline_parallel
 
 
 @dataclass(frozen=True)

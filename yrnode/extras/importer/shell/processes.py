@@ -19,7 +19,7 @@ from yrnode.extras.importer.shell.context import FoundProcess, RunContext
 from yrnode.extras.importer.shell.limits import StepBudget
 from yrnode.extras.importer.shell.script_files import GIVE_SCRIPTS, GivenScript, GivenScripts, may_start_component
 from yrnode.extras.importer.shell.script_run import list_unused_variables, run_script
-from yrnode.extras.importer.shell.state import Doubt, ShellState, ShellVariable
+from yrnode.extras.importer.shell.state import Doubt, ShellState
 from yrnode.model.errors import UsageError
 
 _NO_CALLER = "no server.sh or other script gives it arguments; import that too, from the same directory"
@@ -81,7 +81,7 @@ class _Reader:
         self._scripts = scripts
         self._budget = budget
         self._notes = notes
-        self._templates = launch_online_dp.RankTemplates(scripts.values())
+        self._templates = launch_online_dp.RankTemplates(scripts)
         self._called: set[str] = set()
         self._dropped: dict[Doubt, None] = {}
         self._unread: dict[Doubt, None] = {}
@@ -151,8 +151,12 @@ class _Reader:
         for launch in launches:
             nodes[launch.template.file].add(launch.address or launch.ranks.source)
         for launch in launches:
-            for state in _build_rank_shells(launch, is_shared=len(nodes[launch.template.file]) > 1):
-                self._budget.spend(len(state.variables) / 100 + launch.ranks.tensor_parallel / 20)
+            # A template that several nodes run has the address of at most one of them.
+            shared = ADDRESS_VARIABLES if len(nodes[launch.template.file]) > 1 else ()
+            for state in launch_online_dp.build_rank_shells(launch.caller.process, launch.ranks, launch.template):
+                state.address = launch.address
+                state.fixed = dict.fromkeys(shared, launch.address or partial_values.OWN_ADDRESS)
+                self._budget.spend(len(state.variables) / 100 + launch.ranks.rank_width / 20)
                 launch.runs.append(run_script(self._scripts, self._budget, state, launch.ranks.source))
                 self._called |= launch.runs[-1].called
 
@@ -213,24 +217,6 @@ def _may_be_needed(context: RunContext) -> bool:
     has_arguments = any(name in ("@", "*", "#") or (name.isdecimal() and name != "0") for name in context.used)
     exports = any(variable.exported or variable.removed for variable in state.variables.values())
     return has_arguments or exports or bool(state.sourced or context.called)
-
-
-def _build_rank_shells(launch: _Launch, is_shared: bool) -> Iterator[ShellState]:
-    """`is_shared`: whether several nodes run the template, which has the address of at most one of them."""
-    caller = launch.caller.process
-    variables = {name: ShellVariable(removed=True) for name in caller.unset}
-    variables |= {name: ShellVariable(value, True, caller.variable_lines[name]) for name, value in caller.env.items()}
-    for local_rank in range(launch.ranks.rank_count):
-        yield ShellState(
-            launch.template.file,
-            os.path.abspath(os.path.join(os.path.dirname(caller.origin.file), caller.directory)),
-            launch.address,
-            changed_directory=caller.directory,
-            arguments=launch_online_dp.list_parameters(launch.ranks, local_rank),
-            variables=dict(variables),
-            fixed=dict.fromkeys(ADDRESS_VARIABLES if is_shared else (), launch.address or partial_values.OWN_ADDRESS),
-            sourced=caller.sourced,
-        )
 
 
 def _list_variable_doubts(context: RunContext) -> Iterator[Doubt]:

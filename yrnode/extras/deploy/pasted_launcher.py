@@ -1,0 +1,52 @@
+"""Separate a pasted template from the call of launch_online_dp.py that goes with it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+
+from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.extras.importer.model.started_process import RankLaunch, StartedProcess
+from yrnode.extras.importer.shell.launch_online_dp import LAUNCHER, parse_rank_launch
+from yrnode.model.errors import UsageError
+
+LAUNCHER_CALL = re.compile(rf"(?m)^(?![^\S\n]*(cat|chmod|cp|vim?|wget)\s)[^#\n]*{re.escape(LAUNCHER)}['\"]?\s+[-\\]")
+_COMMAND_LINE = re.compile(r"(?:.*\\[^\S\n]*\n|.+\n(?=\s*--))*.*\n")
+_PREPARATION = re.compile(r"\s*(#|$|(\w+=|(export|unset|cd|source|\.|set|mkdir|chmod)\s)(?![\s\S]*\sserve\s))")
+"""Such lines above the call belong to it. The template's own lines end with its command or its loop."""
+
+
+def split_launcher(text: str) -> tuple[str, str]:
+    """Return the template and the lines of the launcher, which may be empty. Each line keeps its number."""
+    lines = _COMMAND_LINE.findall(f"{text}\n") if LAUNCHER_CALL.search(text) else []
+    calls = [at for at, line in enumerate(lines) if LAUNCHER_CALL.search(line)]
+    if not calls:
+        return text, ""
+    start, end = calls[0], len(lines)
+    while start and _PREPARATION.match(lines[start - 1]):
+        start -= 1
+    if not start:
+        end = calls[-1] + 1
+    before, launcher, after = "".join(lines[:start]), "".join(lines[start:end]), "".join(lines[end:])
+    return before + "\n" * launcher.count("\n") + after, "\n" * before.count("\n") + launcher
+
+
+def read_launch(calls: Sequence[StartedProcess]) -> RankLaunch:
+    """Return the launch of a group's first host. The calls may be those of all its hosts. Raises UsageError."""
+    notes = ImportNotes()
+    launches = [launch for call in calls if (launch := parse_rank_launch(call, notes))]
+    for note in notes.not_read:
+        raise UsageError(f"{note.source}: {LAUNCHER}: {note.reason}: {note.text}")
+    first = launches[0]
+    if not first.rank_count:
+        raise UsageError(f"{first.source}: --dp-size-local is 0, so {LAUNCHER} starts no rank; correct it")
+    for other in launches:
+        if _clear_placement(other) != _clear_placement(first):
+            advice = "keep only the line for this template, or use yrnode import"
+            raise UsageError(f"{other.source}: {LAUNCHER} has other sizes than in line {first.source.line}; {advice}")
+    return replace(first, first_rank=0)
+
+
+def _clear_placement(launch: RankLaunch) -> RankLaunch:
+    return replace(launch, source=ScriptLine("", 0), first_rank=0, head_address="", rpc_port="", port=0)
