@@ -35,7 +35,9 @@ def split_launcher(text: str) -> tuple[str, str]:
 def read_launch(calls: Sequence[StartedProcess]) -> RankLaunch:
     """Return the launch of a group's first host. The calls may be those of all its hosts. Raises UsageError."""
     notes = ImportNotes()
-    launches = [launch for call in calls if (launch := parse_rank_launch(call, notes))]
+    # The last value counts, and a guide may have a placeholder for this one.
+    from_start = (replace(call, argv=(*call.argv, "--dp-rank-start", "0")) for call in calls)
+    launches = [launch for call in from_start if (launch := parse_rank_launch(call, notes))]
     for note in notes.not_read:
         raise UsageError(f"{note.source}: {LAUNCHER}: {note.reason}: {note.text}")
     first = launches[0]
@@ -45,8 +47,8 @@ def read_launch(calls: Sequence[StartedProcess]) -> RankLaunch:
         if _clear_placement(other) != _clear_placement(first):
             advice = "keep only the line for this template, or use yrnode import"
             raise UsageError(f"{other.source}: {LAUNCHER} has other sizes than in line {first.source.line}; {advice}")
-    return replace(first, first_rank=0)
+    return first
 
 
 def _clear_placement(launch: RankLaunch) -> RankLaunch:
-    return replace(launch, source=ScriptLine("", 0), first_rank=0, head_address="", rpc_port="", port=0)
+    return replace(launch, source=ScriptLine("", 0), head_address="", rpc_port="", port=0)

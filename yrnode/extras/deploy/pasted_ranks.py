@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.extras.deploy.pasted_variables import format_variables, is_helper_variable
+from yrnode.extras.importer.flags import parse_number
 from yrnode.extras.importer.kv_connectors import list_connectors, parse_json_mapping
 from yrnode.extras.importer.model.started_process import StartedProcess
 from yrnode.extras.importer.vllm import DEVICES, parse_devices
@@ -41,6 +42,9 @@ def fold_ranks(servers: Sequence[StartedProcess], flags: Sequence[Mapping[str, o
     if count > 1 and not (has_rank and (launch or len({own.get(RANK_FLAG) for own in flags}) == count)):
         problem = f"the block starts vllm serve {count} times, without a different --{RANK_FLAG} for each"
         raise UsageError(f"{problem}; keep one command, or use yrnode import")
+    size = parse_number(flags[0].get("data-parallel-size"))
+    if size and count > size:
+        raise UsageError(f"the block starts {count} ranks, but its data-parallel size is {size}; correct one of them")
     notes = _compare_flags(flags)
     process, own_env, variable_notes = _split_variables(servers)
     devices = [device for at in range(count) for device in _list_devices(servers[at].env, flags[at])]
@@ -104,6 +108,7 @@ def _split_variables(servers: Sequence[StartedProcess]) -> tuple[StartedProcess,
     if helpers:
         notes.append(f"ignored because they only serve the block to place each rank: {', '.join(helpers)}")
     if kept:
-        notes.append(f"the ranks differ in {', '.join(kept)}; review per_rank in the file")
+        repetition = "" if first.launch else ", and further hosts repeat the values of the first"
+        notes.append(f"the ranks differ in {', '.join(kept)}{repetition}; review per_rank in the file")
     common = {name: value for name, value in first.env.items() if name not in (*differing, DEVICES)}
     return replace(first, env=common), own if kept else [], notes

@@ -45,13 +45,19 @@ def form_pools(
     for given in lines:
         # Roles that share their hosts need their NPUs as they are given.
         fills_hosts = given.is_one_rank and others != prefill
-        line = replace(given, devices=(), ranks_per_host=0) if fills_hosts else given
+        line = _widen_to_host(given) if fills_hosts else given
         hosts = prefill if line.role == "producer" else others
         shape = choose_shape([surveys[host] for host in hosts], line)
         names = _name_groups(line, len(hosts) // shape.hosts, surveys)
         groups = {name: hosts[n * shape.hosts :][: shape.hosts] for n, name in enumerate(names)}
         pools.append(Pool(line, shape, groups, list(_describe_changes(given, shape, fills_hosts))))
     return pools
+
+
+def _widen_to_host(line: ServeLine) -> ServeLine:
+    """Remove the limits that describe one rank. More NPUs than a rank needs are those of the host."""
+    is_of_host = len(line.devices) > line.count_rank_npus(line.tensor_parallel)
+    return replace(line, devices=line.devices if is_of_host else (), ranks_per_host=0)
 
 
 def _describe_changes(line: ServeLine, shape: Shape, fills_hosts: bool) -> Iterator[str]:

@@ -10,7 +10,14 @@ from typing import Any
 from yrnode.config.connector_kinds import ConnectorKind, list_connectors
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_flags
-from yrnode.extras.deploy.serve_line import LAUNCHER_ARGUMENT, ROLE_NAMES, ServeLine, read_serve_line, split_lines
+from yrnode.extras.deploy.serve_line import (
+    LAUNCHER_ADVICE,
+    LAUNCHER_ARGUMENT,
+    ROLE_NAMES,
+    ServeLine,
+    read_serve_line,
+    split_lines,
+)
 from yrnode.extras.importer.kv_connectors import convert_connectors
 from yrnode.model.errors import UsageError
 
@@ -110,6 +117,4 @@ def _reject_launcher_arguments(line: ServeLine) -> None:
     values |= {**line.env, "the model": line.model, "the connector": line.kv_connector}
     for name, value in values.items():
         if found := re.search(rf"""['"]({LAUNCHER_ARGUMENT.pattern})['"]""", repr(value)):
-            raise UsageError(
-                f"{name} of {ROLE_NAMES[line.role]} has {found[1]}; add the guide's launcher line below the block"
-            )
+            raise UsageError(f"{name} of {ROLE_NAMES[line.role]} has {found[1]}; replace it, or {LAUNCHER_ADVICE}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -32,6 +33,7 @@ from yrnode.extras.importer.kv_connectors import find_role, parse_json_mapping, 
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
 from yrnode.extras.importer.model.partial_values import PARAMETER, format_unknown, is_known, mark_unknown
 from yrnode.extras.importer.model.started_process import StartedProcess, find_serve_arguments
+from yrnode.extras.importer.shell.launch_online_dp import LAUNCHER
 from yrnode.extras.importer.shell.wrappers import ASSIGNMENT
 from yrnode.extras.importer.vllm import DEVICES
 from yrnode.extras.importer.vllm_flags import parse_serve_flags
@@ -42,6 +44,8 @@ ROLE_NAMES = {"both": "replica", "producer": "prefill", "consumer": "decode"}
 PAIR_ADVICE = "for prefill and decode, pass --prefill HOSTS and the commands of both roles"
 LAUNCHER_ARGUMENT = re.compile(r"\$(?:[1-9]|\{[1-9]\})")
 """The guides' lines for prefill and decode are templates, which get their ports and sizes from a launcher."""
+LAUNCHER_ADVICE = f"add the guide's line with {LAUNCHER} below it"
+_TENSOR_ARGUMENT = re.compile(r"\$\{?7")
 _WHOLE_LAUNCHER_ARGUMENT = re.compile(rf'(?<![^\s"=]){mark_unknown(PARAMETER, "([1-9])")}(?![^\s"])')
 _CONNECTOR_SIZES = {"tensor-parallel-size": "tp_size", "data-parallel-size": "dp_size"}
 _PLACEMENT_FLAGS = (*GROUP_KEYS, "data-parallel-address", "data-parallel-external-lb", "master-addr", "uds")
@@ -84,6 +88,9 @@ class ServeLine:
         """Whether it is for prefill or decode alone."""
         return self.role != "both"
 
+    def count_rank_npus(self, tensor_parallel: int) -> int:
+        return tensor_parallel * math.prod(int(self.args.get(flag, 1)) for flag in PARALLEL_FLAGS)
+
 
 def split_lines(words: Sequence[str]) -> list[list[str]]:
     """Split the arguments into commands. One ends at `--`, or where the next begins. Raises UsageError."""
@@ -118,6 +125,16 @@ def _reject_unclear_end(word: str) -> None:
 
 def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLine:
     """`has_role`: whether it must be for prefill or decode alone. Raises UsageError."""
+    try:
+        return _read_line(words, has_role)
+    except UsageError as e:
+        text = "\n".join(words)
+        if LAUNCHER_CALL.search(text) or not _TENSOR_ARGUMENT.search(text):
+            raise
+        raise UsageError(f"{e.lines[0]}; for a template, {LAUNCHER_ADVICE}") from None
+
+
+def _read_line(words: Sequence[str], has_role: bool) -> ServeLine:
     servers, is_whole, omissions = read_pasted_command(words)
     if has_role:
         servers = [_restore_launcher_arguments(server) for server in servers]
@@ -140,7 +157,7 @@ def read_serve_line(words: Sequence[str], *, has_role: bool = False) -> ServeLin
     tensor = _pop_count(flags, "tensor-parallel-size")
     data = _pop_count(flags, "data-parallel-size")
     local = _pop_count(flags, "data-parallel-size-local", lowest=0)
-    is_one_rank = RANK_FLAG in flags and not ranks.per_host
+    is_one_rank = RANK_FLAG in flags and data > 1 and not ranks.per_host
     hosts = _pop_count(flags, "nnodes")
     port = _pop_count(flags, "port")
     rpc_port = _pop_count(flags, "data-parallel-rpc-port")

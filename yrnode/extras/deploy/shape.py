@@ -6,7 +6,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from yrnode.config.layout import PARALLEL_FLAGS
 from yrnode.config.limits import MAX_NODE_DEVICES
 from yrnode.extras.deploy.on_host.survey import Survey
 from yrnode.extras.deploy.serve_line import DECODE_CONTEXT_FLAG, ROLE_NAMES, ServeLine
@@ -43,7 +42,7 @@ def choose_shape(surveys: Sequence[Survey], line: ServeLine) -> Shape:
     # Experts are spread over all ranks of a replica, so no rank has to span hosts.
     spreads_experts = has_experts and needed > npus > 0
     tensor = line.tensor_parallel or _estimate_tensor_size(line, needed, npus if spreads_experts else needed)
-    width = tensor * math.prod(int(line.args.get(flag, 1)) for flag in PARALLEL_FLAGS)
+    width = line.count_rank_npus(tensor)
     data = line.data_parallel
     if spreads_experts and not line.is_sized:
         data = data or math.ceil(needed / width)
