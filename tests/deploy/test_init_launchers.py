@@ -60,6 +60,7 @@ def init(call_init, tmp_path):  # noqa: F811
         [f"{TEMPLATE}\n# second\ncd /srv\nN=4\nexport HEAD=<ip>\n{CALL} --dp-size $N \\\n  --dp-address $HEAD"],
         [f"{TEMPLATE}\n{CALL}\n{CALL} --dp-rank-start 2"],
         [f"{TEMPLATE}\n{CALL} --dp-rank-start <N>"],
+        [f'[ $# = 7 ] || echo "use {CALL}"\n{TEMPLATE}\n{CALL}'],
         [f"{SERVE} --device-ids $1\n{CALL}"],
     ],
 )

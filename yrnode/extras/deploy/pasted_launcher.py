@@ -11,8 +11,9 @@ from yrnode.extras.importer.model.started_process import RankLaunch, StartedProc
 from yrnode.extras.importer.shell.launch_online_dp import LAUNCHER, parse_rank_launch
 from yrnode.model.errors import UsageError
 
-LAUNCHER_CALL = re.compile(rf"(?m)^(?![^\S\n]*(cat|chmod|cp|vim?|wget)\s)[^#\n]*{re.escape(LAUNCHER)}['\"]?\s+[-\\]")
+LAUNCHER_CALL = re.compile(rf"(?m)^(?!.*\b(echo|printf) )[^#\n]*{re.escape(LAUNCHER)}['\"]?\s+[-\\$]")
 _COMMAND_LINE = re.compile(r"(?:.*\\[^\S\n]*\n|.+\n(?=\s*--))*.*\n")
+"""With the lines that continue it, which in a guide may lack their backslash."""
 _PREPARATION = re.compile(r"\s*(#|$|(\w+=|(export|unset|cd|source|\.|set|mkdir|chmod)\s)(?![\s\S]*\sserve\s))")
 """Such lines above the call belong to it. The template's own lines end with its command or its loop."""
 

@@ -50,7 +50,7 @@ def form_pools(
         shape = choose_shape([surveys[host] for host in hosts], line)
         names = _name_groups(line, len(hosts) // shape.hosts, surveys)
         groups = {name: hosts[n * shape.hosts :][: shape.hosts] for n, name in enumerate(names)}
-        pools.append(Pool(line, shape, groups, list(_describe_changes(given, shape, fills_hosts))))
+        pools.append(Pool(line, shape, groups, list(_describe_changes(line, shape, fills_hosts))))
     return pools
 
 
@@ -63,8 +63,8 @@ def _widen_to_host(line: ServeLine) -> ServeLine:
 def _describe_changes(line: ServeLine, shape: Shape, fills_hosts: bool) -> Iterator[str]:
     name = ROLE_NAMES[line.role]
     if fills_hosts:
-        effect = f"each host runs {shape.ranks} with its flags and variables, and yrnode assigns their NPUs"
-        yield f"{name}: the command is for one rank; {effect}"
+        npus = "the given NPUs" if line.devices else "NPUs that yrnode assigns"
+        yield f"{name}: the command is for one rank; each host runs {shape.ranks} with the same settings, on {npus}"
     elif line.ranks_per_host not in (0, shape.ranks):
         yield f"{name}: to fit the hosts evenly, the ranks per host are {shape.ranks}, not {line.ranks_per_host}"
 
