@@ -61,6 +61,8 @@ def init(call_init, tmp_path):  # noqa: F811
         [f"{TEMPLATE}\n{CALL}\n{CALL} --dp-rank-start 2"],
         [f"{TEMPLATE}\n{CALL} --dp-rank-start <N>"],
         [f'[ $# = 7 ] || echo "use {CALL}"\n{TEMPLATE}\n{CALL}'],
+        [f"{TEMPLATE}\n{CALL}".replace("\n", "\r")],
+        *([f"{TEMPLATE}\n" + CALL.replace(" --", f"{gap}--")] for gap in ("\n  ", " \\ \n", " \\\n\n")),
         [f"{SERVE} --device-ids $1\n{CALL}"],
     ],
 )
@@ -174,6 +176,8 @@ def test_another_number_of_ranks_per_host_gets_a_note(init):
         (TEMPLATE, "add the guide's line with launch_online_dp.py"),
         (f"test $# = 7 || exit 1\n{TEMPLATE}", "add the guide's line with launch_online_dp.py"),
         (CALL, "has no template"),
+        (f"{TEMPLATE} \\\n{CALL}", "remove the backslash"),
+        (f"{TEMPLATE}\n" + CALL.replace("--", "\N{EN DASH}"), "not a flag of"),
         (f"{TEMPLATE}\n{CALL} --dp-size <N>", "block:4: .*sizes are not known"),
         (f"{TEMPLATE}\n{CALL} --ep-size 2", "not a flag of launch_online_dp.py: --ep-size"),
         (f"{TEMPLATE}\n{CALL} --dp-size-local 0", "starts no rank"),

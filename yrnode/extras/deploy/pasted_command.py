@@ -90,6 +90,8 @@ def _read_text(text: str) -> PastedCommand:
 
 def _read_launch(template: str, launcher: str) -> PastedCommand:
     """Follow the template for each rank of the group, as if each host had the same launcher line."""
+    if not QUOTED_COMMAND.search(template) and QUOTED_COMMAND.search(launcher):
+        raise UsageError(f"{LAUNCHER} continues a vllm serve command; remove the backslash above its line")
     if not QUOTED_COMMAND.search(template):
         raise UsageError(f"{LAUNCHER} has no template; put the guide's script with vllm serve above its line")
     budget = StepBudget()

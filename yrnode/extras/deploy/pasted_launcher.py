@@ -6,13 +6,14 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 
+from yrnode.config.decoding import clean_text
 from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.extras.importer.model.started_process import RankLaunch, StartedProcess
 from yrnode.extras.importer.shell.launch_online_dp import LAUNCHER, parse_rank_launch
 from yrnode.model.errors import UsageError
 
-LAUNCHER_CALL = re.compile(rf"(?m)^(?!.*\b(echo|printf) )[^#\n]*{re.escape(LAUNCHER)}['\"]?\s+[-\\$]")
-_COMMAND_LINE = re.compile(r"(?:.*\\[^\S\n]*\n|.+\n(?=\s*--))*.*\n")
+LAUNCHER_CALL = re.compile(rf"(?m)^(?!.*\b(echo|printf) )[^#\n]*{re.escape(LAUNCHER)}['\"]?\s+[-\u2010-\u2015\\$]")
+_COMMAND_LINE = re.compile(r"(?:.*\\[^\S\n]*\n|.*\n(?=\s{0,200}--))*.*\n")
 """With the lines that continue it, which in a guide may lack their backslash."""
 _PREPARATION = re.compile(r"\s*(#|$|(\w+=|(export|unset|cd|source|\.|set|mkdir|chmod)\s)(?![\s\S]*\sserve\s))")
 """Such lines above the call belong to it. The template's own lines end with its command or its loop."""
@@ -20,10 +21,12 @@ _PREPARATION = re.compile(r"\s*(#|$|(\w+=|(export|unset|cd|source|\.|set|mkdir|c
 
 def split_launcher(text: str) -> tuple[str, str]:
     """Return the template and the lines of the launcher, which may be empty. Each line keeps its number."""
-    lines = _COMMAND_LINE.findall(f"{text}\n") if LAUNCHER_CALL.search(text) else []
+    lines = _COMMAND_LINE.findall(f"{clean_text(text)}\n")
     calls = [at for at, line in enumerate(lines) if LAUNCHER_CALL.search(line)]
     if not calls:
         return text, ""
+    for at in calls:
+        lines[at] = " \\\n".join(part.rstrip("\\ \t") for part in lines[at].splitlines()) + "\n"
     start, end = calls[0], len(lines)
     while start and _PREPARATION.match(lines[start - 1]):
         start -= 1
