@@ -199,3 +199,32 @@ def test_another_number_of_ranks_per_host_gets_a_note(init):
 def test_what_is_not_one_group_is_refused(text, message):
     with pytest.raises(UsageError, match=message):
         read_serve_line([text])
+
+
+@pytest.mark.parametrize(
+    ("connector", "proxy", "kind"),
+    [
+        ("MooncakeLayerwiseConnector", "load_balance_proxy_layerwise_server_example.py", "layerwise-proxy"),
+        ("MooncakeD2RHConnectorV1", "load_balance_proxy_server_example.py", "ascend-proxy"),
+    ],
+)
+def test_import_takes_what_the_relay_cannot_connect(call_init, tmp_path, connector, proxy, kind):  # noqa: F811
+    servers = "--prefiller-hosts 10.1.1.1 --prefiller-ports 9000 --decoder-hosts 10.1.1.2 --decoder-ports 9000"
+    files = {"proxy.sh": f"python /opt/{proxy} --host 10.1.1.1 --port 8000 {servers}"}
+    blocks = []
+    for number, role in enumerate(("producer", "consumer"), 1):
+        template = TEMPLATE + write_connector(role, kv_connector=connector)
+        call = f"python launch_online_dp.py --dp-size 1 --dp-address 10.1.1.{number} --template {role}.sh"
+        files |= {f"{role}.sh": template, f"start-{role}.sh": call}
+        blocks += ["--", f"{template}\n{call}"]
+    done = call_init(f"--hosts a,b --prefill a {shlex.join(blocks)}")
+    assert (done.returncode, f"(router.kind: {kind}), so use yrnode import" in done.stderr) == (2, True)
+
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "c.yaml").write_text(import_scripts([str(tmp_path / name) for name in files]).text)
+    cluster = load_cluster(tmp_path / "c.yaml")
+    assert (cluster.router.kind, [group.role for group in cluster.groups.values()]) == (
+        kind,
+        ["producer", "consumer"],
+    )

@@ -41,6 +41,8 @@ KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
 _MOONCAKE_V2 = ("MooncakeConnectorV2", "MooncakePullConnector", "MooncakeSFACompatibleConnector")
 """With `use_layerwise`, prefill pushes the blocks."""
 _ALWAYS_LAYERWISE = ("MooncakeLayerwiseConnector", "MooncakePushConnector", "SfaRemoteD2HConnector")
+_EARLY_PULL = "MooncakeD2RHConnectorV1"
+"""It pulls while the request is still queued, so prefill could release blocks that decode reads."""
 LEASE_KEY = "kv_lease_duration"
 _DEFAULT_LEASE_S = 120
 
@@ -62,6 +64,15 @@ class Connector:
     @property
     def needs_layerwise_proxy(self) -> bool:
         return self.kind is ConnectorKind.TRANSFER and self.name in (*_MOONCAKE_V2, *_ALWAYS_LAYERWISE)
+
+    @property
+    def own_proxy(self) -> str:
+        """The `router.kind` that it needs instead of the relay, or an empty string."""
+        if self.name == _EARLY_PULL:
+            return "ascend-proxy"
+        if self.needs_layerwise_proxy:
+            return "layerwise-proxy"
+        return "command" if self.kind is ConnectorKind.TRANSFER else ""
 
     @property
     def only_transfers(self) -> bool:

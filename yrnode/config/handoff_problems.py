@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from yrnode.config.arguments import merge_rank_args
 from yrnode.config.cluster import Cluster
-from yrnode.config.connector_kinds import LEASE_KEY, Connector, ConnectorKind, describe_lease, list_connectors
+from yrnode.config.connector_kinds import LEASE_KEY, Connector, describe_lease, list_connectors
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_distinct_servers
@@ -14,9 +14,6 @@ from yrnode.config.served_models import list_request_names
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.config.yaml import KeyProblem
 from yrnode.relay.messages import ANY_MODEL
-
-_EARLY_PULL = "MooncakeD2RHConnectorV1"
-"""It pulls while the request is still queued, so prefill could release blocks that decode reads."""
 
 
 def find_handoff_problem(cluster: Cluster, router: Router) -> KeyProblem | None:
@@ -37,13 +34,13 @@ def find_lease_differences(cluster: Cluster) -> Iterator[KeyProblem]:
 def _check_connectors(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
     for name in (*router.prefill_groups, *router.decode_groups):
         for connector in _list_written_connectors(cluster.groups[name]):
-            if connector.kind is ConnectorKind.TRANSFER or connector.name == _EARLY_PULL:
+            if connector.own_proxy:
                 yield ("router", "kind"), _describe_refusal(name, connector)
 
 
 def _describe_refusal(group: str, connector: Connector) -> str:
     problem = f"relay cannot connect {connector.name} of {group}"
-    if connector.name == _EARLY_PULL:
+    if connector.own_proxy == "ascend-proxy":
         return f"{problem}, whose transfers it cannot observe; set kind: ascend-proxy, its script and relay: true"
     if connector.needs_layerwise_proxy:
         return f"{problem}, which pushes blocks layer by layer; set kind: layerwise-proxy and its script"

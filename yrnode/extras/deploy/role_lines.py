@@ -63,14 +63,12 @@ def _get_transfer_config(line: ServeLine) -> Any:
 
 def _reject_other_connectors(line: ServeLine) -> None:
     """An unknown connector may work, and the test at each start shows that."""
-    connectors = {
-        connector.kind: connector for connector in list_connectors(_get_transfer_config(line)) if connector.name
-    }
-    if other := connectors.get(ConnectorKind.TRANSFER):
-        kind = "layerwise-proxy" if other.needs_layerwise_proxy else "command"
-        advice = f"it needs its own proxy (router.kind: {kind}), so use yrnode import"
-        raise UsageError(f"the relay cannot connect prefill and decode with this {other.name}; {advice}")
-    if not connectors.keys() & {ConnectorKind.HANDSHAKE, ConnectorKind.UNKNOWN}:
+    connectors = [connector for connector in list_connectors(_get_transfer_config(line)) if connector.name]
+    if other := next((connector for connector in connectors if connector.own_proxy), None):
+        need = f"it needs its own proxy (router.kind: {other.own_proxy})"
+        advice = "so use yrnode import with the guide's scripts for both roles and for that proxy"
+        raise UsageError(f"the relay cannot connect prefill and decode with this {other.name}; {need}, {advice}")
+    if not any(connector.kind in (ConnectorKind.HANDSHAKE, ConnectorKind.UNKNOWN) for connector in connectors):
         raise UsageError(f"--{KV_TRANSFER_KEY} has no connector from prefill to decode; copy that of the guide")
 
 
