@@ -108,6 +108,13 @@ def test_a_file_is_read_here_and_keeps_its_name(install, words):
     assert err.startswith(f"{TEXT}/new.yaml:1:")
 
 
+@pytest.mark.parametrize("words", [("check", "--quick"), ("render", "--all"), ("render", "--node", "a")])
+def test_check_and_render_take_a_file(install, words):
+    Path(TEXT, "new.yaml").write_text("cluster: [")
+    code, _, err = run(install(REAL), *words, f"{TEXT}/new.yaml")
+    assert (code, err.startswith(f"{TEXT}/new.yaml:1:")) == (2, True)
+
+
 @pytest.mark.parametrize(
     ("words", "path"), [((), "all.tar.gz"), ((TEXT,), f"{TEXT}/all.tar.gz"), (("./b.tar.gz",), "b.tar.gz")]
 )

@@ -190,7 +190,7 @@ def test_a_missing_script_is_an_error(tmp_path: Path) -> None:
 
 
 def test_a_script_that_hangs_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("yrnode.programs.base.spec.environment._SCRIPT_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("yrnode.programs.base.spec.environment.SCRIPT_TIMEOUT_S", 0.3)
     with pytest.raises(UsageError, match="cannot source"):
         source_scripts([write(tmp_path, "read x < /dev/tty || exec sleep 5\n")], CALLER)
 

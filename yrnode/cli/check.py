@@ -46,6 +46,7 @@ _WIDTH = max(map(len, _SEVERITIES))
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("file", metavar="FILE", nargs="?", help="the cluster file (default: that of --config)")
     parser.add_argument("--schema", action="store_true", help="only print the JSON schema of the cluster file")
     parser.add_argument(
         "--quick", action="store_true", help="skip vLLM's own validation of the groups, which takes 30 s"
@@ -72,6 +73,7 @@ def run(args: argparse.Namespace) -> int:
     if args.schema:
         print(json.dumps(Cluster.model_json_schema(), indent=2))
         return 0
+    args.config = args.file or args.config
     file = find_file(args.config)
     try:
         _validate_container_names(args)

@@ -99,7 +99,8 @@ def _works_without_ssh(args: argparse.Namespace, cluster: Cluster) -> bool:
     if args.verb == "kv-check":
         has_sdk = bool(shutil.which(find_program(cluster.bin.dscli, os.environ)[0]))
         return has_sdk and _is_reachable(f"//{layout.get_worker_address(cluster, node)}")
-    if args.verb == "verify" and not args.all and all(map(os.path.exists, cluster.env_from)):
+    is_env_here = all(source in cluster.env_scripts and os.path.exists(str(source)) for source in cluster.env_from)
+    if args.verb == "verify" and not args.all and is_env_here:
         servers = [server for server in layout.list_node_servers(cluster, node) if server.port]
         return _is_reachable(
             layout.get_server_url(cluster, servers[0]) if servers else layout.get_router_url(cluster)

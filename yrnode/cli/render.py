@@ -17,8 +17,9 @@ from yrnode.cli.table import print_result, print_warnings
 from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
-from yrnode.config.local_node import identify_node
+from yrnode.config.local_node import identify_node, list_local_nodes
 from yrnode.model.derived import derive_once
+from yrnode.model.errors import UsageError
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER, SERVICE, name_service
 from yrnode.model.redaction import Redactor, redact_service
@@ -26,6 +27,8 @@ from yrnode.model.secrets import redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.process.process_table import InstanceMarks
 from yrnode.programs import specs as components
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.host_values import list_commands
 from yrnode.programs.base.spec.inherited_variables import describe_unexported_variables
 from yrnode.programs.base.spec.proxy_variables import NO_PROXY_VARIABLES
 from yrnode.programs.base.spec_secrets import list_spec_secrets
@@ -43,21 +46,19 @@ _quote = functools.lru_cache(shlex.quote)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("file", metavar="FILE", nargs="?", help="the cluster file (default: that of --config)")
     parser.add_argument("--all", action="store_true", help="show all nodes of the cluster file")
 
 
 def run(args: argparse.Namespace) -> int:
+    args.config = args.file or args.config
     found = read_file_as_applied(args)
     cluster = found.cluster
     nodes = list(cluster.nodes) if args.all else [identify_node(cluster, args.node)]
     print_warnings(found.warnings)
     for line in describe_file_difference(args):
         print(line, file=sys.stderr)
-    scripts = [script for script in cluster.env_from if script.exists()]
-    for script in cluster.env_from:
-        if script not in scripts:
-            print(f"env_from: {script} is not on this host: its variables are not shown", file=sys.stderr)
-    hosts = components.create_hosts(cluster, nodes, os.environ, scripts)
+    hosts = _create_hosts(cluster, nodes)
     print_warnings(describe_unexported_variables(hosts[0]))
     rendered = [render_node(cluster, host.node, components.build_specs(host)) for host in hosts]
     if args.all:
@@ -65,6 +66,22 @@ def run(args: argparse.Namespace) -> int:
     else:
         print_result(args, rendered[0], format_text(rendered[0]))
     return 0
+
+
+def _create_hosts(cluster: Cluster, nodes: Sequence[str]) -> list[Host]:
+    """The commands of `env_from` run only for a node of this host. Otherwise their variables show placeholders."""
+    scripts = components.list_present_scripts(cluster)
+    missing = [script for script in cluster.env_scripts if script not in scripts]
+    for script in missing:
+        print(f"env_from: {script} is not on this host: its variables are not shown", file=sys.stderr)
+    hosts = {host.node: host for host in components.create_hosts(cluster, nodes, os.environ, scripts)}
+    own = [node for node in list_local_nodes(cluster) if node in hosts]
+    if own and not missing and list_commands(cluster.env_from):
+        try:
+            hosts |= {host.node: host for host in components.create_hosts(cluster, own, os.environ)}
+        except UsageError as e:
+            print_warnings(e.lines)
+    return list(hosts.values())
 
 
 def _print_nodes(args: argparse.Namespace, rendered: Sequence[RenderedNodeJson]) -> None:

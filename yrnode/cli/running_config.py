@@ -32,7 +32,7 @@ from yrnode.node.revisions.rendering import Renderer
 from yrnode.node.revisions.startup import keep_reading
 from yrnode.programs.known_secrets import list_file_secrets
 from yrnode.programs.rollout_targets import select_revision_settings
-from yrnode.programs.specs import build_specs, create_host
+from yrnode.programs.specs import build_specs, create_host, list_present_scripts
 
 _TIMEOUT_S = 5.0
 """For `state_dir`, in commands that also work without it."""
@@ -61,7 +61,7 @@ class RunningConfig:
 
     def reject_writable_files(self) -> None:
         """Before programs are executed. The cluster file counts too, because it names `state_dir`."""
-        scripts = {script for used in self.targets.values() for script in self.clusters[used].env_from}
+        scripts = {script for used in self.targets.values() for script in self.clusters[used].env_scripts}
         if lines := find_world_writable_files(Path(self.location.file), *sorted(scripts)):
             raise UsageError(*lines)
 
@@ -72,7 +72,7 @@ class RunningConfig:
         specs = list[ComponentSpec]()
         for revision, cluster in self.clusters.items():
             if node in cluster.nodes and revision in self.targets.values():
-                scripts = [script for script in cluster.env_from if not skip_missing_scripts or script.exists()]
+                scripts = list_present_scripts(cluster) if skip_missing_scripts else None
                 host = create_host(merge_current_keys(cluster, self.current), node, os.environ, scripts)
                 specs += (spec for spec in build_specs(host) if self.targets.get(spec.rollout_target) == revision)
         return sorted(specs, key=lambda spec: spec.tier.order)

@@ -11,7 +11,19 @@ from yrnode.config.datasystem import Datasystem, DatasystemOrBoolean
 from yrnode.config.declarations import AddedIn
 from yrnode.config.deploy import Deploy
 from yrnode.config.etcd import Etcd
-from yrnode.config.fields import Address, Argv, Env, FilePath, Model, Name, Port, PositiveDuration, Seq, require
+from yrnode.config.fields import (
+    Address,
+    Argv,
+    Env,
+    EnvSources,
+    FilePath,
+    Model,
+    Name,
+    Port,
+    PositiveDuration,
+    Seq,
+    require,
+)
 from yrnode.config.group import Group
 from yrnode.config.notify import MAX_SENDERS, Notify
 from yrnode.config.paths import DEFAULT_RUN_DIR
@@ -172,9 +184,10 @@ class Cluster(Model):
     """The image, the container's options and the programs that `yrnode deploy` gives the hosts."""
     bin: Programs = Programs()
     """Programs to run."""
-    env_from: Seq[FilePath] = ()
-    """Shell scripts whose exported variables go to ranks, routers and services. Each node sources its own copies when
-    its daemon starts and for each new revision, not when a component restarts. `deploy` does not copy them."""
+    env_from: EnvSources = ()
+    """Shell scripts whose exported variables go to ranks, routers and services. An entry `NAME: COMMAND` sets NAME to
+    the output of the command, in which `python` is that of vLLM. Each node runs the entries in order when its daemon
+    starts and for each new revision, not when a component restarts. `deploy` does not copy the scripts."""
     env: Env = Field(default={})
     """Environment variables of every rank. `"/a:${LD_LIBRARY_PATH}"` extends the value without any `env`."""
     etcd: Etcd = Etcd()
@@ -208,6 +221,11 @@ class Cluster(Model):
     """Directory for the control socket and for records of processes, which a reboot may delete."""
     log_dir: Annotated[FilePath, Effect.CLUSTER_STOP] = Path("/var/log/yrnode")
     """Directory for the output of the components."""
+
+    @property
+    def env_scripts(self) -> tuple[Path, ...]:
+        """The entries of `env_from` that are scripts."""
+        return tuple(source for source in self.env_from if isinstance(source, Path))
 
     @property
     def has_one_node(self) -> bool:

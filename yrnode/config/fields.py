@@ -132,6 +132,17 @@ def _parse_path(value: object, info: ValidationInfo) -> Path:
     return Path(resolve_path(value, info))
 
 
+def _parse_env_source(value: object, info: ValidationInfo) -> object:
+    if not isinstance(value, dict) or not value:
+        return _parse_path(value, info)
+    for name, command in value.items():
+        if not (_VARIABLE.fullmatch(str(name)) and _NOT_RESERVED.match(str(name))):
+            raise ValueError(f'"{name}" cannot be set; use a path, or NAME: COMMAND with a variable of your own')
+        if not isinstance(command, str) or not command.strip() or "\0" in command:
+            raise ValueError(f'{name} needs a command that prints its value, such as "uname -m"')
+    return {str(name): str(command) for name, command in value.items()}
+
+
 def _parse_argv(value: object, info: ValidationInfo) -> object:
     words = [value] if isinstance(value, str) else value
     if not isinstance(words, list | tuple) or not words or words[0] == "":
@@ -230,6 +241,14 @@ _OwnEnvName = Annotated[
     EnvName, require(_NOT_RESERVED.match, "{} is set by yrnode itself; remove it, and use the keys of this file")
 ]
 Env = Annotated[dict[_OwnEnvName, Text], ValueKind.ENV]
+EnvSource = Path | dict[str, str]
+"""An entry of `env_from`: a script, or commands by the variables that get their outputs."""
+_ENV_SOURCE_SCHEMA = {
+    "anyOf": [{"type": "string", "format": "path"}, {"type": "object", "additionalProperties": {"type": "string"}}]
+}
+EnvSources = Seq[
+    Annotated[EnvSource, BeforeValidator(_parse_env_source), WithJsonSchema(_ENV_SOURCE_SCHEMA), ValueKind.TEXT]
+]
 _ARG_SCHEMA = {"type": ["string", "number", "boolean", "array", "object"]}
 _Arg = Annotated[Any, BeforeValidator(_parse_arg), WithJsonSchema(_ARG_SCHEMA)]
 _Flag = Annotated[str, require(_FLAG.fullmatch, '"{}" is not a flag; use its long name, such as max-model-len')]

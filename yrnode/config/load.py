@@ -146,7 +146,7 @@ def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:
 def read_file_to_run(given: str | os.PathLike[str] | None = None) -> ClusterFile:
     """For commands that execute programs of the file. Also raises UsageError if every user can change it."""
     found = read_cluster_file(given)
-    if lines := find_world_writable_files(found.path, *found.cluster.env_from):
+    if lines := find_world_writable_files(found.path, *found.cluster.env_scripts):
         raise UsageError(*lines)
     return found
 

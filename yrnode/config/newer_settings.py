@@ -21,7 +21,14 @@ from yrnode.config.served_models import divide_by_model
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.value_kinds import list_values
 from yrnode.config.yaml import Document, format_key_path, parse_yaml, repair_spaces
-from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION, SECOND_VERSION, THIRD_VERSION, is_before
+from yrnode.model.versions import (
+    FIFTH_VERSION,
+    FOURTH_VERSION,
+    SECOND_VERSION,
+    SIXTH_VERSION,
+    THIRD_VERSION,
+    is_before,
+)
 
 _FIRST_MAX_BYTES = 255 * 1024
 """Of a text in JSON. With the other fields of its revision, 0.1.0 reads 256 KB."""
@@ -108,11 +115,17 @@ def _list_fifth_version(cluster: Cluster, _text: str) -> Iterator[str]:
     yield from (f"warn_only: {name}" for name in new_checks if name in cluster.warn_only)
 
 
+def _list_sixth_version(cluster: Cluster, _text: str) -> Iterator[str]:
+    if cluster.env_from != cluster.env_scripts:
+        yield "a command in env_from"
+
+
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {
     SECOND_VERSION: _list_second_version,
     THIRD_VERSION: _list_third_version,
     FOURTH_VERSION: _list_fourth_version,
     FIFTH_VERSION: _list_fifth_version,
+    SIXTH_VERSION: _list_sixth_version,
 }
 """By the version that accepts them first: the settings that no single key or value stands for."""
 

@@ -27,9 +27,11 @@ from yrnode.store.connect import check_client_settings
 STATE_TIMEOUT_S = 5.0
 
 
-def create_context(cluster: Cluster, node: str, *, is_here: bool = True, is_trial: bool = False) -> PreflightContext:
-    """Raises UsageError if the cluster cannot run."""
-    host = _create_host(_omit_missing_certificates(cluster) if is_trial else cluster, node, is_here)
+def create_context(
+    cluster: Cluster, node: str, *, is_here: bool = True, is_trial: bool = False, is_draft: bool = False
+) -> PreflightContext:
+    """`is_draft`: nobody has reviewed the file, so its commands do not run. UsageError if the cluster cannot run."""
+    host = _create_host(_omit_missing_certificates(cluster) if is_trial else cluster, node, is_here, is_draft)
     reject_later_format(host.directories.state_dir)
     is_running = is_here and (_is_daemon_running(host) or is_node_running(host))
     return PreflightContext(host, components.build_specs(host), is_running, is_trial=is_trial)
@@ -67,13 +69,13 @@ def _omit_missing_certificates(cluster: Cluster) -> Cluster:
     return cluster.model_copy(update={"etcd": cluster.etcd.model_copy(update={"tls": None})})
 
 
-def _create_host(cluster: Cluster, node: str, is_here: bool) -> Host:
+def _create_host(cluster: Cluster, node: str, is_here: bool, is_draft: bool) -> Host:
     """Only the node itself needs the certificates, and scripts such as those of CANN. One error names all missing."""
     errors: list[str] = []
+    on_node = cluster.env_scripts if is_draft else cluster.env_from
+    sources = on_node if is_here else components.list_present_scripts(cluster)
     try:
-        host = components.create_host(
-            cluster, node, os.environ, [s for s in cluster.env_from if is_here or s.exists()]
-        )
+        host = components.create_host(cluster, node, os.environ, sources)
     except UsageError as e:
         errors += e.lines
     try:

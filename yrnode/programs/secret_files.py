@@ -32,7 +32,7 @@ def check_secret_files(file: str, cluster: Cluster) -> list[Finding]:
                 )
             )
     programs = (find_program(argv, os.environ)[0] for _, argv in cluster.bin if argv)
-    used_by_root = [Path(file), *cluster.env_from, *(Path(path) for path in programs if os.path.isabs(path))]
+    used_by_root = [Path(file), *cluster.env_scripts, *(Path(path) for path in programs if os.path.isabs(path))]
     if writers := dict.fromkeys(line for path in used_by_root for line in find_writers(path)):
         message = f"other users can act as root by changing files: {', '.join(writers)}"
         advice = "run: chown -h root FILE or chmod go-w FILE, unless you trust these users"
@@ -46,7 +46,7 @@ def _list_secrets(file: Path, cluster: Cluster) -> Iterator[tuple[Path, str]]:
     # `auth` has only the path of the password's file.
     if key := find_secret_key({**data, "etcd": {**data["etcd"], "auth": None}}):
         yield file, f"a secret in {key}"
-    for script in cluster.env_from:
+    for script in cluster.env_scripts:
         if number := _find_secret_line(script):
             yield script, f"a secret in line {number}"
     for name, receiver in cluster.notify.receivers.items() if cluster.notify else ():

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.fields import EnvSource
 from yrnode.config.local_node import find_interface
 from yrnode.model.cause import Cause
 from yrnode.model.spec import ComponentSpec
@@ -15,26 +16,41 @@ from yrnode.programs.base.program import Program, UnexpectedExit
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.host_values import evaluate_sources, list_commands
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.router.client_keys import list_client_keys
 
 
 def create_host(
-    cluster: Cluster, node: str, caller_env: Mapping[str, str], scripts: Sequence[Path] | None = None
+    cluster: Cluster, node: str, caller_env: Mapping[str, str], scripts: Sequence[EnvSource] | None = None
 ) -> Host:
-    """`caller_env`: yrnode's own environment. `scripts`: default `env_from`. UsageError if a script fails."""
+    """`caller_env`: yrnode's own environment. `scripts`: the entries of `env_from` that run, by default all.
+
+    The variable of any other command gets a placeholder. UsageError if an entry fails.
+    """
     return create_hosts(cluster, [node], caller_env, scripts)[0]
 
 
 def create_hosts(
-    cluster: Cluster, nodes: Sequence[str], caller_env: Mapping[str, str], scripts: Sequence[Path] | None = None
+    cluster: Cluster, nodes: Sequence[str], caller_env: Mapping[str, str], scripts: Sequence[EnvSource] | None = None
 ) -> list[Host]:
-    """The same for several nodes. The scripts run once."""
+    """The same for several nodes. The entries run once."""
     env = environment.filter_environment(caller_env, engine=True)
-    engine_env = environment.source_scripts(cluster.env_from if scripts is None else scripts, env)
-    nics = {name: cluster.nodes[name].nic or find_interface(cluster.nodes[name].address) for name in nodes}
+    sources = cluster.env_from if scripts is None else scripts
+    engine_env = evaluate_sources(sources, cluster.bin.vllm, env)
+    skipped = [name for name, _ in list_commands([entry for entry in cluster.env_from if entry not in sources])]
     copied = find_copied_datasystem(cluster, caller_env)
-    return [Host(cluster, name, caller_env, engine_env, nic, copied_datasystem=copied) for name, nic in nics.items()]
+    hosts = []
+    for node in nodes:
+        nic = cluster.nodes[node].nic or find_interface(cluster.nodes[node].address)
+        placeholders = {name: f"<{name} on {node}>" for name in skipped}
+        hosts.append(Host(cluster, node, caller_env, engine_env | placeholders, nic, copied_datasystem=copied))
+    return hosts
+
+
+def list_present_scripts(cluster: Cluster) -> list[Path]:
+    """List the entries of `env_from` that can run on a host which is not the node."""
+    return [script for script in cluster.env_scripts if script.exists()]
 
 
 def build_specs(host: Host, programs: Sequence[Program] = ()) -> list[ComponentSpec]:

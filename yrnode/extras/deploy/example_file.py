@@ -13,6 +13,7 @@ from yrnode.config.layout import PARALLEL_FLAGS
 from yrnode.config.text_edits import append_entry, set_value
 from yrnode.extras.deploy.on_host.inspection import parse_for_host
 from yrnode.extras.deploy.on_host.survey import Survey
+from yrnode.extras.deploy.pasted_variables import list_env_sources
 from yrnode.extras.deploy.recommendation import Choices, build_notify, format_value
 from yrnode.extras.deploy.serve_line import ServeLine
 from yrnode.extras.importer.yaml_writer import NUMBER, write_yaml
@@ -51,7 +52,8 @@ def fill_example(text: str, nodes: Mapping[str, Mapping[str, str]], survey: Surv
     text = _fill_address(text, choices.address)
     text = re.sub(r"\{address: [^}]*\}", lambda _: format_value(next(hosts)), text)
     text = re.sub(r"(?m)^cluster: .*$", lambda _: f"cluster: {format_value(choices.name)}", text)
-    text = re.sub(r"(?m)^env_from: .*$", lambda _: f"env_from: {format_value(survey.scripts)}", text)
+    sources = list_env_sources(survey.scripts, *(line.commands for line in choices.lines))
+    text = re.sub(r"(?m)^env_from: .*\n", lambda _: write_yaml({"env_from": sources}, {}), text)
     text = re.sub(r"(?m)^( +model: (?:&model )?)/.*$", lambda found: found[1] + format_value(choices.model), text)
     for path, value in _list_settings(example, *choices.lines):
         is_number = NUMBER.fullmatch(str(value))

@@ -19,6 +19,7 @@ from yrnode.extras.importer.shell.limits import StepBudget
 from yrnode.extras.importer.shell.script_files import GivenScripts
 from yrnode.extras.importer.shell.script_run import NO_KEY, list_unused_variables, run_script
 from yrnode.extras.importer.shell.state import Doubt, ShellState
+from yrnode.extras.importer.shell.variables import is_about_sourced_script
 from yrnode.extras.importer.shell.wrappers import ASSIGNMENT, unwrap_command
 from yrnode.model.errors import UsageError
 
@@ -26,6 +27,7 @@ QUOTED_COMMAND = re.compile(r"""vllm['"]?[\s\\]+serve(\s|$)|\s-m[\s\\]+vllm\."""
 BLOCK_ADVICE = "put a whole block in quotes, or use -- - and pass it on stdin"
 _NAME = "the block"
 _HANDLES_VARIABLES = re.compile(r"(?m)^\s*export\s|\$\{?[A-Za-z_(]")
+_SOURCED = "read as if it set no variable; if the ranks need it, add it to env_from, which runs before env"
 _OTHER_COMMAND = "if it is needed, run it on the hosts before yrnode starts"
 
 
@@ -110,7 +112,10 @@ def _read_launch(template: str, launcher: str) -> PastedCommand:
     if any(len(servers) > 1 for servers in started):
         raise UsageError(f"the template starts vllm serve several times; remove its loop, or the line of {LAUNCHER}")
     used = caller.used | runs[0].used
-    servers = [replace(server, launch=launch, used_variables=used) for (server,) in started]
+    servers = [
+        replace(server, launch=launch, used_variables=used, commands={**caller.commands, **server.commands})
+        for (server,) in started
+    ]
     notes = [*_describe_omissions(runs[0], started[0]), *_describe_omissions(caller, processes)]
     return PastedCommand(servers, True, list(dict.fromkeys(notes)))
 
@@ -141,7 +146,8 @@ def _reject_uncertain(context: RunContext, started: Sequence[FoundProcess], prog
         raise UsageError(f"{_NAME} starts {program} 0 times; keep one command, or use yrnode import")
     doubts = {doubt for found in started for doubt in found.doubts}
     for doubt in sorted(doubts.difference(context.unknown_parts.values())):
-        _reject(doubt)
+        if not is_about_sourced_script(doubt):
+            _reject(doubt)
     # What follows the command may be a part of it that has been cut off, such as its API key.
     for doubt in context.findings.unread:
         if doubt.reason == NO_KEY or doubt.source.line >= started[0].process.source.line:
@@ -172,5 +178,5 @@ def _describe_omissions(context: RunContext, started: Sequence[StartedProcess]) 
         if doubt.text.startswith("mkdir "):
             omitted.add(doubt.source, doubt.text, _OTHER_COMMAND)
     for path in started[0].sourced:
-        omitted.add(ALL_SCRIPTS, f"source {path}", "add it to env_from, unless the file or the image has it")
+        omitted.add(ALL_SCRIPTS, f"source {path}", _SOURCED)
     return format_notes("ignored", omitted)

@@ -31,13 +31,18 @@ _CURLY_QUOTING = re.compile(r"[\u2018\u201c][^\u2018-\u201f]*[\s{[]")
 """Around several words or JSON, such quotes cannot be part of a name."""
 _OTHER_COMMAND = re.compile(r"\n([a-z]+ +(?!--)\S|[A-Z_]+=)")
 """A line such as `curl URL` or `KEY=VALUE`. An indented or single word continues a list of values instead."""
+_CONTINUATION = "\\\n"
+_WHOLE_FLAG = re.compile(r"--?[A-Za-z][\w.-]*(?<![._-])")
+_FLAG_START = re.compile(r"--[A-Za-z]|-(tp|dp|pp)$")
+_VARIABLE_START = re.compile(r"[A-Z_]+=")
 _PATTERN = re.compile(r"[*?]|\[[^][]*\]|\{[^{}]*\}|\([^()]+\)")
 
 
 def repair_words(words: Sequence[str]) -> tuple[str, ...]:
     """Remove the spaces that joined lines and an indentation with no-break spaces leave in a shell's words."""
     repaired = []
-    for word in words:
+    # A script with Windows line ends passes the end of each line as a part of its last word.
+    for word in (word.removesuffix("\r") for word in words if word != "\r"):
         stripped = replace_spaces(word).strip(" ")
         if stripped.startswith("-"):
             repaired.append(word.strip())
@@ -48,7 +53,8 @@ def repair_words(words: Sequence[str]) -> tuple[str, ...]:
 
 def split_plain_command(text: str) -> list[str] | None:
     """Return the words of a text that is a single command and needs no shell, else None. Lines need no backslash."""
-    cleaned = clean_text(text).replace("\\\n", " ")
+    joined = "".join(gap + _QUOTED.sub(_join_quoted_lines, word) for gap, word in _split_words(text))
+    cleaned = joined.replace(_CONTINUATION, " ")
     code = _LITERAL.sub("x", cleaned)
     if _NEEDS_SHELL.search(code) or _CURLY_QUOTING.search(code):
         return None
@@ -73,11 +79,11 @@ def describe_odd_characters(text: str) -> list[str]:
 
 def repair_script(text: str) -> str:
     """Join the lines of the command, and mark placeholders. Raises UsageError."""
-    pieces = _GAP_AND_WORD.findall(clean_text(text))
-    words = tuple(word for _, word, _ in pieces)
+    pieces = _split_words(text)
+    words = tuple(word for _, word in pieces)
     start = locate_serve_command(words)
     script = []
-    for at, (gap, word, _) in enumerate(pieces):
+    for at, (gap, word) in enumerate(pieces):
         unquoted = _QUOTED.sub("", word)
         if found := _MISLEADING.search(unquoted):
             raise UsageError(f"the text after -- has {describe_character(found[0])}")
@@ -95,6 +101,32 @@ def repair_script(text: str) -> str:
         else:
             script.append(_QUOTED_OR_PLACEHOLDER.sub(_repair_part, word))
     return "".join(script)
+
+
+def _split_words(text: str) -> list[tuple[str, str]]:
+    """Return each word with the gap before it. As in bash, a backslash at the end of a line may be inside a word."""
+    pieces: list[tuple[str, str]] = []
+    joined_lines = ""
+    for gap, word, _ in _GAP_AND_WORD.findall(clean_text(text)):
+        if gap == _CONTINUATION and pieces and word and not _lacks_space(pieces[-1][1], word):
+            pieces[-1] = (pieces[-1][0], pieces[-1][1] + word)
+            # Later lines keep their numbers.
+            joined_lines += gap
+        else:
+            pieces.append((joined_lines + gap, word))
+            joined_lines = ""
+    return pieces
+
+
+def _lacks_space(before: str, after: str) -> bool:
+    """Whether these are two words that have lost their indentation. Joined, they would be of no use to vLLM."""
+    is_whole = before in (*LAUNCHERS, "vllm", "serve") or _WHOLE_FLAG.fullmatch(before)
+    begins_variable = before[-1:].isalnum() and _VARIABLE_START.match(after)
+    return bool(is_whole or after in (*LAUNCHERS, "vllm") or _FLAG_START.match(after) or begins_variable)
+
+
+def _join_quoted_lines(found: re.Match[str]) -> str:
+    return found[0].replace(_CONTINUATION, "") if found[0].startswith('"') else found[0]
 
 
 def needs_value(word: str) -> bool:

@@ -9,11 +9,13 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.references import REFERENCE
 from yrnode.extras.importer.addresses import NIC_VARIABLES
 from yrnode.extras.importer.model.import_notes import ImportNotes, format_notes
-from yrnode.extras.importer.model.partial_values import is_known
+from yrnode.extras.importer.model.partial_values import is_known, order_assignments, replace_outputs
 from yrnode.extras.importer.model.started_process import StartedProcess
 from yrnode.extras.importer.rank_settings import format_env
 from yrnode.extras.importer.vllm import DEVICES
+from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.errors import UsageError
+from yrnode.model.secrets import is_secret_name
 
 _PLACEMENT_VARIABLES = (*NIC_VARIABLES, "HCCL_IF_IP", "VLLM_HOST_IP", "DS_WORKER_ADDR", "PROMETHEUS_MULTIPROC_DIR")
 """They describe one server of the guide, and would be wrong for the others."""
@@ -37,16 +39,43 @@ def is_helper_variable(process: StartedProcess, name: str) -> bool:
 
 
 def format_variables(process: StartedProcess, env: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
-    """Return `env` of the group, and notes. Raises UsageError for a value that is not known."""
+    """Return `env` of the group, and notes. Raises UsageError for a value that is not known.
+
+    The output of a command becomes a reference to a variable of `env_from`, which `select_commands` returns.
+    """
     formatted: dict[str, str] = {}
     notes = ImportNotes()
-    for name, value in env.items():
+    lines = []
+    for name, written in order_assignments(env).items():
+        if (name, written) == (HASH_SEED_VARIABLE, "0"):
+            lines.append(f"{name}=0 is left out: yrnode sets one seed for all ranks that share KV blocks")
+            continue
+        # The variable of `env_from` would not be redacted.
+        value = written if is_secret_name(name) else replace_outputs(written)
+        if value != written:
+            lines.append(f"{name} gets the output of a command in env_from; review it, because each host runs it")
         # A quoted ${NAME} is a reference of the cluster file.
         is_reference = is_known(value) and REFERENCE.search(value)
         formatted |= {name: value} if is_reference else format_env(process, {name: value}, notes)
         for note in (*notes.unresolved, *notes.not_read):
             raise UsageError(f"{note.source}: {note.text} is not known; replace it with its value")
-    return formatted, format_notes("ignored", notes.dropped)
+    return formatted, [*lines, *format_notes("ignored", notes.dropped)]
+
+
+def select_commands(processes: Iterable[StartedProcess], *tables: Mapping[str, str]) -> dict[str, str]:
+    """Return the commands for `env_from` that the formatted variables need, in the order in which they must run."""
+    commands = {name: command for process in processes for name, command in process.commands.items()}
+    needed = {name for env in tables for value in env.values() for name in REFERENCE.findall(value)}
+    for name, command in reversed(commands.items()):
+        if name in needed:
+            needed.update(REFERENCE.findall(command))
+    return {name: command for name, command in commands.items() if name in needed}
+
+
+def list_env_sources(scripts: Iterable[str], *commands: Mapping[str, str]) -> list[object]:
+    """Return `env_from` for the hosts' scripts, and the commands of each block."""
+    merged = {name: command for table in commands for name, command in table.items()}
+    return [*scripts, *({name: command} for name, command in merged.items())]
 
 
 def describe_missing_variables(exported: Iterable[str], cluster: Cluster) -> list[str]:

@@ -16,6 +16,7 @@ from yrnode.config.npu_copy import DIRECT_COPIES
 from yrnode.config.router import Router
 from yrnode.config.yaml import KeyPath
 from yrnode.extras.deploy.on_host.survey import Survey
+from yrnode.extras.deploy.pasted_variables import list_env_sources
 from yrnode.extras.deploy.pools import Pool
 from yrnode.extras.deploy.serve_line import ServeLine
 from yrnode.extras.deploy.shape import Shape
@@ -102,7 +103,7 @@ def write_recommendation(
         "spares": [name for name in nodes if name not in active],
         "deploy": choices.deploy,
         "bin": first.programs,
-        "env_from": first.scripts,
+        "env_from": list_env_sources(first.scripts, *(line.commands for line in choices.lines)),
         "env": first.env | copy_env,
         "etcd": {"nodes": active[: 3 if len(active) >= 3 else 1], "tls": str(CERTS_DIR)} if len(nodes) > 1 else {},
         "datasystem": False if no_cache else {"shared_memory": f"{cache_gb}GB", "node_timeout": "55s"},

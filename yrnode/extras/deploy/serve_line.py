@@ -20,7 +20,7 @@ from yrnode.extras.deploy.pasted_command import QUOTED_COMMAND, read_pasted_comm
 from yrnode.extras.deploy.pasted_launcher import LAUNCHER_CALL
 from yrnode.extras.deploy.pasted_ranks import RANK_FLAG, fold_ranks
 from yrnode.extras.deploy.pasted_text import LAUNCHERS, needs_value
-from yrnode.extras.deploy.pasted_variables import format_variables, list_placement_variables
+from yrnode.extras.deploy.pasted_variables import format_variables, list_placement_variables, select_commands
 from yrnode.extras.importer.flags import (
     ParsedFlags,
     format_flag,
@@ -65,6 +65,8 @@ class ServeLine:
     env: Mapping[str, str] = field(default_factory=dict)
     rank_env: Sequence[Mapping[str, str]] = ()
     """The variables in which the ranks differ, from the first rank on. Further ranks repeat them."""
+    commands: Mapping[str, str] = field(default_factory=dict)
+    """For `env_from`, by the variables through which `env` gets their outputs."""
     unset: Sequence[str] = ()
     tensor_parallel: int = 0
     data_parallel: int = 0
@@ -171,6 +173,7 @@ def _read_line(words: Sequence[str], has_role: bool) -> ServeLine:
         args=_format_args(flags),
         env=env,
         rank_env=ranks.own_env,
+        commands=select_commands(servers, env, *ranks.own_env),
         unset=process.unset,
         tensor_parallel=tensor,
         data_parallel=data,

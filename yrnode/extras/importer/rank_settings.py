@@ -127,7 +127,7 @@ def format_env(process: StartedProcess, env: Mapping[str, str], notes: ImportNot
         # The scripts of env_from export search paths, but may not export other variables.
         extended = [name] if name.endswith("PATH") or name.startswith(ENGINE_PREFIXES) else []
         for other in partial_values.list_unknown_variables(value):
-            if other not in (*INHERITED_VARIABLES, *extended, *found):
+            if other not in (*INHERITED_VARIABLES, *extended, *found, *process.commands):
                 reason = f"{other} is not set by the script, and yrnode does not pass it on; add it to env"
                 notes.unresolved.add(source, text, reason)
         found[name] = partial_values.format_unknown(value)

@@ -90,7 +90,9 @@ def _apply_style(value: Any, path: KeyPath, comments: Mapping[KeyPath, str], inl
         return mapping
     if isinstance(value, list | tuple):
         items = CommentedSeq(_apply_style(item, (*path, at), comments, True) for at, item in enumerate(value))
-        items.fa.set_flow_style()
+        # Each command has its own line.
+        if path != ("env_from",) or all(isinstance(item, str) for item in value):
+            items.fa.set_flow_style()
         return items
     if not isinstance(value, str):
         return value

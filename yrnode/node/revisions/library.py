@@ -147,7 +147,7 @@ class RevisionLibrary:
         if old.cluster.etcd != new.cluster.etcd or self.renderer.node not in new.cluster.nodes:
             # A later daemon needs it, also if it was only this node's file.
             self.files.save_text(old.revision)
-        self.scripts_digest = hash_scripts(new.cluster.env_from)
+        self.scripts_digest = hash_scripts(new.cluster.env_scripts)
         for revision_id in list_old_revisions(self.files.list_ids(), prepared.loaded):
             if not revision_id.endswith(file_hashes):
                 self.files.remove_text(revision_id)
@@ -170,8 +170,8 @@ class RevisionLibrary:
 
     def has_edited_scripts(self, cluster: Cluster) -> bool:
         """Whether it has the scripts of the current revision, and one was edited since. Blocks."""
-        scripts = cluster.env_from
-        return scripts == self.current.cluster.env_from and hash_scripts(scripts) != self.scripts_digest
+        scripts = cluster.env_scripts
+        return scripts == self.current.cluster.env_scripts and hash_scripts(scripts) != self.scripts_digest
 
     def get_running_cluster(self) -> Cluster:
         """The same object until the revision of a target changes."""

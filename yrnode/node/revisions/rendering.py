@@ -27,6 +27,7 @@ from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_ver
 from yrnode.programs.base.spec import environment
 from yrnode.programs.base.spec.copied_datasystem import find_copied_datasystem
 from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.host_values import evaluate_sources
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings
@@ -114,13 +115,13 @@ class Renderer:
         return cluster.model_copy(update={"nodes": {**cluster.nodes, self.node: own}})
 
     def load_revision(self, revision: Revision, cluster: Cluster | None = None) -> LoadedRevision:
-        """Source the scripts of `env_from`. `cluster`: if it is parsed already. UsageError if the text is invalid."""
+        """Evaluate `env_from`. `cluster`: if it is parsed already. UsageError if the text is invalid."""
         cluster = cluster or self.parse_revision(revision)
         env = environment.filter_environment(self.caller_env, engine=True)
-        if errors := find_world_writable_files(*cluster.env_from):
+        if errors := find_world_writable_files(*cluster.env_scripts):
             return LoadedRevision(revision, cluster, env, errors[0])
         try:
-            return LoadedRevision(revision, cluster, environment.source_scripts(cluster.env_from, env))
+            return LoadedRevision(revision, cluster, evaluate_sources(cluster.env_from, cluster.bin.vllm, env))
         except UsageError as e:
             return LoadedRevision(revision, cluster, env, e.lines[0])
 

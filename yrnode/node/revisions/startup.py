@@ -167,7 +167,7 @@ def create_library(
     saved = local.saved
     state = NodeState({}, node_name=local.renderer.node, redact=secrets, etcd_status_since=now)
     library = RevisionLibrary(local.renderer, state, secrets, loaded)
-    library.scripts_digest = saved.scripts_digest or hash_scripts(loaded[current].cluster.env_from)
+    library.scripts_digest = saved.scripts_digest or hash_scripts(loaded[current].cluster.env_scripts)
     prepared = library.render_revisions(loaded, current)
     if current in prepared.unavailable:
         raise UsageError(prepared.unavailable[current])

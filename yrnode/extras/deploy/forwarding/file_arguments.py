@@ -21,8 +21,19 @@ CONFIG_DIR = "/etc/yrnode/"
 """A container has that of its host."""
 MAX_SENT_BYTES = 16 * 1024**2
 """More than a cluster file may have, so that the command reports the limit."""
-COMMANDS_WITH_PATH = ("apply", "collect", "files")
-SWITCHES = ("--help", "--yes", "--dry-run", "--rollout", "--local", "--all", "--stream", "--trial")
+COMMANDS_WITH_PATH = ("apply", "check", "render", "collect", "files")
+SWITCHES = (
+    "--help",
+    "--yes",
+    "--dry-run",
+    "--rollout",
+    "--local",
+    "--all",
+    "--stream",
+    "--trial",
+    "--schema",
+    "--quick",
+)
 """The long options of those commands that have no value."""
 _ARCHIVE_SUFFIX = ".tar.gz"
 
@@ -111,7 +122,7 @@ class FileArguments:
     def _replace_positional(self) -> None:
         verb = self.argv[0]
         at = _find_positional(self.argv)
-        replace = {"apply": self._send_file, "collect": self._expect_archive, "files": self._expect_directory}[verb]
+        replace = {"collect": self._expect_archive, "files": self._expect_directory}.get(verb, self._send_file)
         if at:
             self.argv[at] = replace(self.argv[at])
         elif verb == "collect":

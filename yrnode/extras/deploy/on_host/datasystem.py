@@ -72,7 +72,7 @@ def find_datasystems(request: DatasystemRequest) -> FoundDatasystems:
     program = shutil.which(DSCLI, path=env.get("PATH", os.defpath))
     own_dscli = Path(program) if program and not read_copy(program) else None
     try:
-        python = _describe_python(create_host(cluster, request.node, env))
+        python = _describe_python(create_host(cluster, request.node, env, cluster.env_scripts))
     except UsageError as e:
         return FoundDatasystems(own_dscli, None, e.lines[0])
     return FoundDatasystems(own_dscli, python, has_usable_copy=_has_usable_copy(python))

@@ -23,7 +23,7 @@ from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.known_secrets import create_redactor, list_file_secrets
 from yrnode.programs.router.router_spec import find_prompt_hazard, list_completion_params
-from yrnode.programs.specs import build_specs, create_host
+from yrnode.programs.specs import build_specs, create_host, list_present_scripts
 from yrnode.programs.vllm.client.completion import create_server
 from yrnode.programs.vllm.client.verification import VerificationReport, verify_ranks
 from yrnode.programs.vllm.preflight import npus
@@ -109,5 +109,6 @@ def _list_driver_sources(driver: DriverReadings) -> dict[str, Source]:
 
 def _create_host(cluster: Cluster, request: InspectionRequest) -> Host:
     """`yrnode check` reports a missing script of `env_from`. The running ranks can be reached without it."""
-    scripts = [script for script in cluster.env_from if script.exists()]
+    present = list_present_scripts(cluster)
+    scripts = cluster.env_from if len(present) == len(cluster.env_scripts) else present
     return create_host(cluster, request.node, read_environment(None, request.is_in_image), scripts)

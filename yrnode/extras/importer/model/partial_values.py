@@ -5,11 +5,13 @@ a command. It stays in the value between two marks, so that the known part, here
 """
 
 import re
+from collections.abc import Mapping
 
 UNKNOWN_START = "\ue000"
 UNKNOWN_END = "\ue001"
 _BLANK = "\ue002"
-MARKS = (UNKNOWN_START, UNKNOWN_END, _BLANK)
+_TAG = "\ue003"
+MARKS = (UNKNOWN_START, UNKNOWN_END, _BLANK, _TAG)
 """Characters that a script may not contain."""
 # Kinds of unknown parts: `<IP_ADDRESS>`, `$NAME`, `$4`, `$(hostname)`.
 PLACEHOLDER = "p"
@@ -21,6 +23,7 @@ OWN_ADDRESS = f"{UNKNOWN_START}{PLACEHOLDER}address{UNKNOWN_END}"
 """The address of the node that runs the script."""
 
 _PART = re.compile(f"{UNKNOWN_START}([a-z])([^{UNKNOWN_START}{UNKNOWN_END}]*){UNKNOWN_END}")
+_TAGGED_OUTPUT = re.compile(rf"{UNKNOWN_START}{OUTPUT}[^{UNKNOWN_END}{_TAG}]*{_TAG}(\w+){UNKNOWN_END}")
 _ANGLES = re.compile(r"(?<!<)<([^\s<>|&;$()\"'`\\]{1,80}(?: [^\s<>|&;$()\"'`\\]{1,80}){0,4})>")
 _PLACEHOLDER_TEXT = re.compile(
     r"[\u3000-\u9fff\uff00-\uffef]"
@@ -36,9 +39,18 @@ def mark_unknown(kind: str, text: str) -> str:
     return f"{UNKNOWN_START}{kind}{text}{UNKNOWN_END}"
 
 
-def mark_output(text: str) -> str:
-    """Return the unknown part for a text such as `$(date +%F)`. It is one word."""
-    return mark_unknown(OUTPUT, re.sub(r"\s+", _BLANK, format_unknown(text)))
+def mark_output(text: str, variable: str = "") -> str:
+    """Return the unknown part for a text such as `$(date +%F)`. It is one word.
+
+    `variable`: the one that gets this output on each node, if `env_from` can have the command.
+    """
+    tag = f"{_TAG}{variable}" if variable else ""
+    return mark_unknown(OUTPUT, re.sub(r"\s+", _BLANK, format_unknown(text)) + tag)
+
+
+def replace_outputs(value: str) -> str:
+    """Replace each output that `env_from` can provide by its variable."""
+    return _TAGGED_OUTPUT.sub(lambda found: mark_unknown(VARIABLE, found[1]), value)
 
 
 def is_unknown_part(value: str) -> bool:
@@ -67,6 +79,15 @@ def list_unknown_variables(value: str) -> list[str]:
     return [text for kind, text in _PART.findall(value) if kind == VARIABLE]
 
 
+def order_assignments(values: Mapping[str, str]) -> dict[str, str]:
+    """Put each variable before those that it reads: an unknown `${NAME}` is the value from before the script."""
+    names: list[str] = []
+    for name, value in values.items():
+        places = [names.index(other) for other in list_unknown_variables(value) if other in names]
+        names.insert(min(places, default=len(names)), name)
+    return {name: values[name] for name in names}
+
+
 def has_only_variables(value: str) -> bool:
     """Whether variables are the only unknown parts."""
     return all(kind == VARIABLE for kind, _ in _PART.findall(value))
@@ -79,7 +100,7 @@ def has_parameters(value: str) -> bool:
 
 def format_unknown(value: str) -> str:
     """Return the value as it is written in the script."""
-    return _PART.sub(lambda m: _FORMATS[m[1]].format(m[2]), value).replace(_BLANK, " ")
+    return _PART.sub(lambda m: _FORMATS[m[1]].format(m[2].partition(_TAG)[0]), value).replace(_BLANK, " ")
 
 
 def mark_placeholders(text: str) -> str:

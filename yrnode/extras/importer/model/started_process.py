@@ -71,6 +71,8 @@ class StartedProcess:
     """Where each variable of `env` is set."""
     used_variables: Set[str] = frozenset()
     """Variables that its script reads itself."""
+    commands: Mapping[str, str] = field(default_factory=dict)
+    """Those of its script that `env_from` can run, in order, by the variables that get their outputs."""
     unread_parts: tuple[ImportNote, ...] = ()
     """Notes about its words, which matter only if it is imported."""
     launch: RankLaunch | None = None

@@ -125,7 +125,7 @@ def _list_rendered_processes(cluster: Cluster, started: Sequence[StartedProcess]
     # A sourced script may set any variable.
     from_sourced = _list_read_variables([process for process in started if process.sourced])
     engine_env = filter_environment(outside, engine=True) | {name: outside[name] for name in from_sourced}
-    sourced = tuple(map(str, cluster.env_from))
+    sourced = tuple(map(str, cluster.env_scripts))
     return [
         StartedProcess(
             ALL_SCRIPTS,

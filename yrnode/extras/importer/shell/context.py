@@ -65,6 +65,8 @@ class RunContext:
     doubts: Doubts = NO_DOUBTS
     """Of the values that the present command has read."""
     unknown_parts: dict[str, Doubt] = field(default_factory=dict)
+    commands: dict[str, str] = field(default_factory=dict)
+    """Those that `env_from` can run, by the variables that get their outputs."""
     local_paths: dict[str, Doubt] = field(default_factory=dict)
     """Paths that follow from where the script is on this host."""
     used: set[str] = field(default_factory=set)
@@ -89,9 +91,9 @@ class RunContext:
     def add_doubt(self, text: str, reason: str) -> None:
         self.doubts |= {Doubt(self.source, text, reason)}
 
-    def mark_unknown(self, text: str, reason: str) -> str:
-        """Return an unknown part that stands for this text of the script."""
-        mark = partial_values.mark_output(text)
+    def mark_unknown(self, text: str, reason: str, variable: str = "") -> str:
+        """Return an unknown part that stands for this text of the script. `variable`: its key in `commands`."""
+        mark = partial_values.mark_output(text, variable)
         self.unknown_parts[mark] = Doubt(self.source, text, reason)
         return mark
 

@@ -11,6 +11,7 @@ from yrnode.extras.importer.shell import patterns, syntax
 from yrnode.extras.importer.shell.arithmetic import NotComputableError
 from yrnode.extras.importer.shell.braces import expand_braces
 from yrnode.extras.importer.shell.context import UNKNOWN_OUTPUT, RunContext
+from yrnode.extras.importer.shell.host_commands import record_host_command
 from yrnode.extras.importer.shell.state import SEARCH_PATHS, SUCCESS, ExitStatus
 from yrnode.extras.importer.shell.syntax import ParameterPart, Word
 from yrnode.extras.importer.shell.variables import DEFAULT_SEPARATORS, VariableAccess
@@ -95,7 +96,7 @@ class ShellExpander:
         if _ADDRESS_QUERY.match(part.text) and _ADDRESS_NAME.search(target):
             context.drop("read as the address of the node", part.text)
             return context.state.address or OWN_ADDRESS
-        return context.mark_unknown(part.text, _NO_OUTPUT)
+        return context.mark_unknown(part.text, _NO_OUTPUT, record_host_command(context, part) if target else "")
 
     def _list_pieces(self, word: Word) -> list[tuple[str, _Kind]]:
         pieces = []

@@ -39,6 +39,7 @@ def add_process(context: RunContext, argv: tuple[str, ...], own_variables: tuple
         address_hints=tuple(hint for hint in hints if isinstance(hint, str)),
         variable_lines={name: exported[name].source for name in env},
         used_variables=context.used,
+        commands=context.commands,
     )
     # The cluster file has keys for numactl before the worker.
     wrappers = () if os.path.basename(argv[0]) == "dscli" else state.wrappers

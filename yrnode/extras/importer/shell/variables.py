@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.shell.arithmetic import NotComputableError, evaluate_arithmetic
 from yrnode.extras.importer.shell.context import RunContext
-from yrnode.extras.importer.shell.state import SEARCH_PATHS, Elements
+from yrnode.extras.importer.shell.state import SEARCH_PATHS, Doubt, Elements
 from yrnode.model.secrets import is_secret_name
 
 DEFAULT_SEPARATORS = " \t\n"
@@ -21,8 +21,15 @@ _INSTALLED_SCRIPT = re.compile(r"/Ascend/|/bin/activate$|/conda\.sh$|^/usr/local
 _NOT_KNOWN = "not known before the script runs; replace it with the value"
 _NOT_EXPORTED = "env_from takes only the variables that a script exports itself, without set -a; import it too"
 _OVERRIDDEN = "the sourced script may change these, but the file has their previous values; import it too"
+_NOT_SET_YET = "read as not set, but"
 _FROM_OUTSIDE = "read as not set; if it is set where the script runs, set its value in the cluster file"
 _NO_ARGUMENTS = "read without arguments; to pass some, import a script that calls it too"
+
+
+def is_about_sourced_script(doubt: Doubt) -> bool:
+    """Whether the doubt is only that a script which is not given may set variables. A secret must not be guessed."""
+    is_default = doubt.reason.startswith(_NOT_SET_YET) and not is_secret_name(doubt.text)
+    return is_default or doubt.reason in (_OVERRIDDEN, _NOT_EXPORTED)
 
 
 class VariableAccess:
@@ -85,7 +92,7 @@ class VariableAccess:
         if not name.isidentifier() or not self._context.state.get(name).inherited:
             return
         if path := self._find_settings():
-            self._context.add_doubt(name, f"read as not set, but {path} may set it; import that script too")
+            self._context.add_doubt(name, f"{_NOT_SET_YET} {path} may set it; import that script too")
         elif is_secret_name(name):
             self._context.add_doubt(name, _FROM_OUTSIDE)
 

@@ -29,7 +29,7 @@ INHERITED_BY_ENGINES = INHERITED | {"LD_LIBRARY_PATH", "PYTHONPATH", "LD_PRELOAD
 ENGINE_PREFIXES = ("ASCEND_", "ATB_", "TOOLCHAIN_")
 PASSED_NAMES_VARIABLE = "YRNODE_IMAGE_VARIABLES"
 """In a container of `yrnode deploy`, it names the variables of the image and its entry point, which engines get."""
-_SCRIPT_TIMEOUT_S = 60
+SCRIPT_TIMEOUT_S = 60
 _SHELL_PREFIXES = ("BASH_FUNC_", "PS1", "LESS_TERMCAP_")
 """Variables of shell profiles that contain colours or messages."""
 
@@ -81,7 +81,7 @@ def source_scripts(scripts: Sequence[Path], env: Mapping[str, str]) -> dict[str,
         # In `/`, because a script may start Python, which imports modules from the working directory.
         with subprocess.Popen(argv, cwd="/", env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe) as child:
             try:
-                output, errors = read_command_output(child, _SCRIPT_TIMEOUT_S)
+                output, errors = read_command_output(child, SCRIPT_TIMEOUT_S)
             finally:
                 child.kill()
     except (OSError, subprocess.TimeoutExpired, OutputTooLong) as e:

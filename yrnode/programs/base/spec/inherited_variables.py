@@ -30,7 +30,7 @@ def describe_dropped_variables(host: Host, specs: Collection[ComponentSpec]) -> 
 
 def describe_unexported_variables(host: Host) -> list[str]:
     """One line for each script of `env_from` that assigns variables which nothing exports or reads."""
-    texts = {script: _COMMENT.sub("", read_script(script)) for script in host.cluster.env_from}
+    texts = {script: _COMMENT.sub("", read_script(script)) for script in host.cluster.env_scripts}
     code = "\n".join(texts.values())
     unused = set(_ASSIGNMENT.findall(code)) - host.engine_env.keys()
     unused -= set(Counter(re.findall(r"\w+", code)) - Counter(_ASSIGNMENT.findall(code)))

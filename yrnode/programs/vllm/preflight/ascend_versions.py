@@ -46,7 +46,7 @@ def check_cann_environment(context: PreflightContext) -> list[Finding]:
     if not all(rank.env.get(variable) for rank in ranks):
         needed = f"the variables of set_env.sh ({UNVERIFIED_ON_HARDWARE})"
         return [Finding.warning(CANN_ENVIRONMENT, f"the ranks get no {variable}", needed, advice)]
-    if variable in context.host.caller_env and not context.host.cluster.env_from and not _is_in_container(context):
+    if variable in context.host.caller_env and not context.host.cluster.env_scripts and not _is_in_container(context):
         message = f"{variable} is inherited from the caller; under systemd the ranks would not get it"
         return [Finding.warning(CANN_ENVIRONMENT, message, "", advice)]
     return [Finding.ok(CANN_ENVIRONMENT, f"{variable} is set")]

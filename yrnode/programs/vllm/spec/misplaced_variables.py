@@ -35,6 +35,6 @@ def reject_service_link(host: Host, group: str, env: Mapping[str, str]) -> None:
     if value is None or value.isdecimal():
         return
     from_script = host.engine_env.get(_VLLM_PORT) == value
-    source = locate_variable(_VLLM_PORT, host.cluster.env_from) if from_script else f"groups.{group}.env"
+    source = locate_variable(_VLLM_PORT, host.cluster.env_scripts) if from_script else f"groups.{group}.env"
     advice = f"remove it, or set unset: [{_VLLM_PORT}] in groups.{group}"
     raise UsageError(f'{source}: {_VLLM_PORT} is "{value}", which vLLM refuses: it must be a port; {advice}')
