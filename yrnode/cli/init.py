@@ -227,7 +227,7 @@ def _read_stdin() -> list[str]:
     text = read_clean_text(content, "stdin")
     if not text.strip():
         raise UsageError("stdin is empty; pass the block of the model's guide")
-    return re.split(r"\n *(--) *\n", text)
+    return re.split(r"\n[ \t]*(--)[ \t]*\n", text)
 
 
 def _complete_line(args: argparse.Namespace, line: ServeLine) -> ServeLine:

@@ -486,3 +486,15 @@ async def test_a_node_with_only_the_file_never_runs_a_revision_without_its_seeds
         await RevisionSync._fetch_revision(sync, revision.id)
     state.cluster = replace(state.cluster, current_revision=CurrentRevision(revision.id, hash_seeds=SEEDS))
     assert await RevisionSync._fetch_revision(sync, revision.id) == revision
+
+
+@pytest.mark.parametrize("backend", ["mooncake", "memcache", "yuanrong"])
+@pytest.mark.parametrize("roles", [("both", "both"), ("producer", "consumer")])
+def test_the_ranks_of_any_pasted_pool_share_a_seed(backend: str, roles: tuple[str, str]) -> None:
+    store = {"kv_connector": "AscendStoreConnector", "kv_connector_extra_config": {"backend": backend}}
+    pool: dict[str, Any] = {"router": None, **in_both({"kv_connector": None})}
+    for group, role in zip(("blue", "green"), roles, strict=True):
+        pool[f"groups.{group}.args.kv-transfer-config"] = store | {"kv_role": f"kv_{role}"}
+    changed = load(2, pool, in_both({"args.block-size": 64}))
+    seeds = choose_hash_seeds(changed.cluster, "2", load(1, pool).cluster)
+    assert seeds["blue"] == seeds["green"]

@@ -44,7 +44,8 @@ def read_pasted_command(words: Sequence[str]) -> PastedCommand:
     if any(mark in word for word in words for mark in ("\0", *MARKS)):
         raise UsageError("the input after -- is not text; pass the block of the model's guide")
     if len(words) == 1 and not re.match(r"--[^\s=]+=", words[0]):
-        return _read_text(words[0])
+        # Of a Windows line end, "$(cat FILE)" leaves the first character.
+        return _read_text(words[0].rstrip("\r"))
     if any(map(LAUNCHER_CALL.search, words)) and QUOTED_COMMAND.search(" ".join(words)):
         return _read_text("\n".join(words))
     if any(os.path.basename(word) == LAUNCHER for word in words):
