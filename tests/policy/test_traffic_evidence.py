@@ -9,7 +9,7 @@ from tests.policy.test_response_comparison import cut_to
 from tests.support.simulated_replicas import Replica, SimulatedReplicas
 from yrnode.policy.revisions import traffic_evidence
 from yrnode.policy.revisions.traffic_evidence import GroupUpdate, RelayRecords
-from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, SampledRequest
+from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, RunningRequests, SampledRequest
 from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
 STARTED_AT = 1100.0
@@ -28,7 +28,7 @@ def describe_update(before=None, after=None, green=None):
 
 
 def find_evidence(update, requests, now=STARTED_AT):
-    return traffic_evidence.find_evidence(update, RelayRecords(requests), now)
+    return traffic_evidence.find_evidence(update, RelayRecords(requests, RunningRequests()), now)
 
 
 def reject(error="", attempt=BLUE, status=400):

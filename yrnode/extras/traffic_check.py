@@ -8,7 +8,13 @@ from typing import Any
 
 from yrnode.model.traffic_check import RelayEvidence, TrafficCheckOptions
 from yrnode.model.units import format_time_span
-from yrnode.policy.revisions.traffic_check import TrafficResult, WatchedGroup, count_since, evaluate_traffic
+from yrnode.policy.revisions.traffic_check import (
+    PENDING_TIMEOUTS,
+    TrafficResult,
+    WatchedGroup,
+    count_since,
+    evaluate_traffic,
+)
 from yrnode.store import codec
 
 EVIDENCE_PATH = "/control/traffic-check"
@@ -39,7 +45,7 @@ def watch_traffic(
     started_at = time.monotonic()
     first: dict[str, RelayEvidence] = {}
     known: dict[str, RelayEvidence] = {}
-    is_announced = False
+    announced = ""
     while True:
         responses = [codec.load_record(RelayEvidence, each) for each in read(query)]
         for relay in (each for each in responses if not each.problem):
@@ -51,11 +57,18 @@ def watch_traffic(
         results = list(filter(None, found))
         if len(results) == len(groups) or any(result.failure for result in results):
             return [result for result in results if result.summary]
-        if not is_announced:
-            is_announced = True
+        if (wait := _describe_wait(options, watched_s)) != announced:
+            announced = wait
             names = ", ".join(group.name for group in groups if not group.is_earlier)
-            report(f"{names}: watching the requests for up to {format_time_span(options.timeout_s)}")
+            report(f"{names}: {wait}")
         time.sleep(POLL_PERIOD_S)
+
+
+def _describe_wait(options: TrafficCheckOptions, watched_s: float) -> str:
+    if watched_s < options.timeout_s:
+        return f"watching the requests for up to {format_time_span(options.timeout_s)}"
+    limit = format_time_span(PENDING_TIMEOUTS * options.timeout_s)
+    return f"waiting up to {limit} for an old replica's responses to the failed requests"
 
 
 def describe_missing_relay(node: str, problem: str, *, is_transient: bool) -> dict[str, Any]:

@@ -26,6 +26,7 @@ class TrafficEvidenceJson(TypedDict):
     errors: Annotated[list[NewErrorJson], Doc("errors for requests that another replica has completed")]
     changes: Annotated[list[ResponseChangeJson], Doc("other differences of the responses")]
     exceeded_limits: Annotated[list[str], Doc("the lowered flags because of which the group rejects requests")]
+    pending_requests: Annotated[int, Doc("the number of its failed requests that another replica still computes")]
 
 
 class RelayEvidenceJson(TypedDict):

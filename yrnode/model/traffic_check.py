@@ -25,7 +25,7 @@ class TrafficCheck(str, Enum):
 class TrafficCheckOptions:
     check: TrafficCheck = TrafficCheck.ERRORS
     timeout_s: float = 60.0
-    """The longest wait for requests after each step."""
+    """The longest wait for requests after each step. Pending requests prolong it."""
 
 
 @dataclass(frozen=True)
@@ -61,13 +61,15 @@ class TrafficEvidence:
     requests: int = 0
     """How many the group has got. A daemon counts from its own start."""
     quiet_s: float | None = None
-    """The time since the last request for the group or its replicas, if there was one."""
+    """The time since the last request for the group or its replicas, if there was one. It is 0 while one runs."""
     has_baseline: bool = False
     """Whether there is another replica to compare with, or else the group's requests before the update."""
     errors: tuple[NewError, ...] = ()
     changes: tuple[ResponseChange, ...] = ()
     exceeded_limits: tuple[str, ...] = ()
     """The flags that the update has lowered, and because of which the group rejects requests."""
+    pending_requests: int = 0
+    """How many further different requests become `errors` if the old replica that now has them accepts them."""
 
 
 @dataclass(frozen=True)

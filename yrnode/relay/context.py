@@ -25,8 +25,9 @@ from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
+from yrnode.relay.records.running import describe_running
 from yrnode.relay.records.sample import RecordSampler
-from yrnode.relay.records.trace import get_trace, is_test_request
+from yrnode.relay.records.trace import RequestTrace, get_trace, is_test_request
 from yrnode.relay.request_log import RequestLog
 from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.saturation import LIMITS_BY_CODE, RelaySaturation
@@ -60,6 +61,8 @@ class RelayContext:
     log: RequestLog = field(default_factory=RequestLog)
     latencies: LatencyTotals = field(default_factory=LatencyTotals)
     sampler: RecordSampler = field(default_factory=RecordSampler)
+    running: set[RequestTrace] = field(default_factory=set)
+    """The inference requests whose records have not ended."""
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     keep_alive: KeepAlive = field(init=False)
     budget: RetryBudget = field(init=False)
@@ -105,6 +108,7 @@ class RelayContext:
     def finish_record(self, request: web.Request) -> None:
         """Pass the record of an ended request to all that read it."""
         trace = get_trace(request)
+        self.running.discard(trace)
         record = trace.finish()
         self.log.add(record, is_routine=trace.is_routine)
         if is_test_request(request):
@@ -144,6 +148,7 @@ class RelayContext:
             "dropped_lines": self.log.report_drops(),
             "convictions": [found for at, found in self.blocked_requests if at > oldest],
             "samples": self.sampler.take_samples() if reads_records else [],
+            "running": describe_running(self.running if reads_records else ()),
             "latencies": self.latencies.build_report() if reads_records else None,
         }
 

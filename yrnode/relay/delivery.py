@@ -62,6 +62,7 @@ class RelayDelivery:
     async def run(self) -> web.StreamResponse:
         client = self._client
         self._context.budget.record_request()
+        self._context.running.add(client.trace)
         with self._context.keep_alive.watch(client, self._context.settings.hold_headers):
             try:
                 self._context.refuse_if_blocked(client)

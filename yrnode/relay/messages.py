@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Literal, TypedDict
 
 from yrnode.relay.latencies import LatencyReport
+from yrnode.relay.records.running import RunningReport
 from yrnode.relay.records.sample import RecordSample
 
 NO_ROUTER = "router_unavailable"
@@ -249,5 +250,7 @@ class RelayReport(TypedDict):
     """Their open requests, while the fair queue keeps any. A relay of 0.5.0 does not send this."""
     samples: list[RecordSample]
     """The requests that have ended since the last report. A relay of 0.5.0 does not send this."""
+    running: RunningReport
+    """A relay of 0.5.0 does not send this."""
     latencies: LatencyReport | None
     """Those since its start. It is None for a daemon of 0.5.0, and a relay of 0.5.0 does not send it."""

@@ -19,7 +19,7 @@ from yrnode.node.routing.relay_routes import build_routes
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.revisions.joined_groups import get_group_rollout
 from yrnode.policy.revisions.traffic_evidence import GroupUpdate, RelayRecords, find_evidence
-from yrnode.policy.routing.recent_requests import RecentRequests, SampledRequest
+from yrnode.policy.routing.recent_requests import RecentRequests, RunningRequests, SampledRequest
 from yrnode.policy.routing.rejections import Settings
 from yrnode.programs.vllm.spec.acceptance import read_acceptance_settings
 from yrnode.programs.vllm.spec.speed_settings import describe_speed_settings
@@ -40,17 +40,19 @@ async def build_evidence(
         return RelayEvidence(snapshot.node_name, {}, f"its relay does not run, or is older than {SIXTH_VERSION}")
     # With many replicas, the comparison takes longer than the event loop may pause.
     requests = recent.list_since(-math.inf)
-    return await asyncio.to_thread(_compare_groups, query, requests, dict(recent.counts), dict(loaded), snapshot)
+    counts = dict(recent.counts)
+    return await asyncio.to_thread(_compare_groups, query, requests, recent.running, counts, dict(loaded), snapshot)
 
 
 def _compare_groups(
     query: TrafficQuery,
     requests: Sequence[SampledRequest],
+    running: RunningRequests,
     counts: Mapping[str, float],
     loaded: Mapping[str, LoadedRevision],
     snapshot: Snapshot,
 ) -> RelayEvidence:
-    records = RelayRecords(requests)
+    records = RelayRecords(requests, running)
     groups = {}
     for name in (name for name in query.groups if name in snapshot.router_layout.groups):
         update = _describe_update(name, query, loaded, snapshot)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.config.cluster import Cluster
@@ -18,10 +18,11 @@ from yrnode.node.routing.access_rules import build_access_rules
 from yrnode.node.routing.relay_routes import build_routes
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
-from yrnode.policy.routing.recent_requests import RecentRequests, SampledRequest
+from yrnode.policy.routing.recent_requests import RecentRequests, RunningRequests, SampledRequest
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.relay.messages import RelayClusterState, RelayLimit, RelayReport
 from yrnode.relay.records.record import RequestRecord
+from yrnode.relay.records.sample import RecordSample
 from yrnode.relay.saturation import OVERLOAD_LASTS_S
 from yrnode.store import codec
 from yrnode.telemetry.events import EventLog
@@ -112,13 +113,13 @@ class RelayLink:
 
     def _record_requests(self, reports: Sequence[RelayReport]) -> None:
         now = time.monotonic()
-        requests = (
-            SampledRequest(codec.load_record(RequestRecord, record), now, sample["count"] / len(sample["records"]))
-            for report in reports
-            for sample in report.get("samples", ())
-            for record in sample["records"]
+        ended = (sample for report in reports for sample in report.get("samples", ()))
+        self.requests.add(_load_samples(ended, now), now)
+        running = [report["running"] for report in _select_latest(reports, self._reports) if "running" in report]
+        self.requests.running = RunningRequests(
+            frozenset(group for each in running for group in each["groups"]),
+            tuple(_load_samples((sample for each in running for sample in each["compared"]), now)),
         )
-        self.requests.add(requests, now)
         self.requests.is_recorded = any("samples" in report for report in reports)
 
     def record_late_report(self) -> None:
@@ -142,6 +143,12 @@ class RelayLink:
             self.state.is_relay_busy = "processes" in problems
             report_problems(self.state, self.events, "overload", problems)
             self.state.wake.set()
+
+
+def _load_samples(samples: Iterable[RecordSample], now: float) -> Iterator[SampledRequest]:
+    for sample in samples:
+        weight = sample["count"] / len(sample["records"])
+        yield from (SampledRequest(codec.load_record(RequestRecord, each), now, weight) for each in sample["records"])
 
 
 def _select_latest(reports: Sequence[RelayReport], known: Sequence[RelayReport]) -> Sequence[RelayReport]:

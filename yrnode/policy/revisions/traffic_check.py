@@ -26,6 +26,8 @@ ENOUGH_REQUESTS = 300
 MIN_WATCH_S = 15.0
 """The comparison of responses counts each second once, and needs about ten of them to notice a difference."""
 MIN_QUIET_S = 10.0
+PENDING_TIMEOUTS = 10
+"""A response that is not streamed shows its acceptance only at its end. So many timeouts are waited for that."""
 INTENDED_CHANGE = "if this is intended, use --traffic-check off"
 
 
@@ -88,6 +90,12 @@ def evaluate_traffic(
 ) -> TrafficResult | None:
     """Return None while the rollout has to wait. `relays` count the requests from the beginning of the watch."""
     result = _evaluate_group(group, relays, options, math.inf if group.is_earlier else watched_s)
+    pending = sum(relay.groups[group.name].pending_requests for relay in relays if group.name in relay.groups)
+    if result and pending and not result.failure:
+        if watched_s < PENDING_TIMEOUTS * options.timeout_s:
+            return None
+        warning = f"fails {_count_requests(pending)} to which an old replica has not responded yet"
+        result = replace(result, summary="the comparison is incomplete", warnings=(*result.warnings, warning))
     if result and group.is_earlier and not result.failure:
         # Its differences from the old replicas are known to the operator.
         is_news = result.warnings and not group.old_replicas
@@ -182,14 +190,18 @@ def _describe_gap(relay: RelayEvidence) -> str:
     return f"{records} cannot be read ({relay.problem})"
 
 
+def _count_requests(count: int) -> str:
+    return "1 request" if count == 1 else f"{count} requests"
+
+
 def _summarize(group: WatchedGroup, evidence: TrafficEvidence, *, has_changes: bool) -> str:
     if evidence.quiet_s is not None and not evidence.has_baseline:
         return "nothing was compared: there is no old replica, and no earlier request"
     if not (evidence.requests or has_changes):
-        return "nothing was compared: it got no requests"
-    requests = "1 request" if evidence.requests == 1 else f"{evidence.requests} requests"
+        is_running = evidence.quiet_s == 0
+        return f"nothing was compared: {'no request to it has ended' if is_running else 'it got no requests'}"
     baseline = shorten_names(group.old_replicas) if group.old_replicas else "the time before"
-    summary = f"compared {requests} with {baseline}"
+    summary = f"compared {_count_requests(evidence.requests)} with {baseline}"
     if evidence.exceeded_limits:
         return f"{summary}: as planned, it rejects those above its new {', '.join(evidence.exceeded_limits)}"
     return summary if has_changes else f"{summary}: no difference"

@@ -13,7 +13,7 @@ from functools import cached_property
 from yrnode.model.grouping import group_pairs
 from yrnode.model.traffic_check import PROOF_REQUESTS, NewError, ResponseChange, TrafficEvidence
 from yrnode.model.units import parse_model_length
-from yrnode.policy.routing.recent_requests import EVIDENCE_S, KEPT_RECORDS, SampledRequest, thin_out
+from yrnode.policy.routing.recent_requests import EVIDENCE_S, KEPT_RECORDS, RunningRequests, SampledRequest, thin_out
 from yrnode.policy.routing.rejections import (
     ADAPTERS,
     RANK_ERROR,
@@ -26,10 +26,12 @@ from yrnode.policy.routing.rejections import (
     list_rejections,
 )
 from yrnode.policy.routing.response_comparison import Difference, Flaw, compare_responses, has_recovered
-from yrnode.relay.records.record import REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
 CONTEXT_LIMIT = "max-model-len"
 LIMITS = (CONTEXT_LIMIT, "max-logprobs", "limit-mm-per-prompt")
+VALIDATION_S = 3.0
+"""A replica rejects an invalid request within this time, so a flood of them does not prolong a check."""
 _LENGTH_FLAWS = (Flaw.SHORTER, Flaw.TRUNCATED)
 
 _Filter = Callable[[RequestRecord, AttemptRecord], bool]
@@ -70,13 +72,29 @@ def _is_lowered(before: object, after: object) -> bool:
 class RelayRecords:
     """The inference requests of a relay, sorted by group once for all updates."""
 
-    def __init__(self, requests: Iterable[SampledRequest]) -> None:
-        """`requests`: the latest ones, oldest first."""
+    def __init__(self, requests: Iterable[SampledRequest], running: RunningRequests) -> None:
+        """`requests`: the latest ended ones, oldest first. Of the running ones, only the rejections count."""
+        self.running = running
         self.requests = [request for request in requests if request.record.is_inference]
         firsts = ((request, first) for request in self.requests for first in request.record.attempts[:1])
         self.by_group = group_pairs((name, request) for request, first in firsts for name in _list_groups(first))
-        rejections = list_rejections(self.requests)
+        rejections = list_rejections([*self.requests, *running.compared])
         self.rejections = group_pairs((name, each) for each in rejections for name in _list_groups(each.rejected))
+
+    @cached_property
+    def if_accepted(self) -> RelayRecords:
+        """The records as they will be if the running comparisons end with an acceptance."""
+        compared = tuple(map(_assume_acceptance, self.running.compared))
+        return RelayRecords(self.requests, replace(self.running, compared=compared))
+
+
+def _assume_acceptance(request: SampledRequest) -> SampledRequest:
+    record = request.record
+    *earlier, last = record.attempts
+    if record.duration_s - last.began_s < VALIDATION_S:
+        return request
+    attempts = [*earlier, replace(last, outcome=COMPLETED)]
+    return replace(request, record=replace(record, outcome=COMPLETED, attempts=attempts))
 
 
 def _list_groups(attempt: AttemptRecord) -> Collection[str]:
@@ -87,8 +105,23 @@ def find_evidence(update: GroupUpdate, relay: RelayRecords, now: float) -> Traff
     """The result lacks the number of requests, because the records are only a window."""
     records = _GroupRecords(update, relay)
     evidence = _compare_with_replicas(records, now) if update.old_replicas else _compare_with_past(records)
+    pending = _count_pending(evidence, update, relay, now)
+    return replace(evidence, quiet_s=_measure_quiet_s(update, relay, now), pending_requests=pending)
+
+
+def _count_pending(evidence: TrafficEvidence, update: GroupUpdate, relay: RelayRecords, now: float) -> int:
+    if not (update.old_replicas and relay.running.compared):
+        return 0
+    records = _GroupRecords(replace(update, reads_only_errors=True), relay.if_accepted)
+    possible = {request for error in _compare_with_replicas(records, now).errors for request in error.requests}
+    return len(possible.difference(*(error.requests for error in evidence.errors)))
+
+
+def _measure_quiet_s(update: GroupUpdate, relay: RelayRecords, now: float) -> float | None:
+    if not relay.running.groups.isdisjoint({"", *update.generations}):
+        return 0.0
     last = next((each for each in reversed(relay.requests) if _may_be_for_pool(each.record, update)), None)
-    return replace(evidence, quiet_s=now - last.ended_at if last else None)
+    return now - last.ended_at if last else None
 
 
 @dataclass(frozen=True)

@@ -34,6 +34,14 @@ class SampledRequest:
     """How many requests it stands for. This exceeds 1 only at a high rate."""
 
 
+@dataclass(frozen=True)
+class RunningRequests:
+    """What the relay's latest `RunningReport` shows. The records count as if they had ended with that report."""
+
+    groups: frozenset[str] = frozenset()
+    compared: tuple[SampledRequest, ...] = ()
+
+
 @dataclass
 class RecentRequests:
     """Keeps the records by the group of their first attempt, so that a busy group displaces none of another.
@@ -45,6 +53,7 @@ class RecentRequests:
     """All inference requests since the daemon's start, by the groups of their first attempt, or by "" without one."""
     is_recorded: bool = False
     """Whether the relay runs, and sends records. One of 0.5.0 does not."""
+    running: RunningRequests = field(default_factory=RunningRequests)
     _kept: dict[tuple[str, int, tuple[bool, bool]], deque[SampledRequest]] = field(default_factory=dict)
 
     def add(self, requests: Iterable[SampledRequest], now: float) -> None:

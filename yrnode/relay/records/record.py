@@ -138,7 +138,9 @@ class RequestRecord:
     def find_dispute(self) -> tuple[AttemptRecord, AttemptRecord] | None:
         """Find the attempt that a rank has rejected and the next one, if another rank has accepted that."""
         for first, second in pairwise(self.attempts):
-            is_accepted = second.outcome == COMPLETED or (second.events > 0 and second.outcome != REJECTED)
+            # The events are counted only at the end of an attempt.
+            has_output = second.events > 0 or second.ttft_s is not None
+            is_accepted = second.outcome == COMPLETED or (has_output and second.outcome != REJECTED)
             if first.outcome == REJECTED and first.group and is_accepted:
                 return first, second
         return None

@@ -6,6 +6,7 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from http import HTTPStatus
 
 from aiohttp import web
@@ -102,6 +103,13 @@ class RequestTrace:
         self.record.outcome = outcome
         self.record.status = status
         self.record.code = code
+
+    def copy_record(self) -> RequestRecord:
+        """Return the record so far. The request and its last attempt have the outcome `CANCELLED` until they end."""
+        record = replace(self.record, duration_s=self.age_s)
+        for key in self.offered_keys:
+            _redact_key(record, key)
+        return record
 
     def finish(self) -> RequestRecord:
         """Return the complete record."""

@@ -1,0 +1,40 @@
+"""Describe the inference requests that have not ended, because a response may take longer than a traffic check."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, TypedDict
+
+from yrnode.relay.outcome import AttemptOutcome
+from yrnode.relay.records.record import CANCELLED, REJECTED, RequestRecord
+from yrnode.relay.records.sample import RecordSample, RecordSampler
+
+if TYPE_CHECKING:
+    from yrnode.relay.records.trace import RequestTrace
+
+_FAILURES = (REJECTED, AttemptOutcome.RANK_ERROR.name.lower())
+
+
+class RunningReport(TypedDict):
+    """Each report replaces the previous one, so no request counts both as running and as ended."""
+
+    groups: list[str]
+    """Those that have a request. The name is empty while a request waits, or if a router has chosen its rank."""
+    compared: list[RecordSample]
+    """The records so far of the requests that a working rank has failed, and that have a further attempt."""
+
+
+def describe_running(traces: Collection[RequestTrace]) -> RunningReport:
+    groups = set()
+    sampler = RecordSampler()
+    for trace in traces:
+        record = trace.record
+        groups.add(record.attempts[-1].group if record.attempts else "")
+        if _is_compared(record):
+            sampler.add(trace.copy_record())
+    return RunningReport(groups=sorted(groups), compared=sampler.take_samples())
+
+
+def _is_compared(record: RequestRecord) -> bool:
+    has_failed = any(attempt.outcome in _FAILURES for attempt in record.attempts)
+    return has_failed and record.attempts[-1].outcome == CANCELLED
