@@ -85,6 +85,27 @@ def test_a_purge_spares_weights_and_the_etcd_of_another_cluster(tmp_path, file, 
     assert any(map((state / file).is_relative_to, plan_local_files([cluster], purge=purge).removed)) is is_removed
 
 
+@pytest.mark.parametrize(
+    ("place", "names", "is_removed"),
+    [
+        ("log/requests", (".yrnode", "access.jsonl"), True),
+        ("log/requests", ("access.jsonl",), False),
+        ("log/requests", (), False),
+        ("elsewhere", (".yrnode", "access.jsonl"), False),
+    ],
+)
+def test_a_purge_removes_only_an_access_log_that_yrnode_has_created(tmp_path, place, names, is_removed):
+    log = tmp_path / "log/requests"
+    log.parent.mkdir()
+    (tmp_path / place).mkdir()
+    write_files(tmp_path / place, dict.fromkeys(names, ""))
+    if not log.exists():
+        log.symlink_to(tmp_path / place)
+    plan = plan_local_files([parse_for_host(place_directories(tmp_path))], purge=True)
+    touched = {path.name for path in (*plan.removed, *plan.emptied) if path.is_relative_to(log)}
+    assert touched == ({"requests", *names} if is_removed else set())
+
+
 @pytest.mark.parametrize("foreign", ["record.json", "cluster.yaml", "state/revisions/1-ab.json"])
 def test_a_removal_refuses_a_host_with_a_file_of_another_cluster(tmp_path, monkeypatch, foreign):
     monkeypatch.setattr("yrnode.extras.deploy.record.RECORD_FILE", tmp_path / "record.json")

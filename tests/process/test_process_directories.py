@@ -52,6 +52,42 @@ def test_a_tree_changes_its_owner_and_back_without_following_links(place: Path) 
     assert set(owners(top).values()) == {0}
 
 
+def prepare_relay(place: Path, account: Account | None) -> None:
+    spec = ComponentSpec("relay", "relay", Tier.RELAY, ("relay",), {}, place / "relay", place / "log/relay.log")
+    prepare_directories(replace(spec, account=account, access_log_dir=place / "log/requests"))
+
+
+def test_the_access_log_follows_the_relays_user_but_other_files_there_do_not(place: Path) -> None:
+    log = place / "log/requests"
+    prepare_relay(place, None)
+    for name in ("access.jsonl", "access.jsonl.3", "notes"):
+        (log / name).touch()
+    (log / "access.jsonl.1").symlink_to(log / "notes")
+    prepare_relay(place, ACCOUNT)
+    assert {name for name, uid in owners(log).items() if uid == USER} == {
+        "requests",
+        "access.jsonl",
+        "access.jsonl.3",
+    }
+    prepare_relay(place, None)
+    assert set(owners(log).values()) == {0}
+
+
+@pytest.mark.parametrize("account", [ACCOUNT, None])
+@pytest.mark.parametrize("names", [(), ("access.jsonl",), ("link", ".yrnode", "access.jsonl")])
+def test_a_foreign_directory_in_place_of_the_access_log_keeps_its_owner(place, account, names) -> None:
+    (place / "log").mkdir()
+    foreign = place / ("elsewhere" if "link" in names else "log/requests")
+    foreign.mkdir()
+    if "link" in names:
+        (place / "log/requests").symlink_to(foreign)
+    for name in names:
+        (foreign / name).touch()
+    give_tree(foreign, OTHER, OTHER)
+    prepare_relay(place, account)
+    assert owners(foreign) == dict.fromkeys((foreign.name, *names), OTHER)
+
+
 @pytest.mark.parametrize("shared", [False, True])
 def test_etcds_user_owns_its_data_but_no_directory_with_other_files(place: Path, shared: bool) -> None:
     data, own, foreign = place / "disk", place / "etcd", place / "foreign"

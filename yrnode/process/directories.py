@@ -11,6 +11,7 @@ from pathlib import Path
 
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import make_passable, open_fd
+from yrnode.relay.records.access_log import MARK_FILE, list_log_files
 
 _ACCESS_ACL = "system.posix_acl_access"
 _DEFAULT_ACL = "system.posix_acl_default"
@@ -51,13 +52,44 @@ def prepare_access_log(spec: ComponentSpec) -> None:
         return
     # The component reports the lines that it cannot write.
     with contextlib.suppress(OSError):
-        _create_directory(spec.access_log_dir, spec)
+        _create_marked_directory(spec.access_log_dir)
+        _open_parent(spec.access_log_dir, spec)
         owner = (spec.account.uid, spec.account.gid) if spec.account else (os.geteuid(), os.getegid())
-        give_tree(spec.access_log_dir, *owner)
+        _give_access_log(spec.access_log_dir, *owner)
+
+
+def _create_marked_directory(directory: Path) -> None:
+    """An existing one gets no mark, because `log_dir` may be shared with other programs."""
+    if os.path.lexists(directory):
+        return
+    make_passable(directory)
+    try:
+        (directory / MARK_FILE).touch(exist_ok=False)
+    except OSError:
+        # Otherwise it would count as foreign at the next call.
+        directory.rmdir()
+        raise
+
+
+def _give_access_log(directory: Path, uid: int, gid: int) -> None:
+    """Change the owner of a marked directory and of the log's files. No link is followed."""
+    with open_fd(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as fd:
+        if os.fstat(fd).st_uid == uid or MARK_FILE not in os.listdir(fd):
+            return
+        for file in list_log_files(directory):
+            with contextlib.suppress(FileNotFoundError):
+                _give_entry(file.name, fd, uid, gid)
+        # Last, so that an interrupted change is repeated.
+        os.fchown(fd, uid, gid)
 
 
 def _create_directory(directory: Path, spec: ComponentSpec) -> None:
     make_passable(directory)
+    _open_parent(directory, spec)
+
+
+def _open_parent(directory: Path, spec: ComponentSpec) -> None:
+    """Let the component's user pass the directory above this one."""
     info = directory.parent.stat()
     if spec.account is not None and info.st_uid == os.geteuid() and not info.st_mode & stat.S_IXOTH:
         # One of the node's directories, whose mode an operator may have changed.

@@ -61,8 +61,9 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
     """Logs and stored data."""
     own = get_node_directories(cluster, node)
     components = _match_components(cluster)
+    access_files = "|".join(map(re.escape, (access_log.FILE, access_log.MARK_FILE)))
     return [
-        OwnEntries(own.log_dir / access_log.DIRECTORY, re.escape(access_log.FILE), is_own_directory=True),
+        OwnEntries(own.log_dir / access_log.DIRECTORY, access_files, is_own_directory=True),
         OwnEntries(own.log_dir, rf"({components}|etcd|yrnode|datasystem-probe)\.log|datasystem-probe"),
         OwnEntries(own.state_dir / "compiled", _COMPILED, is_own_directory=True),
         OwnEntries(own.etcd_data_dir, r"member(\.aside-\d+)?|yrnode\.json"),

@@ -15,6 +15,8 @@ from yrnode.relay.records.line_writer import write_all
 
 DIRECTORY = "requests"
 """Its name below `log_dir`. It belongs to the relay's user."""
+MARK_FILE = ".yrnode"
+"""It shows that yrnode has created the directory. Any other one keeps its owner, and is not purged."""
 FILE = "access.jsonl"
 _NAMES = (FILE, f"{FILE}.1", f"{FILE}.2", f"{FILE}.3")
 _MODE = 0o640

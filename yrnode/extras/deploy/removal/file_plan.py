@@ -19,6 +19,7 @@ from yrnode.extras.deploy.removal.deployment import HostDeployment
 from yrnode.extras.deploy.site import CLUSTER_FILE
 from yrnode.process.paths import parse_mounts
 from yrnode.programs.etcd.etcd_data_dir import OWNER_FILE
+from yrnode.relay.records import access_log
 
 _STAGE = INSTALL_DIR / "stage"
 _PACKAGE_DIRECTORIES = {INSTALL_DIR, own_files.VERSIONS.directory, CLUSTER_FILE.parent, DEFAULT_RUN_DIR}
@@ -45,7 +46,7 @@ def plan_files(deployment: HostDeployment, *, purge: bool) -> FilePlan:
     links = own_files.find_own_paths(connection, [own_files.PROGRAM_LINKS])
     spared = deployment.record.foreign | {path for path in links if not _is_own_link(deployment, path)}
     if purge:
-        in_use = set(_find_foreign_etcd(deployment))
+        in_use = {*_find_foreign_etcd(deployment), *_find_foreign_access_logs(deployment)}
         wanted += (entries for entries in data if entries.directory not in in_use)
     else:
         # One directory may be both run_dir and state_dir.
@@ -100,6 +101,16 @@ def _find_foreign_etcd(deployment: HostDeployment) -> Iterator[Path]:
             if json.loads(read_file(deployment.host, directory / OWNER_FILE)) == own:
                 continue
         yield directory
+
+
+def _find_foreign_access_logs(deployment: HostDeployment) -> Iterator[Path]:
+    """Return the directories in the place of the access log that are links, or lack yrnode's mark."""
+    call = deployment.host.connection.call
+    for cluster in deployment.clusters:
+        directory = get_node_directories(cluster, deployment.name).log_dir / access_log.DIRECTORY
+        names = call(undo.list_directories, directory).get(str(directory), ())
+        if access_log.MARK_FILE not in names or call(agent.read_link, directory):
+            yield directory
 
 
 def _find_protected(deployment: HostDeployment, paths: list[Path]) -> set[Path]:
