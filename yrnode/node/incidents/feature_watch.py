@@ -18,6 +18,7 @@ from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.limits import truncate_text
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.versions import FIFTH_VERSION, SIXTH_VERSION
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.cache_plugin.settings import PLUGIN
@@ -49,24 +50,19 @@ class _WatchedRank:
     def read_files(self, spec: ComponentSpec) -> _Reading:
         report = None
         if spec.expects_breaker:
-            report = read_breaker_report(spec) or BreakerReport(defect=self._explain_missing_breaker(spec))
+            defect = self._explain_missing(spec, "a circuit breaker", FIFTH_VERSION)
+            report = read_breaker_report(spec) or BreakerReport(defect=defect)
         lacks_keys = spec.cache_plugin.get("block_digest") and not has_own_keys(spec)
-        key_defect = self._explain_missing_keys(spec) if lacks_keys else ""
+        key_defect = self._explain_missing(spec, "keys that identify its model", SIXTH_VERSION) if lacks_keys else ""
         return _Reading(find_feature_errors(self.output.read_new_lines()), report, key_defect)
 
-    def _explain_missing_breaker(self, spec: ComponentSpec) -> str:
+    def _explain_missing(self, spec: ComponentSpec, part: str, added_in: str) -> str:
+        """Return why the rank lacks this part of the cache plug-in, with the remedy."""
         if not allows_cache_plugin(spec.env):
-            return f"VLLM_PLUGINS excludes it; add {PLUGIN} to that variable"
+            return f"VLLM_PLUGINS excludes the cache plug-in; {ADD_PLUGIN}"
         if self.is_adopted:
-            return f"it was started without one, as before yrnode 0.5.0; to add it: yrnode restart {spec.group}"
-        return f"vLLM has not loaded the plug-in {PLUGIN}; for the cause: yrnode logs {spec.name}"
-
-    def _explain_missing_keys(self, spec: ComponentSpec) -> str:
-        if not allows_cache_plugin(spec.env):
-            return f"its keys do not identify its model without the cache plug-in; {ADD_PLUGIN}"
-        if self.is_adopted:
-            return f"its keys do not identify its model, as before yrnode 0.6.0; run: yrnode restart {spec.group}"
-        return f"the plug-in {PLUGIN} has not changed its keys; for the cause: yrnode logs {spec.name}"
+            return f"it was started without {part}, as before yrnode {added_in}; run: yrnode restart {spec.group}"
+        return f"the plug-in {PLUGIN} has not added {part}; for the cause: yrnode logs {spec.name}"
 
     def compare_dependencies(self, rank: ComponentView, snapshot: Snapshot) -> None:
         ready = rule.list_ready_dependencies(rank, snapshot)
