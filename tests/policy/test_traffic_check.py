@@ -123,7 +123,7 @@ def test_the_errors_of_several_relays_add_up():
     ],
 )
 def test_the_summary_names_what_was_not_compared(parts, summary):
-    assert evaluate(*parts).summary == summary
+    assert evaluate(*parts, watched_s=TIMEOUT_S).summary == summary
 
 
 def test_the_watch_counts_from_its_beginning_and_outlasts_a_missed_response(monkeypatch):

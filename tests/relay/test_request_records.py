@@ -2,21 +2,25 @@
 
 import asyncio
 import json
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
 
 from tests.relay.test_relay import WHOLE, count_up
 from tests.relay.test_retries import create_error, post, relay_before_ranks
 from tests.support.marked_streams import answer_request
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, KEPT_S, RecentRequests, SampledRequest
+from yrnode.relay.guard import EntryGuard
 from yrnode.relay.rank import switch
 from yrnode.relay.records.error_kinds import ABORTED
 from yrnode.relay.records.record import COMPLETED, LOST, AttemptRecord, RequestRecord
 from yrnode.relay.records.response_end import read_response_end
 from yrnode.relay.records.sample import SAMPLE_SIZE, RecordSampler
+from yrnode.relay.records.trace import is_test_request
 
 VERSIONS = {"blue": {"revision": "1-a", "generation": 3}, "green": {"revision": "2-b", "generation": 4}}
 
@@ -82,6 +86,39 @@ async def test_each_end_of_a_request_has_its_outcome_and_the_daemons_tests_have_
         ("cancelled", 0, "", None),
     }
     assert len(records) == 4
+
+
+@pytest.mark.parametrize(
+    ("query", "headers"), [("?probe=yrnode", {"X-Forwarded-For": "192.0.2.7"}), ("", {"x-yrnode-secret": "guessed"})]
+)
+async def test_a_client_that_imitates_the_daemon_is_treated_like_any_other(query, headers):
+    errors = [create_error(503)]
+
+    async def rank(request):
+        return errors.pop() if errors else web.json_response({})
+
+    async with relay_before_ranks(rank) as relay:
+        await relay.publish(versions=VERSIONS)
+        async with relay.http.post(relay.url + TEXT + query, json={"prompt": "a"}, headers=headers) as response:
+            assert response.status == 200
+        await relay.publish()
+        [record] = await relay.wait_for_records(1)
+    assert record.is_inference
+
+
+@pytest.mark.parametrize(
+    ("remote", "sources", "is_test"),
+    [("127.0.0.1", None, True), ("127.0.0.9", None, False), ("127.0.0.9", ["127.0.0.9"], True)],
+)
+async def test_only_this_host_and_the_nodes_send_tests(remote, sources, is_test):
+    """A daemon of 0.5.0 lists no sources. No interface has 127.0.0.9, so it stands for another host."""
+    guard = EntryGuard(awaits_rules=False)
+    rules = {"is_guarded": False, "groups": {}, "has_outdated_router": False, "node_secrets": [], "health_path": ""}
+    guard.update(rules | ({"test_sources": sources} if sources else {}))
+    transport = Mock(get_extra_info={"sockname": ("127.0.0.2", 80)}.get)
+    request = make_mocked_request("POST", f"{TEXT}?probe=yrnode", transport=transport).clone(remote=remote)
+    await guard.admit(request)
+    assert is_test_request(request) is is_test
 
 
 async def test_a_daemon_of_an_earlier_release_gets_no_records():

@@ -25,11 +25,11 @@ from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
-from yrnode.relay.records.running import describe_running
 from yrnode.relay.records.sample import RecordSampler
 from yrnode.relay.records.trace import RequestTrace, get_trace, is_test_request
 from yrnode.relay.request_log import RequestLog
 from yrnode.relay.retry_budget import RetryBudget
+from yrnode.relay.running_requests import describe_running
 from yrnode.relay.saturation import LIMITS_BY_CODE, RelaySaturation
 from yrnode.relay.state_updates import StateUpdates
 from yrnode.relay.tls import RenewableContext
@@ -114,7 +114,7 @@ class RelayContext:
         if is_test_request(request):
             return
         self._count_outcome(record)
-        if _is_from_client(request):
+        if record.is_inference or _is_from_client(request):
             self.errors += record.is_error
             self.latencies.add(record, self.balancer.table.models.values())
             self.sampler.add(record)
@@ -155,4 +155,4 @@ class RelayContext:
 
 def _is_from_client(request: web.Request) -> bool:
     """Health checks and daemons are not clients."""
-    return request.method == "POST" and not is_test_request(request) and NODE_HEADER not in request.headers
+    return request.method == "POST" and NODE_HEADER not in request.headers

@@ -1,13 +1,16 @@
-"""Find the address of a client behind the operator's gateways."""
+"""Find the address of a client behind the operator's gateways, and recognize those of this host."""
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import re
+import socket
 from collections.abc import Iterable, Sequence
 
 MAX_HOPS = 16
 """Only so many addresses at the end of `X-Forwarded-For` are read, so that a long header costs no time."""
+_ANY_PORT = 9
 _WITH_PORT = re.compile(r"([\d.]+):\d+|\[(.+)\](?::\d+)?")
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -34,6 +37,15 @@ class TrustedGateways:
             if not any(address in network for network in self._networks):
                 break
         return client
+
+
+def is_local_address(address: str) -> bool:
+    """Return whether this host has the address. Only then does its route have it as the source. No packet is sent."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((address, _ANY_PORT))
+        return bool(probe.getsockname()[0] == address)
+    return False
 
 
 def _parse_address(text: str) -> _Address | None:

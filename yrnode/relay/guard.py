@@ -9,15 +9,14 @@ from aiohttp import web
 from yrnode.relay.access import Access
 from yrnode.relay.cors import is_preflight
 from yrnode.relay.errors import RelayError
-from yrnode.relay.gateways import TrustedGateways
+from yrnode.relay.gateways import TrustedGateways, is_local_address
 from yrnode.relay.key_ring import KeyRing, find_secret
 from yrnode.relay.messages import NODE_HEADER, AccessRules
 from yrnode.relay.paths import PathKind, classify_path
-from yrnode.relay.records.trace import get_trace, is_test_request
+from yrnode.relay.records.trace import get_trace
 
 RULES_TIMEOUT_S = 10.0
 """How long a request waits for the first rules of a new relay."""
-_LOOPBACK = ("127.0.0.1", "::1")
 
 
 class EntryGuard:
@@ -42,6 +41,7 @@ class EntryGuard:
 
     async def admit(self, request: web.BaseRequest) -> Access:
         """Return the rights of the request, or raise RelayError. In both cases, its record names the client."""
+        get_trace(request).is_test = self._is_test(request)
         rules = await self._wait_for_rules()
         keys = _read_keys(request)
         self._identify_client(request, keys)
@@ -66,22 +66,25 @@ class EntryGuard:
         trace.record.address = self._gateways.find_client(request.remote or "", forwarded)
         trace.record.key = self._ring.find_position(keys)
         trace.offered_keys = keys
-        trace.is_routine = self._is_health_check(request) or self._is_from_daemon(request)
+        trace.is_routine = trace.is_test or self._is_health_check(request) or self._has_node_secret(request)
 
     def _is_health_check(self, request: web.BaseRequest) -> bool:
         health_path = self._rules["health_path"] if self._rules else ""
         return not request.body_exists and classify_path(request.rel_url.raw_path, health_path) is PathKind.HEALTH
 
-    def _is_from_daemon(self, request: web.BaseRequest) -> bool:
-        """Any client can send the query of a test, so that counts only from this host."""
-        if NODE_HEADER in request.headers and self._has_node_secret(request):
-            return True
-        if not is_test_request(request) or "X-Forwarded-For" in request.headers:
+    def _is_test(self, request: web.BaseRequest) -> bool:
+        """Any client can send the query of a test, so it counts only if it comes directly from a node."""
+        if request.query.get("probe") != "yrnode" or "X-Forwarded-For" in request.headers:
             return False
-        return request.remote in (request.get_extra_info("sockname", [""])[0], *_LOOPBACK)
+        remote = request.remote or ""
+        nodes = self._rules.get("test_sources", ()) if self._rules else ()
+        # The kernel may choose another of this host's addresses as the source.
+        return remote in (request.get_extra_info("sockname", [""])[0], *nodes) or is_local_address(remote)
 
     def _has_node_secret(self, request: web.BaseRequest) -> bool:
-        return bool(find_secret([request.headers.get(NODE_HEADER, "")], self._node_secrets))
+        return NODE_HEADER in request.headers and bool(
+            find_secret([request.headers[NODE_HEADER]], self._node_secrets)
+        )
 
     async def _wait_for_rules(self) -> AccessRules | None:
         if self._rules is None and self._awaits_rules:

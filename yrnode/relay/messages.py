@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Literal, TypedDict
 
 from yrnode.relay.latencies import LatencyReport
-from yrnode.relay.records.running import RunningReport
 from yrnode.relay.records.sample import RecordSample
+from yrnode.relay.running_requests import RunningReport
 
 NO_ROUTER = "router_unavailable"
 """The code of the error for a request that does not wait."""
@@ -100,6 +100,8 @@ class AccessRules(TypedDict):
     """The credentials of the daemons. Empty while this one has not read etcd."""
     node_addresses: list[str]
     """The addresses from which an API key counts as a node's credential. Empty once all nodes have a credential."""
+    test_sources: list[str]
+    """The addresses of the nodes, from which `yrnode verify` sends tests. A daemon of 0.5.0 does not send this."""
     gateways: list[str]
     """The networks whose `X-Forwarded-For` counts. A daemon of 0.5.0 does not send this."""
 

@@ -38,6 +38,7 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
         "further_paths": list(router.paths),
         "node_secrets": [node.secret for node in snapshot.cluster.nodes.values() if node.secret],
         "node_addresses": [node.address for node in cluster.nodes.values()] if has_earlier_nodes else [],
+        "test_sources": [node.address for node in cluster.nodes.values()],
         "gateways": list(router.gateways),
     }
 

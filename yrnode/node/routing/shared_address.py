@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Mapping
@@ -28,6 +26,7 @@ from yrnode.process.paths import make_passable, read_text
 from yrnode.process.termination import signal_processes
 from yrnode.programs.router.address_files import CUT_OFF_FILE, WITHDRAWN_FILE
 from yrnode.programs.router.keepalived_spec import build_reload_command
+from yrnode.relay.gateways import is_local_address
 from yrnode.threads import Lane
 from yrnode.timing import Backoff
 
@@ -82,7 +81,8 @@ class SharedAddress:
     def follow_router(self, snapshot: Snapshot, keepalived: Instance | None) -> None:
         """Called on each reconcile."""
         view = snapshot.components.get(KEEPALIVED)
-        self._node_state.holds_router_address = _is_local(self._find_address())
+        address = self._find_address()
+        self._node_state.holds_router_address = address is not None and is_local_address(address[0])
         if view is None:
             return
         directory = view.spec.created_dirs[0]
@@ -108,19 +108,10 @@ class SharedAddress:
             return
         deadline = time.monotonic() + HAND_OVER_TIMEOUT_S
         while time.monotonic() < deadline:
-            if not _is_local(address) and await probe_port(*address) is Connection.ACCEPTED:
+            if not is_local_address(address[0]) and await probe_port(*address) is Connection.ACCEPTED:
                 break
             await asyncio.sleep(POLL_PERIOD_S)
         await asyncio.sleep(SETTLE_S)
-
-
-def _is_local(address: tuple[str, int] | None) -> bool:
-    """Only the route to an address of this host has that address as its source. No packet is sent."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        if address is not None:
-            probe.connect(address)
-            return bool(probe.getsockname()[0] == address[0])
-    return False
 
 
 def _write_flag(file: Path, is_set: bool) -> None:

@@ -36,6 +36,7 @@ class RequestTrace:
             method=clean_name(request.method),
             api=clean_name(request.path),
         )
+        self.is_test = False
         self.is_routine = False
         """It is a health check, or a request of yrnode itself."""
         self.offered_keys: Sequence[str] = ()
@@ -140,8 +141,8 @@ def get_trace(request: web.BaseRequest) -> RequestTrace:
 
 
 def is_test_request(request: web.BaseRequest) -> bool:
-    """Return whether it is a test of the daemon."""
-    return request.query.get("probe") == "yrnode"
+    """Return whether the guard has recognized it as a test of yrnode."""
+    return get_trace(request).is_test
 
 
 def _redact_key(record: RequestRecord, key: str) -> None:
