@@ -82,9 +82,8 @@ class EntryGuard:
         return remote in (request.get_extra_info("sockname", [""])[0], *nodes) or is_local_address(remote)
 
     def _has_node_secret(self, request: web.BaseRequest) -> bool:
-        return NODE_HEADER in request.headers and bool(
-            find_secret([request.headers[NODE_HEADER]], self._node_secrets)
-        )
+        offered = request.headers.get(NODE_HEADER)
+        return offered is not None and bool(find_secret([offered], self._node_secrets))
 
     async def _wait_for_rules(self) -> AccessRules | None:
         if self._rules is None and self._awaits_rules:
