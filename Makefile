@@ -13,6 +13,7 @@ NEWEST_LAB := $(ASCEND)/$(lastword $(RELEASES))/.installed
 ROUTER := .vllm-router
 ROUTER_RELEASE := vllm-router==0.1.17
 AGENT_RELEASES := @anthropic-ai/claude-code@2.1.358 @openai/codex@0.177.4 opencode-ai@1.19.5
+MOONCAKE_RELEASE := mooncake-transfer-engine-non-cuda==0.3.13.post1
 VERSIONS := .versions
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
 # An etcd in PATH comes before Debian's, and yrnode takes that of the wheel last.
@@ -45,7 +46,7 @@ endef
 .PHONY: demo demo-model lint docs manual surface examples packages lock clean
 .PHONY: test quick-suite test-acceptance test-all test-release
 .PHONY: etcd parts systemd-python chromium podman docker qemu
-.PHONY: vllm-lab chat-model arm-package other-versions coding-agents
+.PHONY: vllm-lab chat-model arm-package other-versions coding-agents mooncake
 .PHONY: bench outages week
 demo: $(VENV)/.demo etcd
 	@$(VENV)/bin/yrnode demo $(or $(ARGS),--relay)
@@ -180,6 +181,15 @@ $(VENV)/agents/.done: | $(VENV)/.dev
 	@touch $@
 
 coding-agents: $(VENV)/agents/.done
+
+# The master of Mooncake's KV pool: 200 MB. Its library needs Debian and root.
+$(VENV)/mooncake/.done: | $(VENV)/.dev
+	$(PY) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: $(MOONCAKE_RELEASE)
+	@touch $@
+
+mooncake: $(VENV)/mooncake/.done
+	@dpkg -s libibverbs1 >/dev/null 2>&1 || { apt-get -qq update && apt-get -qq -y install libibverbs1; } >/dev/null
 
 # Other versions of the datasystem, of Python and of etcd. Needs micromamba and Debian.
 $(VERSIONS)/datasystem-%/.done: | $(VENV)/.dev

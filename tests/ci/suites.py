@@ -30,6 +30,7 @@ LARGE_INSTALLATIONS = {
     "arm": "arm-package",
     "tests/versions/test_other_versions.py": "other-versions",
     "tests/ascend/test_real_agents.py": "coding-agents",
+    "tests/deploy/test_real_pool.py": "mooncake",
     "tests/extras/demo/test_faults_in_real_text.py": "chat-model",
     "tests/extras/demo/test_real_model.py": "chat-model",
 }

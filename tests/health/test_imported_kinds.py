@@ -27,10 +27,8 @@ KINDS = ("check-encoder", "check-listen-address", "check-no-stats", "check-pooli
 ADDRESS = address(1)
 """Not the address on which `check-listen-address` listens."""
 MASTER = f"""#!{sys.executable}
-import socket, sys
-server = socket.create_server(("{ADDRESS}", int(sys.argv[2])))
-while True:
-    server.accept()[0].close()
+import sys, wsgiref.simple_server as http
+http.make_server("{ADDRESS}", int(sys.argv[2]), http.demo_app).serve_forever()
 """
 REQUESTS = {
     "check-pooling": ("embeddings", {"input": "a text"}),
@@ -68,7 +66,7 @@ def node(directory, first_port):
             "--port 7301(?= --host)": "--port PORT",
             "--port 7301": f"--host {ADDRESS} --port PORT",
             "PORT": f"{first_port + at} --fake-faults {directory / kind}",
-            "mooncake_master --port 51234": f"{directory}/mooncake_master --port {master}",
+            "mooncake_master --port 51234": f"{directory}/mooncake_master --metrics_port {master}",
         }
         scripts += copy_deployment(kind, directory, replacements)
     file = ClusterFile.parse(run_command("import", *scripts)["file"])

@@ -27,6 +27,8 @@ from yrnode.extras.deploy.draft import Draft, draft_file, name_nodes
 from yrnode.extras.deploy.example_file import reject_misfits
 from yrnode.extras.deploy.fleet import connect_all, run_on_all
 from yrnode.extras.deploy.host_names import expand_hosts
+from yrnode.extras.deploy.kv_pool_blocks import take_pool_programs
+from yrnode.extras.deploy.kv_pool_services import list_files
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.mounts import NodePaths
 from yrnode.extras.deploy.node_paths import select_host_paths
@@ -164,7 +166,7 @@ def _draft_on_hosts(args: argparse.Namespace, nodes: dict[str, str], choices: Ch
         if not needs_copy:
             machines[0].stage = Path(scratch, "yrnode/stage")
         with connect_all(machines):
-            paths = NodePaths(select_host_paths([choices.model]))
+            paths = NodePaths(select_host_paths([choices.model]), select_host_paths(list_files(choices)))
             run_on_all(machines if needs_copy else [], lambda machine: machine.prepare(paths))
             return draft_file(machines, choices, example)
 
@@ -207,9 +209,8 @@ def _read_example(written: str, hosts: int) -> str:
     return text
 
 
-def _read_lines(args: argparse.Namespace) -> list[ServeLine]:
-    """Read the arguments after `--`."""
-    words = _read_stdin() if args.extra == ["-"] else args.extra
+def _read_lines(args: argparse.Namespace, words: Sequence[str]) -> list[ServeLine]:
+    """Read the arguments after `--` that are for vLLM."""
     if args.prefill:
         return [_complete_line(args, line) for line in read_role_lines(words)]
     if len(split_lines(words)) > 1:
@@ -218,7 +219,7 @@ def _read_lines(args: argparse.Namespace) -> list[ServeLine]:
 
 
 def _read_stdin() -> list[str]:
-    """Return the blocks as if they were quoted arguments. A line `--` separates those of prefill and decode."""
+    """Return the blocks as if they were quoted arguments. A line `--` separates them."""
     if sys.stdin.isatty():
         print("paste the block, and press Ctrl-D on an empty line", file=sys.stderr)
     content = sys.stdin.buffer.read(MAX_FILE_BYTES + 1)
@@ -251,7 +252,8 @@ def _complete_line(args: argparse.Namespace, line: ServeLine) -> ServeLine:
 
 
 def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str], prefill: Sequence[str]) -> Choices:
-    lines = _read_lines(args)
+    words, pool_programs = take_pool_programs(_read_stdin() if args.extra == ["-"] else args.extra)
+    lines = _read_lines(args, words)
     models = sorted({os.path.normpath(line.model) for line in lines if line.model})
     if len(models) > 1 and not args.model:
         raise UsageError(
@@ -276,4 +278,4 @@ def _read_choices(args: argparse.Namespace, file: Path, spares: Sequence[str], p
         relative = os.path.relpath(path, file.parent)
         receivers[kind] = os.path.abspath(path) if relative.startswith("..") else f"./{relative}"
     deploy = build_deploy_keys(args, file.parent)
-    return Choices(name, model, str(args.address or ""), spares, lines, receivers, deploy, prefill)
+    return Choices(name, model, str(args.address or ""), spares, lines, receivers, deploy, prefill, pool_programs)

@@ -145,10 +145,13 @@ def test_ray_on_one_node(convert: Import) -> None:
 @pytest.mark.parametrize(
     ("command", "name", "check", "needed_by"),
     [
-        ("mooncake_master", "mooncake-master", "tcp://<address>:50051", ["serve"]),
-        ("mooncake_master -rpc_port=81", "mooncake-master", "tcp://<address>:81", ["serve"]),
+        ("mooncake_master", "mooncake-master", "http://<address>:9003/health", ["serve"]),
+        # The rank has port 8000, which is also the default of the MetaService.
+        ("mooncake_master -rpc_port=81 -metrics_port 8000", "mooncake-master", "tcp://<address>:81", ["serve"]),
+        ("mooncake_master --config_path=/m.json", "mooncake-master", None, ["serve"]),
         ("python -c 'import x; x.MetaService.main()'", "meta-service", None, ["serve"]),
-        ("MMC_META_CONFIG_PATH=/no/m.conf python -c 'MetaService'", "meta-service", "tcp://<address>:82", ["serve"]),
+        ("MMC_META_CONFIG_PATH=/no/m.conf mmc_meta_service", "meta-service", "tcp://<address>:82", ["serve"]),
+        ("MMC_META_CONFIG_PATH=/no/other.conf mmc_meta_service", "meta-service", None, ["serve"]),
         ("redis-server --bind 127.0.0.1", "redis-server", "tcp://127.0.0.1:6379", ["serve"]),
         ("python3 /x/npu_exporter.py --port 83", "npu-exporter", "tcp://<address>:83", None),
     ],

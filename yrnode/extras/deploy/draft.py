@@ -18,6 +18,7 @@ from yrnode.extras.deploy.datasystem import stage_datasystem
 from yrnode.extras.deploy.example_file import fill_example
 from yrnode.extras.deploy.findings import compare_inspections, merge_findings
 from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
+from yrnode.extras.deploy.kv_pool_services import add_kv_pools, list_files
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.node_paths import list_node_paths
 from yrnode.extras.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node, parse_for_host
@@ -32,6 +33,7 @@ from yrnode.extras.deploy.recommendation import (
 from yrnode.model.errors import UsageError
 from yrnode.model.text import WARNING_MARK, sanitize_text
 from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.programs.vllm.preflight import pool_files
 from yrnode.programs.vllm.preflight.cache_capacity import compute_capacities, describe_capacities
 from yrnode.programs.vllm.preflight.model_description import ModelDescription, ModelReader
 from yrnode.programs.vllm.preflight.rank_setup import list_cluster_setups
@@ -92,9 +94,12 @@ def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str
         notes += _advise_variables(pools)
     else:
         notes += advise_flags(groups[pools[0].first_group].args)
-    if connectors := "".join(map(describe_own_connector, choices.lines)):
+    connectors = "".join(map(describe_own_connector, choices.lines))
+    if connectors or choices.pool_programs:
         text = write("" if "yuanrong" in connectors else "the connector of --kv-transfer-config")
-        return _review_draft(machines, text, notes, model)
+        files = {name: survey.pool_files for name, survey in surveys.items()}
+        text, pool_notes = add_kv_pools(text, _parse_draft(text), choices, files)
+        return _review_draft(machines, text, [*notes, *pool_notes], model)
     return _choose_cache(machines, write, notes, model)
 
 
@@ -133,6 +138,7 @@ def _review_draft(machines: Sequence[StagedMachine], text: str, notes: list[str]
     """Check a file whose connectors the operator has chosen."""
     inspections = _inspect_hosts(machines, text)
     notes = [*notes, *_describe_cache(text, _find_release(inspections), model)]
+    notes += (f"{WARNING_MARK}{f.line}" for f in _merge_findings(machines, inspections) if f.name == pool_files.NAME)
     return Draft(text, notes, _merge_blockers(machines, inspections))
 
 
@@ -187,10 +193,14 @@ def _name_missing_flags(args: Mapping[str, object]) -> Iterator[str]:
 
 
 def _survey_machine(machine: StagedMachine, choices: Choices) -> Survey:
-    survey = machine.call(
-        survey_host,
-        SurveyRequest(Path(choices.model), machine.connection.user, bool(machine.container), machine.read_driver()),
+    request = SurveyRequest(
+        Path(choices.model),
+        machine.connection.user,
+        bool(machine.container),
+        machine.read_driver(),
+        list_files(choices),
     )
+    survey = machine.call(survey_host, request)
     # A path in the file would hide the program that the operator has named.
     named = machine.supplies.bundles.programs
     return replace(survey, programs={k: p for k, p in survey.programs.items() if Path(p).name not in named})

@@ -24,6 +24,8 @@ def reject_misfits(example: Cluster, choices: Choices) -> None:
     """Raise UsageError for a choice that the example has no place for."""
     (line,) = choices.lines
     router = example.router
+    if choices.pool_programs:
+        raise UsageError("the example has no KV pool of Mooncake or memcache; remove the pool's block")
     if choices.address and not (router and router.address):
         raise UsageError("the example has no virtual IP; remove --address")
     if line.tls and not (router and router.relay):

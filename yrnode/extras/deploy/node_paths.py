@@ -11,6 +11,7 @@ from typing import Any
 from yrnode.config.arguments import list_arg_tables
 from yrnode.config.certificates import find_relay_tls
 from yrnode.config.cluster import Cluster
+from yrnode.config.kv_pools import list_pool_files
 from yrnode.config.layout import get_node_directories, list_node_groups
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.extras.deploy.container_state import is_below
@@ -35,6 +36,8 @@ def list_node_paths(cluster: Cluster, node: str, new_files: Collection[Path] = (
     for group in cluster.groups.values():
         optional.append(group.model)
         optional += (path for _, args in list_arg_tables((), group) for path in list_flag_paths(args))
+    optional += list_pool_files([cluster.env, *(group.env for group in cluster.groups.values())])
+    optional += list_pool_files(service.env for service in cluster.services.values())
     if tls := cluster.router.tls if is_spare and cluster.router else find_relay_tls(cluster, node):
         optional += (tls.cert, tls.key)
     own = get_node_directories(cluster, node)

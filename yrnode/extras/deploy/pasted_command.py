@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, NoReturn
 
@@ -51,6 +51,18 @@ def read_pasted_command(words: Sequence[str]) -> PastedCommand:
     if any(os.path.basename(word) == LAUNCHER for word in words):
         raise UsageError(f"{LAUNCHER} must be in one block with its template; {BLOCK_ADVICE}")
     return _read_words(repair_words(words))
+
+
+def read_other_programs(
+    text: str, is_wanted: Callable[[Sequence[str]], bool]
+) -> tuple[list[StartedProcess], list[str]]:
+    """Return the wanted processes of a block without vLLM, and notes about the rest. Raises UsageError."""
+    budget = StepBudget()
+    context = _follow_script(_parse_block(repair_script(text), budget), budget, ShellState(_NAME, os.getcwd()))
+    started = [found for found in context.findings.processes if is_wanted(found.process.argv)]
+    _reject_doubts(context, started)
+    processes = [found.process for found in started]
+    return processes, _describe_omissions(context, processes) if processes else []
 
 
 def _read_words(words: tuple[str, ...]) -> PastedCommand:
@@ -145,10 +157,7 @@ def _reject_uncertain(context: RunContext, started: Sequence[FoundProcess], prog
         _reject(context.findings.unread[-1])
     if not started:
         raise UsageError(f"{_NAME} starts {program} 0 times; keep one command, or use yrnode import")
-    doubts = {doubt for found in started for doubt in found.doubts}
-    for doubt in sorted(doubts.difference(context.unknown_parts.values())):
-        if not is_about_sourced_script(doubt):
-            _reject(doubt)
+    _reject_doubts(context, started)
     # What follows the command may be a part of it that has been cut off, such as its API key.
     for doubt in context.findings.unread:
         if doubt.reason == NO_KEY or doubt.source.line >= started[0].process.source.line:
@@ -156,6 +165,13 @@ def _reject_uncertain(context: RunContext, started: Sequence[FoundProcess], prog
     last = context.findings.processes[-1].process
     if last is not started[-1].process:
         raise UsageError(f"{last.source}: another command follows {program}; remove it, or join it with a backslash")
+
+
+def _reject_doubts(context: RunContext, started: Sequence[FoundProcess]) -> None:
+    doubts = {doubt for found in started for doubt in found.doubts}
+    for doubt in sorted(doubts.difference(context.unknown_parts.values())):
+        if not is_about_sourced_script(doubt):
+            _reject(doubt)
 
 
 def _reject(doubt: Doubt) -> NoReturn:

@@ -15,6 +15,7 @@ from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
 from yrnode.config.npu_copy import DIRECT_COPIES
 from yrnode.config.router import Router
 from yrnode.config.yaml import KeyPath
+from yrnode.extras.deploy.kv_pool_blocks import PoolProgram
 from yrnode.extras.deploy.on_host.survey import Survey
 from yrnode.extras.deploy.pasted_variables import list_env_sources
 from yrnode.extras.deploy.pools import Pool
@@ -44,6 +45,7 @@ class Choices:
     """That part of the cluster file."""
     prefill: Sequence[str] = ()
     """The nodes that prefill."""
+    pool_programs: Sequence[PoolProgram] = ()
 
 
 def name_model(directory: str) -> str:
@@ -97,13 +99,14 @@ def write_recommendation(
     cache_gb = max(1, int(min(survey.memory_bytes for survey in surveys.values()) * CACHE_SHARE) >> 30)
     store = {} if no_cache else _build_store(loads_async)
     copy_env = {} if no_cache else _choose_copy_variables(pools)
+    commands = [*(line.commands for line in choices.lines), *(p.process.commands for p in choices.pool_programs)]
     data = {
         "cluster": choices.name,
         "nodes": nodes,
         "spares": [name for name in nodes if name not in active],
         "deploy": choices.deploy,
         "bin": first.programs,
-        "env_from": list_env_sources(first.scripts, *(line.commands for line in choices.lines)),
+        "env_from": list_env_sources(first.scripts, *commands),
         "env": first.env | copy_env,
         "etcd": {"nodes": active[: 3 if len(active) >= 3 else 1], "tls": str(CERTS_DIR)} if len(nodes) > 1 else {},
         "datasystem": False if no_cache else {"shared_memory": f"{cache_gb}GB", "node_timeout": "55s"},

@@ -102,7 +102,7 @@ def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlT
     etcd = sections.build_etcd()
     behind = {key: [names[at] for at in positions] for key, positions in proxied.items()}
     router = RouterEntry(nodes, notes, comments).build(routers, behind) if routers else {}
-    services = ServiceEntries(by_name, nodes, notes, comments)
+    services = ServiceEntries(by_name, nodes, notes, comments, contents.served_ports)
     for cluster in ray_clusters:
         services.add_ray(cluster)
     # The file has one router, so further proxies become services.

@@ -4,6 +4,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from yrnode.config.kv_pools import META_VARIABLE
 from yrnode.extras.importer import etcd_and_worker, proxy, services, vllm
 from yrnode.extras.importer.flags import reject_disguised_flags
 from yrnode.extras.importer.model import coordinator
@@ -31,6 +32,10 @@ class ScriptContents:
     proxies: list[proxy.ProxyCommand] = field(default_factory=list)
     services: list[StartedProcess] = field(default_factory=list)
 
+    @property
+    def served_ports(self) -> set[int | None]:
+        return {server.port for server in self.servers} | {found.port for found in self.proxies}
+
     def list_processes_with_env(self) -> list[StartedProcess]:
         """List those that get variables from the cluster file, unlike etcd and the workers."""
         proxies = [found.process for found in self.proxies]
@@ -54,14 +59,14 @@ def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) 
             contents.proxies.append(proxy.parse_proxy(process, notes))
         else:
             others.append(process)
-    served_ports = {server.port for server in contents.servers} | {found.port for found in contents.proxies}
+    served_ports = contents.served_ports
     for process in others:
         if reason := _explain_needless(process):
             notes.dropped.add(process.source, process.text, reason)
         elif is_known(process.argv[0]) and services.is_service(process, served_ports):
             contents.services.append(process)
             if file := services.find_settings_file(process):
-                notes.add_read_file(process.source, services.META_SETTINGS, file)
+                notes.add_read_file(process.source, META_VARIABLE, file)
         else:
             reason = "if it is needed, run it before yrnode starts; if it keeps running, add it to services"
             notes.not_read.add(process.source, process.text, reason)

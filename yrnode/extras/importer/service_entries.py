@@ -3,14 +3,15 @@
 mooncake-master:
   argv: [mooncake_master, --port, 50088]
   nodes: [n0]
-  check: tcp://<address>:50088
+  check: http://<address>:9003/health
   needed_by: [serve]
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 
+from yrnode.config.kv_pools import Master
 from yrnode.config.layout import LOOPBACK
 from yrnode.config.service import ADDRESS_PLACEHOLDER
 from yrnode.config.yaml import KeyPath
@@ -41,12 +42,25 @@ def format_command(process: StartedProcess, notes: ImportNotes) -> list[str]:
     return [partial_values.format_unknown(path if word == name else word) for word in process.argv]
 
 
+def choose_check(process: StartedProcess, master: Master | None, taken: Container[int | None]) -> str:
+    """Return an empty string if no port is known. `taken`: the ports of others, which a master's check avoids."""
+    if master is None:
+        port = services.find_port(process)
+        host = LOOPBACK if is_loopback(services.find_listen_host(process)) else ADDRESS_PLACEHOLDER
+        return f"tcp://{host}:{port}" if port else ""
+    if master.http and master.http.port not in taken:
+        return master.health_url
+    return master.rpc.format_url("tcp") if master.rpc and master.rpc.port not in taken else ""
+
+
 @dataclass
 class ServiceEntries:
     groups: Mapping[str, Sequence[ServeCommand]]
     nodes: NodeDrafts
     notes: ImportNotes
     comments: dict[KeyPath, str]
+    served_ports: Set[int | None]
+    """Those of the servers and proxies."""
     entries: YamlTable = field(default_factory=dict)
 
     def add_service(self, process: StartedProcess) -> None:
@@ -77,16 +91,15 @@ class ServiceEntries:
         """Add a service, or only a node if it runs with the same settings on another one."""
         name = services.name_service(process.argv)
         if not node.has_loopback_address:
-            process = _hide_address(process, node)
+            process = hide_address(process, node.address)
         argv = format_command(process, self.notes)
         if name in (services.RAY_HEAD, services.RAY_WORKER) and "--block" not in argv:
             argv.insert(argv.index("start") + 1, "--block")
-        port = services.find_port(process)
-        host = LOOPBACK if is_loopback(services.find_listen_host(process)) else ADDRESS_PLACEHOLDER
+        check = choose_check(process, services.find_master(process), self.served_ports)
         settings = {
             "argv": argv,
             "env": format_env(process, {variable: process.env[variable] for variable in env}, self.notes),
-            "check": f"tcp://{host}:{port}" if port else "",
+            "check": check,
             **relation,
         }
         settings = {key: value for key, value in settings.items() if value}
@@ -98,8 +111,8 @@ class ServiceEntries:
             k for n in range(1, len(self.entries) + 2) if (k := f"{name}{n if n > 1 else ''}") not in self.entries
         )
         self.entries[key] = {"argv": argv, "nodes": [node.name], **settings}
-        if name == services.META_SERVICE and not port:
-            self.comments["services", key] = "add check: tcp://<address>:PORT, with the port of its meta_service_url"
+        if name == services.META_SERVICE and not check:
+            self.comments["services", key] = "add the check that yrnode check names on its node"
 
     def _list_dependent_groups(self, process: StartedProcess) -> list[str]:
         """The groups that use a KV pool, name the service's port, or start after it in the same script."""
@@ -114,9 +127,9 @@ class ServiceEntries:
         ]
 
 
-def _hide_address(process: StartedProcess, node: NodeDraft) -> StartedProcess:
+def hide_address(process: StartedProcess, address: str) -> StartedProcess:
     """Write the address of the node as a placeholder, so that one entry fits all nodes."""
-    own = re.compile(rf"(?<![\d.]){re.escape(node.address)}(?![\d.])" if node.address else "(?!)")
+    own = re.compile(rf"(?<![\d.]){re.escape(address)}(?![\d.])" if address else "(?!)")
     placed = process.place_on(ADDRESS_PLACEHOLDER)
     argv = tuple(own.sub(ADDRESS_PLACEHOLDER, word) for word in placed.argv)
     env = {name: own.sub(ADDRESS_PLACEHOLDER, value) for name, value in placed.env.items()}

@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Sequence, Set
 
+from yrnode.config import kv_pools
 from yrnode.extras.importer.flags import ParsedFlags, parse_host_port, parse_number
 from yrnode.extras.importer.model.started_process import StartedProcess
 from yrnode.extras.importer.proxy import find_program_name
@@ -14,9 +15,8 @@ from yrnode.process.paths import read_text
 RAY_HEAD = "ray-head"
 RAY_WORKER = "ray-worker"
 META_SERVICE = "meta-service"
-META_SETTINGS = "MMC_META_CONFIG_PATH"
-POOL_SERVICES = {"mooncake-master": 50051, "mooncake-http-metadata-server": 8080, META_SERVICE: None}
-"""The parts of a KV pool, with their default ports."""
+POOL_SERVICES = {"mooncake-master": None, "mooncake-http-metadata-server": 8080, META_SERVICE: None}
+"""The parts of a KV pool, with their default ports. `find_master` has those of a master."""
 _DEFAULT_PORTS = {
     **POOL_SERVICES,
     **{RAY_HEAD: 6379, RAY_WORKER: None, "redis-server": 6379, "nats-server": 4222, "prometheus": 9090},
@@ -33,7 +33,7 @@ def name_service(argv: Sequence[str]) -> str:
     name = os.path.basename(find_program_name(argv)).removesuffix(".py")
     if name == "ray" and "start" in argv:
         return RAY_HEAD if "--head" in argv else RAY_WORKER
-    if any("MetaService" in word for word in argv) or name == "mmc_meta_service":
+    if kv_pools.find_master_pool(argv) == kv_pools.MEMCACHE:
         return META_SERVICE
     return re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")[:50] or "service"
 
@@ -55,26 +55,30 @@ def is_known_to_keep_running(process: StartedProcess) -> bool:
 
 def find_port(process: StartedProcess) -> int | None:
     """Return the port that a service listens on, or None if it has none or it is not known."""
-    name = name_service(process.argv)
-    if name == META_SERVICE:
-        file = find_settings_file(process)
-        found = re.search(r"(?m)^\s*ock\.mmc\.meta_service_url\s*=\s*(\S+)", read_text(file) if file else "")
-        return parse_host_port(found[1])[1] if found else None
+    if master := find_master(process):
+        return master.rpc.port if master.rpc else None
     flags = _parse_flags(process.argv)
     ports = [parse_number(flags[flag]) for flag in _PORT_FLAGS if flag in flags]
     ports += filter(None, (parse_host_port(flags.pop_text(flag))[1] for flag in _LISTEN_FLAGS))
-    return (ports[0] or None) if ports else _DEFAULT_PORTS.get(name)
+    return (ports[0] or None) if ports else _DEFAULT_PORTS.get(name_service(process.argv))
+
+
+def find_master(process: StartedProcess) -> kv_pools.Master | None:
+    """Describe the master of a KV pool, or return None for another process."""
+    file = find_settings_file(process)
+    files = {process.env[kv_pools.META_VARIABLE]: kv_pools.parse_pool_file(read_text(file))} if file else {}
+    return kv_pools.describe_master(process.argv, process.env, files)
 
 
 def find_settings_file(process: StartedProcess) -> str | None:
     """Find the file that has the port of memcache's MetaService."""
-    is_meta_service = name_service(process.argv) == META_SERVICE
-    return find_local_file(process.env.get(META_SETTINGS, ""), process) if is_meta_service else None
+    path = process.env.get(kv_pools.META_VARIABLE)
+    return find_local_file(path, process) if path and name_service(process.argv) == META_SERVICE else None
 
 
 def find_listen_host(process: StartedProcess) -> str:
     flags = _parse_flags(process.argv)
-    texts = map(flags.pop_text, ("host", "rpc_address", *_LISTEN_FLAGS))
+    texts = map(flags.pop_text, ("host", *_LISTEN_FLAGS))
     return parse_host_port(next(filter(None, texts), ""))[0]
 
 

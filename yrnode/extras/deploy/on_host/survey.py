@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 
 from yrnode.config.cluster import Programs
+from yrnode.config.kv_pools import PoolFile
 from yrnode.config.paths import PROGRAMS_DIR
 from yrnode.config.programs import search_path
 from yrnode.extras.deploy.on_host.environment import read_environment
@@ -27,6 +28,7 @@ from yrnode.programs.vllm.preflight import model_files, npus
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 from yrnode.programs.vllm.preflight.model_description import ModelDescription, read_model
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
+from yrnode.programs.vllm.preflight.pool_files import read_pool_files
 from yrnode.programs.vllm.spec.vllm_python import read_installed_sources
 
 TOOL_TIMEOUT_S = 30.0
@@ -41,6 +43,7 @@ class SurveyRequest:
     user: str
     is_in_image: bool
     driver: DriverReadings | None = None
+    pool_files: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -62,6 +65,8 @@ class Survey:
     has_auto_length: bool = False
     """Whether its vLLM takes `--max-model-len auto`."""
     model: ModelDescription = field(default_factory=ModelDescription)
+    pool_files: dict[str, PoolFile] = field(default_factory=dict)
+    """By path, the requested files of a KV pool that can be read."""
 
 
 def survey_host(request: SurveyRequest) -> Survey:
@@ -91,6 +96,7 @@ def survey_host(request: SurveyRequest) -> Survey:
         missing_weights=model_files.describe_missing_weights(model),
         has_auto_length=_has_auto_length(programs.get("vllm", "vllm"), env),
         model=read_model(str(model)),
+        pool_files=read_pool_files(request.pool_files),
     )
 
 

@@ -1,0 +1,171 @@
+"""`yrnode init` with the blocks of a KV pool's master and providers. The hosts are simulated."""
+
+import io
+import json
+import shlex
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from tests.deploy.test_init_roles import call_init  # noqa: F401  a fixture
+from yrnode.config.kv_pools import parse_pool_file
+from yrnode.extras.deploy import draft
+from yrnode.extras.deploy.node_paths import list_node_paths
+from yrnode.extras.deploy.on_host.inspection import parse_for_host
+
+MASTER = "mooncake_master --port 51234"
+META = "export MMC_META_CONFIG_PATH=/srv/meta.conf\npython3 -c 'import pool; pool.MetaService.main()'"
+PROVIDER = "export MMC_LOCAL_CONFIG_PATH=/srv/lender.conf\npython3 /srv/standalone.py"
+HEALTH = "http://<address>:9003/health"
+
+
+def serve(backend, variable=""):
+    store = {"kv_connector": "AscendStoreConnector", "kv_role": "kv_both"}
+    config = json.dumps(store | {"kv_connector_extra_config": {"backend": backend}})
+    return f"{variable} vllm serve /m -tp 8 --kv-transfer-config '{config}'".strip()
+
+
+MOONCAKE = serve("mooncake", "MOONCAKE_CONFIG_PATH=/srv/pool.json")
+MEMCACHE = serve("memcache", "MMC_LOCAL_CONFIG_PATH=/srv/rank.conf")
+
+
+def quote(*blocks):
+    return " -- ".join(map(shlex.quote, blocks))
+
+
+@pytest.fixture
+def init(call_init, tmp_path, monkeypatch):  # noqa: F811
+    """Returns the cluster and the notes. `files`: the texts on the hosts, by path."""
+    survey = draft._survey_machine
+
+    def write_cluster(words, files=None):
+        def survey_with_files(machine, choices):
+            found = {
+                path: parse_pool_file(files[path]) for path in draft.list_files(choices) if path in (files or {})
+            }
+            return replace(survey(machine, choices), pool_files=found)
+
+        monkeypatch.setattr(draft, "_survey_machine", survey_with_files)
+        done = call_init(f"--hosts a,b -- {words}")
+        assert done.returncode == 0, done.stderr
+        return parse_for_host((tmp_path / "c.yaml").read_text()), done.stdout + done.stderr
+
+    return write_cluster
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        f"{MOONCAKE} -- {MASTER}",
+        f"{MASTER} -- {MOONCAKE}",
+        quote(MOONCAKE, f"pkill mooncake_master\nnohup {MASTER} > log 2>&1 &\ncurl localhost:9003"),
+        f"{shlex.quote(MASTER)} {shlex.quote(MOONCAKE)}",
+        "-",
+    ],
+)
+def test_the_master_becomes_a_service(init, monkeypatch, words):
+    text = f"{MOONCAKE}\n--\nmooncake_master \\\n  --port 51234\n"
+    stdin = io.TextIOWrapper(io.BytesIO(text.encode()))
+    monkeypatch.setattr("yrnode.cli.init.sys", SimpleNamespace(stdin=stdin))
+    cluster, notes = init(words)
+    master = cluster.services["mooncake-master"]
+    assert (shlex.join(master.argv), master.nodes, master.check) == (MASTER, ("a",), HEALTH)
+    assert master.needed_by == ("replica1", "replica2")
+    assert "service mooncake-master runs on a; the pool's files must name 10.9.0.1:51234" in notes
+    assert "/srv/pool.json" in list_node_paths(cluster, "b").optional
+
+
+@pytest.mark.parametrize(
+    ("flags", "files"),
+    [("", {"/srv/pool.json": '{"master_server_address": "10.9.0.2:51234"}'}), ("--rpc_address=10.9.0.2", {})],
+)
+def test_the_master_runs_on_the_host_that_is_named(init, flags, files):
+    cluster, _ = init(f"{MOONCAKE} -- {MASTER} {flags}", files)
+    assert cluster.services["mooncake-master"].nodes == ("b",)
+
+
+def test_the_default_http_port_gives_way(init):
+    cluster, notes = init(f"{MOONCAKE} --port 9003 -- {MASTER}")
+    master = cluster.services["mooncake-master"]
+    assert (master.argv[-1], master.port, cluster.router.port) == ("--metrics_port=9004", 9004, 9003)
+    assert "gets --metrics_port=9004" in notes
+
+
+@pytest.mark.parametrize(
+    ("text", "check"),
+    [
+        ("ock.mmc.meta_service.metrics_url = http://10.9.0.1:8123", "http://<address>:8123/health"),
+        ("ock.mmc.meta_service.metrics_url = http://127.0.0.1:8123", "http://127.0.0.1:8123/health"),
+        pytest.param("ock.mmc.meta_service_url = tcp://10.9.0.1:5123", "tcp://<address>:5123", id="the relay's port"),
+        (None, None),
+    ],
+)
+def test_the_check_of_the_meta_service_follows_its_file(init, text, check):
+    cluster, notes = init(quote(MEMCACHE, META), {"/srv/meta.conf": text} if text else {})
+    service = cluster.services["meta-service"]
+    assert (service.argv[0], service.env) == ("python3", {"MMC_META_CONFIG_PATH": "/srv/meta.conf"})
+    assert (service.check, "has no check yet" in notes) == (check, check is None)
+    assert "on A3, memcache needs a standalone provider" in notes
+
+
+def test_the_values_of_the_host_reach_the_master(init):
+    block = 'export LD_LIBRARY_PATH="$(python -c "print(1)")/lib"\n' + META.replace("python3", '"$POOL_PYTHON"')
+    cluster, notes = init(quote(MEMCACHE, block))
+    service = cluster.services["meta-service"]
+    ((name, command),) = cluster.env_from[-1].items()
+    assert (service.argv[0], service.env["LD_LIBRARY_PATH"]) == ("python", f"${{{name}}}/lib")
+    assert command == 'python -c "print(1)"'
+    assert "the Python of vLLM is used" in notes
+
+
+def test_a_group_waits_for_the_providers_on_its_own_hosts(init):
+    cluster, notes = init(quote(MEMCACHE, META, PROVIDER))
+    providers = [(s.nodes, s.needed_by, s.env) for name, s in cluster.services.items() if "provider" in name]
+    env = {"MMC_LOCAL_CONFIG_PATH": "/srv/lender.conf"}
+    assert providers == [(("a",), ("replica1",), env), (("b",), ("replica2",), env)]
+    assert "on A3" not in notes
+
+
+def test_each_mooncake_client_has_its_own_address(init):
+    client = "mooncake_client --host=10.9.0.1 --master_server_address=10.9.0.1:51234"
+    cluster, _ = init(f"{MOONCAKE} -- {MASTER} -- {client}")
+    argv = cluster.services["mooncake-provider2"].argv
+    assert argv[1:] == ("--host=<address>", "--master_server_address=10.9.0.1:51234")
+
+
+@pytest.mark.parametrize(
+    ("blocks", "variable", "path"),
+    [
+        ([serve("mooncake"), MASTER], "MOONCAKE_CONFIG_PATH", "/etc/yrnode/mooncake.json"),
+        ([serve("mooncake"), f"MOONCAKE_CONFIG_PATH=/p.json {MASTER}"], "MOONCAKE_CONFIG_PATH", "/p.json"),
+        ([serve("memcache"), META, PROVIDER], "MMC_LOCAL_CONFIG_PATH", "/srv/mmc-local.conf"),
+    ],
+)
+def test_ranks_get_the_variable_that_their_block_lacks(init, blocks, variable, path):
+    cluster, notes = init(quote(*blocks))
+    assert cluster.env[variable] == path
+    assert f"does not set {variable}, so it is {path}" in notes
+
+
+def test_a_missing_master_is_reported(init):
+    cluster, notes = init(MOONCAKE)
+    assert not cluster.services
+    assert "warning: nothing in the file starts mooncake_master" in notes
+
+
+BAD_INPUT = {
+    "several masters of mooncake": f"-- {MOONCAKE} -- {MASTER} -- {MASTER}",
+    "no AscendStoreConnector has that backend": f"-- {MEMCACHE} -- {MASTER}",
+    "remove the block": f"-- vllm serve /m -- {MASTER}",
+    "${PORT} is not known": f"-- {quote(MOONCAKE, 'mooncake_master --port $PORT')}",
+    "use its absolute path": f"-- {quote(MEMCACHE, PROVIDER.replace('/srv/standalone', 'standalone'))}",
+    "the example has no KV pool": f"--model /m --example glm5-w4a8-a2-dual -- {MASTER}",
+}
+
+
+@pytest.mark.parametrize("message", BAD_INPUT)
+def test_bad_input(call_init, tmp_path, message):  # noqa: F811
+    done = call_init(f"--hosts a,b {BAD_INPUT[message]}")
+    assert (done.returncode, done.stderr.count("\n"), list(tmp_path.iterdir())) == (2, 1, [])
+    assert message in done.stderr
