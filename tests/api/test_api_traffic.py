@@ -28,6 +28,17 @@ PREFILL = NodeTraffic({"p": Traffic(Flow(3, 3, first_tokens={"1.0": 2, "3.0": 1}
 DECODE = NodeTraffic({"d": Traffic(Flow(1, 50, 0, 49, 0.98, {"0.2": 1}), 2, 0, 0.3)}, {"d": ((1, 50, 0),)})
 
 
+@pytest.mark.parametrize(("small_requests", "includes_prefill"), [(0.5, True), (9, False)])
+def test_the_requests_of_an_ordinary_model_wait_for_no_prefill(small_requests, includes_prefill):
+    text = SPLIT.replace(b"vllm-router", b"relay, groups: [s]")
+    text = text.replace(b"groups:\n", b"groups:\n  s: {ranks: {a: 1}, devices: {a: [1]}, model: small, port: 6800}\n")
+    cluster = parse_cluster_file(text, "c.yaml", Path("/")).cluster
+    small = NodeTraffic({"s": Traffic(Flow(small_requests, first_tokens={"0.2": small_requests}), 0, 0, 0.0)}, {})
+    traffic = build_traffic(cluster, {"a": PREFILL, "b": DECODE, "c": small})
+    assert (traffic["total"]["first_token_s"] > 0.2) == includes_prefill
+    assert traffic["endpoints"] == [{"url": "http://192.0.2.9:8000/v1", "models": ["m", "small"]}]
+
+
 def write_page(tests, clients, probes):
     """A test has one token at once. A client has ten, and waits for the first one between 1 and 3 s."""
     return f"""vllm:num_requests_running{{engine="0"}} 0

@@ -26,6 +26,10 @@ TWO_MODELS = TWO_ONE | {"q": PREFILL | OTHER, "e": DECODE | OTHER}
 PQ_D = {"prefill": ["p", "q"], "decode": "d"}
 PQ_DE = {"prefill": ["p", "q"], "decode": ["d", "e"]}
 P_D = {"prefill": "p", "decode": "d"}
+RELAY = {"kind": "relay"}
+WITH_SMALL = {"s": OTHER, "p": PREFILL, "d": DECODE}
+P_D_S = P_D | {"groups": ["s"]}
+BESIDE = "router.groups with a model beside prefill and decode"
 
 
 def nest(role, inner):
@@ -91,6 +95,15 @@ def load(tmp_path):
             "ac b",
             "router.groups with several models",
         ),
+        (WITH_SMALL | {"t": OTHER}, RELAY | P_D | {"groups": ["s", "t"]}, "p d st", "pd st", BESIDE),
+        (TWO_MODELS | {"s": {"model": "s"}}, RELAY | PQ_DE | {"groups": ["s"]}, "p q d e s", "pd qe s", BESIDE),
+        (
+            WITH_SMALL | {"d": DECODE | {"args": {"served-model-name": ["m", "alias"]}}},
+            RELAY | P_D_S,
+            "p d s",
+            "pd s",
+            BESIDE,
+        ),
     ],
 )
 def test_a_request_needs_one_group_of_each_pool(load, tmp_path, groups, router, pools, models, newer):
@@ -144,8 +157,22 @@ def test_the_router_names_the_peers(load, groups, expected):
         ),
         ({"a": {}, "b": {}}, LAYERWISE | {"groups": ["a", "b"]}, "layerwise-proxy needs prefill and decode"),
         ({"p": {}, "d": {}}, P_D | {"kind": "layerwise-proxy"}, "layerwise-proxy needs script"),
-        ({"x": {}, "p": {}, "d": {}}, COMMAND | P_D | {"groups": ["x"]}, "has prefill and decode already"),
-        ({"x": ENCODER, "p": {}, "d": {}}, PROXY | P_D | {"groups": ["x"]}, "has prefill and decode already"),
+        (
+            {"x": {}, "p": {}, "d": {}},
+            COMMAND | P_D | {"groups": ["x"]},
+            "beside prefill and decode; set kind: relay",
+        ),
+        (WITH_SMALL, PROXY | P_D_S, "ascend-proxy cannot serve s beside prefill and decode; set kind: relay"),
+        (WITH_SMALL, PROXY | P_D_S | {"relay": True}, "set kind: relay"),
+        (WITH_SMALL, ROUTER | P_D_S | {"relay": True}, "set kind: relay"),
+        (WITH_SMALL, LAYERWISE | P_D_S, "set kind: relay"),
+        ({"x": ENCODER, "p": {}, "d": {}}, PROXY | P_D | {"groups": ["x"]}, "x is an encoder"),
+        (WITH_SMALL | {"s": ENCODER | OTHER}, RELAY | P_D_S, "s is an encoder"),
+        (WITH_SMALL | {"s": {}}, RELAY | P_D_S, "router.groups[0]: s and decode group d both serve m"),
+        (WITH_SMALL | {"s": {"args": {"served-model-name": ["s", "m"]}}}, RELAY | P_D_S, "both serve m"),
+        (WITH_SMALL | {"s": OTHER | {"args": {"lora-modules": "m=/a"}}}, RELAY | P_D_S, "both serve m"),
+        (WITH_SMALL, RELAY | P_D | {"groups": ["d"]}, "d is listed twice"),
+        (WITH_SMALL | {"s": PREFILL | OTHER | {"peer": "d"}}, RELAY | P_D_S, "move it to prefill or decode"),
     ],
 )
 def test_groups_that_cannot_work_behind_the_router_are_rejected(load, groups, router, message):

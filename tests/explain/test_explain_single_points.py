@@ -20,6 +20,9 @@ from yrnode.model.snapshot import Connection, Snapshot
 
 REPLICAS = ("blue", "green")
 ROUTERS = RouterLayout(tuple("ac"), REPLICAS, (REPLICAS,), address="10.0.0.100")
+TWO_MODELS = replace(
+    ROUTERS, groups=(*REPLICAS, "small"), replica_sets=(), decode=("green",), models=(REPLICAS, ("small",))
+)
 SAFE = Roles(
     nodes=tuple("abcde"),
     etcd=tuple("abc"),
@@ -71,6 +74,11 @@ def down(component: str, nodes: str) -> Failures:
             replace(SAFE, router=replace(ROUTERS, replica_sets=(), decode=("green",))),
             Failures(),
             {"prefill-decode": "abcd"},
+        ),
+        (
+            replace(SAFE, router=TWO_MODELS, groups={**SAFE.groups, "small": ("e",)}),
+            Failures(),
+            {"prefill-decode": "abcd", "only-replica": "e"},
         ),
         (replace(SAFE, groups={"blue": tuple("ab"), "green": tuple("bc")}), Failures(), {"shared-node": "b"}),
         (SAFE, Failures(frozenset(["blue"])), {"last-replica": "cd"}),

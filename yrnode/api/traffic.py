@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 from yrnode.api.timestamps import format_timestamp
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
-from yrnode.config.routed_groups import list_encoders, list_roles
+from yrnode.config.routed_groups import list_answering_groups, list_encoders
 from yrnode.config.served_models import collect_served_names
 from yrnode.model.grouping import group_pairs
 from yrnode.model.traffic import (
@@ -45,7 +45,7 @@ Reports = Mapping[str, NodeTraffic | str]
 
 def list_later_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
     """The groups that answer the requests of a prefill group or an encoder. A request counts there."""
-    return list_roles(cluster)[-1] if name in list_encoders(cluster) else list_decode_groups(cluster, name)
+    return list_answering_groups(cluster) if name in list_encoders(cluster) else list_decode_groups(cluster, name)
 
 
 def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
@@ -60,7 +60,8 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
     total_rates = sum(answers, Flow(errors=prefill.errors)) if answers else None
     total = _build_figures(sum_traffic(measured.values()), total_rates)
     # The layerwise proxy sends a request to decode first, whose time therefore includes that of prefill.
-    if total["first_token_s"] is not None and not (cluster.router and cluster.router.kind == "layerwise-proxy"):
+    includes_prefill = cluster.router is not None and cluster.router.kind == "layerwise-proxy"
+    if total["first_token_s"] is not None and not includes_prefill and _is_mostly_staged(cluster, measured):
         lacks_prefill = any(list_decode_groups(cluster, name) for name in cluster.groups) and not any(later.values())
         both_s = total["first_token_s"] + (prefill.estimate_first_token_s() or 0.0)
         total["first_token_s"] = None if lacks_prefill else _round(both_s)
@@ -83,6 +84,14 @@ def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
         "relays": build_relays(reports),
         "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
     }
+
+
+def _is_mostly_staged(cluster: Cluster, measured: Mapping[str, Traffic]) -> bool:
+    """Whether the median request has passed prefill or an encoder. Those of an ordinary model have not."""
+    later = {name: list_later_groups(cluster, name) for name in cluster.groups}
+    last_stages = {name for names in later.values() for name in names}
+    begun = {name: sum(found.rates.first_tokens.values()) for name, found in measured.items() if not later[name]}
+    return 2 * sum(count for name, count in begun.items() if name in last_stages) >= sum(begun.values())
 
 
 def find_busiest_client(reports: Reports) -> BusiestClientJson | None:
@@ -194,7 +203,7 @@ def _list_endpoints(cluster: Cluster) -> Iterator[EndpointJson]:
     """The routers, and the servers that clients reach without one."""
     routed = layout.list_router_groups(cluster)
     if router := cluster.router:
-        answering = (cluster.groups[name] for name in list_roles(cluster)[-1] if name in cluster.groups)
+        answering = (cluster.groups[name] for name in list_answering_groups(cluster) if name in cluster.groups)
         models = sorted({model for group in answering for model in collect_served_names(group)})
         urls = [layout.get_router_url(cluster)] if router.address else layout.list_router_urls(cluster).values()
         for url in urls:

@@ -9,8 +9,7 @@ from yrnode.config import hccl, npu_copy
 from yrnode.config.arguments import list_env_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.peers import find_peer
-from yrnode.config.routed_groups import list_roles
-from yrnode.config.served_models import divide_by_model
+from yrnode.config.routed_groups import list_pools
 from yrnode.config.yaml import KeyProblem
 
 
@@ -45,8 +44,7 @@ def _check_mooncake_peers(cluster: Cluster) -> Iterator[KeyProblem]:
 
 
 def _check_mooncake_sizes(cluster: Cluster) -> Iterator[KeyProblem]:
-    pools = (pool for role in list_roles(cluster) for pool in divide_by_model(cluster, role).values())
-    for first, *others in pools:
+    for first, *others in list_pools(cluster):
         for name in others:
             group = cluster.groups[name]
             if group.kv_connector.mooncake and group.tensor_parallel != cluster.groups[first].tensor_parallel:

@@ -301,7 +301,7 @@ def get_worker_address(cluster: Cluster, node: str) -> str:
 
 @derive_once
 def list_router_groups(cluster: Cluster) -> tuple[str, ...]:
-    """List the groups behind the router: prefill and decode, or interchangeable ones."""
+    """List the groups behind the router: prefill, decode, and then the others."""
     router = cluster.router
     if router is None:
         return ()
@@ -411,7 +411,8 @@ def resumes_streams(cluster: Cluster, group: str) -> bool:
 
 def hands_off(cluster: Cluster, group: str) -> bool:
     """Whether the group is prefill or decode behind `kind: relay`."""
-    return cluster.router is not None and cluster.router.hands_off and group in list_router_groups(cluster)
+    router = cluster.router
+    return router is not None and router.hands_off and group in (*router.prefill_groups, *router.decode_groups)
 
 
 def get_startup_settings(cluster: Cluster, node: str) -> dict[str, str]:

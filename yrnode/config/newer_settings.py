@@ -118,6 +118,8 @@ def _list_fifth_version(cluster: Cluster, _text: str) -> Iterator[str]:
 def _list_sixth_version(cluster: Cluster, _text: str) -> Iterator[str]:
     if cluster.env_from != cluster.env_scripts:
         yield "a command in env_from"
+    if cluster.router is not None and cluster.router.hands_off and cluster.router.groups:
+        yield "router.groups with a model beside prefill and decode"
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {

@@ -30,9 +30,10 @@ class Relay(Model):
     max_wait: PositiveDuration = Field(default="20m", validate_default=True)
     """How long a request waits for a rank, and a stream for its next event."""
     max_waiting: _Count = 1024
-    """How many requests may wait. A stream that has begun always may."""
+    """How many requests may wait for each model. A stream that has begun always may."""
     max_bytes: _Bytes = Field(default="1GB", validate_default=True)
-    """For the bodies of all requests that wait or run."""
+    """For the bodies of all requests that wait or run. Of several models, each may fill three quarters of what the
+    others leave."""
     max_body: _Bytes = Field(default="64MB", validate_default=True)
     """For the body of one request."""
     max_resuming: _Count = 32

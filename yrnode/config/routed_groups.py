@@ -7,6 +7,9 @@ from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import RouterLayout
 
+Pipeline = tuple[tuple[str, ...], ...]
+"""The groups of each role that a request passes, in that order."""
+
 
 @derive_once
 def list_encoders(cluster: Cluster) -> tuple[str, ...]:
@@ -20,14 +23,42 @@ def list_encoders(cluster: Cluster) -> tuple[str, ...]:
 
 
 @derive_once
-def list_roles(cluster: Cluster) -> list[tuple[str, ...]]:
-    """List the groups of each role that the router has, in the order of a request. The last ones give the answer."""
+def list_ordinary_groups(cluster: Cluster) -> tuple[str, ...]:
+    """List the groups behind the router that both compute a prompt and generate its response."""
+    router = cluster.router
+    others = (*router.prefill_groups, *router.decode_groups, *list_encoders(cluster)) if router else ()
+    return tuple(name for name in list_router_groups(cluster) if name not in others)
+
+
+@derive_once
+def list_pipelines(cluster: Cluster) -> list[Pipeline]:
+    """List the pipeline with prefill and decode, and then the one without them, as far as the router has them."""
     router = cluster.router
     if router is None:
         return []
     encoders = list_encoders(cluster)
-    answering = router.decode_groups or tuple(name for name in list_router_groups(cluster) if name not in encoders)
-    return list(filter(None, (encoders, router.prefill_groups, answering)))
+    pipelines = ((encoders, router.prefill_groups, router.decode_groups), (encoders, list_ordinary_groups(cluster)))
+    return [tuple(filter(None, roles)) for roles in pipelines if roles[-1]]
+
+
+@derive_once
+def list_answering_groups(cluster: Cluster) -> tuple[str, ...]:
+    """List the groups that give the responses. The first one has the model for requests that name none."""
+    return tuple(name for pipeline in list_pipelines(cluster) for name in pipeline[-1])
+
+
+@derive_once
+def list_pools(cluster: Cluster) -> list[tuple[str, ...]]:
+    roles = (role for pipeline in list_pipelines(cluster) for role in pipeline)
+    return [pool for role in roles for pool in divide_by_model(cluster, role).values()]
+
+
+def _list_models(cluster: Cluster, pipeline: Pipeline) -> list[tuple[str, ...]]:
+    """List the groups of each model. If the roles differ in their served names, all groups are one model."""
+    groups = tuple(name for name in list_router_groups(cluster) if any(name in role for role in pipeline))
+    models = divide_by_model(cluster, groups)
+    have_same_names = all(divide_by_model(cluster, role).keys() == models.keys() for role in pipeline)
+    return list(models.values()) if have_same_names else [groups]
 
 
 @derive_once
@@ -36,20 +67,18 @@ def build_router_layout(cluster: Cluster) -> RouterLayout:
     router = cluster.router
     if router is None:
         return RouterLayout()
-    groups = list_router_groups(cluster)
-    roles = [divide_by_model(cluster, names) for names in list_roles(cluster)]
     # The layerwise proxy prefers a dead server, which has the least load, and offers no way to remove it.
     can_fail_over = router.kind != "layerwise-proxy"
-    pools = (pool for role in roles for pool in role.values()) if can_fail_over else ()
-    has_models = len(roles[-1]) > 1 and all(role.keys() == roles[-1].keys() for role in roles)
+    pools = list_pools(cluster) if can_fail_over else ()
+    models = tuple(model for pipeline in list_pipelines(cluster) for model in _list_models(cluster, pipeline))
     return RouterLayout(
         router.all_nodes,
-        groups,
+        list_router_groups(cluster),
         replica_sets=tuple(pool for pool in pools if len(pool) > 1),
         decode=router.decode_groups,
         address=router.address or "",
         encoders=list_encoders(cluster),
-        models=tuple(divide_by_model(cluster, groups).values()) if has_models else (),
+        models=models if len(models) > 1 else (),
         is_relay=router.is_relay,
         has_tls=router.tls is not None,
         can_fail_over=can_fail_over,

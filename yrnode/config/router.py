@@ -99,8 +99,9 @@ class Router(Model):
     decode: _GroupNames | None = None
     """The decode group, or a list of them. Any one of them is enough."""
     groups: Seq[str] = ()
-    """The groups that serve the requests, if there are no prefill and decode groups. Of those with the same served
-    model names, any one is enough. For command also the encoders. The only group when left out."""
+    """The groups that serve requests without prefill and decode. Of those with the same served model names, any one
+    is enough. Beside `prefill` and `decode`, they need `kind: relay` and other model names. For command also the
+    encoders. The only group when left out."""
     relay: Annotated[
         Relay | None,
         BeforeValidator(parse_switch, json_schema_input_type=Relay | bool | None),

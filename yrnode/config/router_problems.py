@@ -6,12 +6,18 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.handoff_problems import find_handoff_problem
 from yrnode.config.relay import Relay
-from yrnode.config.routed_groups import list_roles
+from yrnode.config.routed_groups import list_ordinary_groups, list_pipelines, list_pools
 from yrnode.config.router import Router
-from yrnode.config.served_models import collect_api_keys, describe_slash_difference, divide_by_model
+from yrnode.config.served_models import (
+    collect_api_keys,
+    describe_slash_difference,
+    divide_by_model,
+    list_request_names,
+)
 from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.config.yaml import KeyPath, KeyProblem
 from yrnode.model.layout import RELAY
+from yrnode.relay.messages import ANY_MODEL
 
 _WRONG_ROLES = {"prefill": "consumer", "decode": "producer"}
 _ROUTING_BY_MODEL = ("vllm-router", "relay")
@@ -107,13 +113,23 @@ def _check_names(cluster: Cluster, places: dict[KeyPath, str]) -> Iterator[KeyPr
 
 
 def _check_roles(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
-    groups = (cluster.groups[name] for name in router.groups if name in cluster.groups)
     if bool(router.prefill) != bool(router.decode):
         yield ("router",), "prefill and decode belong together; set both, or groups"
-    elif router.prefill and router.groups and not (router.kind == "command" and all(map(is_encoder_group, groups))):
-        yield ("router", "groups"), "the router has prefill and decode already; remove one of the two"
+    elif router.prefill and (problem := _check_groups_beside_stages(cluster, router)):
+        yield ("router", "groups"), problem
     elif not router.prefill and not router.groups and len(cluster.groups) > 1:
         yield ("router",), "the router's groups are ambiguous; set prefill and decode, or groups"
+
+
+def _check_groups_beside_stages(cluster: Cluster, router: Router) -> str:
+    """Return why this kind of router cannot have its `groups` beside prefill and decode, or an empty string."""
+    for name in filter(cluster.groups.__contains__, router.groups):
+        is_encoder = is_encoder_group(cluster.groups[name])
+        if is_encoder and router.kind != "command":
+            return f"{name} is an encoder, whose results only kind: command passes on; set that, or remove {name}"
+        if not is_encoder and not router.is_relay:
+            return f"kind: {router.kind} cannot serve {name} beside prefill and decode; set kind: relay, or remove it"
+    return ""
 
 
 def _check_program(router: Router) -> Iterator[KeyProblem]:
@@ -136,13 +152,27 @@ def _check_program(router: Router) -> Iterator[KeyProblem]:
 def _check_groups(cluster: Cluster, router: Router, places: dict[KeyPath, str]) -> Iterator[KeyProblem]:
     for path, name in places.items():
         if path[1] == "groups" and cluster.groups[name].kv_connector.mooncake is not None:
-            yield path, f"{name} has kv_connector.mooncake and cannot serve alone; set prefill and decode"
+            advice = "move it to prefill or decode" if router.prefill else "set prefill and decode"
+            yield path, f"{name} has kv_connector.mooncake and cannot serve alone; {advice}"
     paths = {name: path for path, name in places.items()}
-    roles = [divide_by_model(cluster, names) for names in list_roles(cluster)]
-    problems = [problem for role in roles for pool in role.values() for problem in _check_pool(cluster, pool)]
-    if any(len(role) > 1 for role in roles):
-        problems += _check_models(router, roles)
+    problems = [problem for pool in list_pools(cluster) for problem in _check_pool(cluster, pool)]
+    for pipeline in list_pipelines(cluster):
+        roles = [divide_by_model(cluster, names) for names in pipeline]
+        if any(len(role) > 1 for role in roles):
+            problems += _check_models(router, roles)
+    problems += _check_ordinary_names(cluster, router)
     yield from ((paths[name], text) for name, text in problems)
+
+
+def _check_ordinary_names(cluster: Cluster, router: Router) -> Iterator[tuple[str, str]]:
+    """Yield the ordinary groups with a name that prefill and decode serve too."""
+    for name in list_ordinary_groups(cluster):
+        own = set(list_request_names(cluster, cluster.groups[name])) - {ANY_MODEL}
+        for decode in router.decode_groups:
+            if shared := own.intersection(list_request_names(cluster, cluster.groups[decode])):
+                problem = f"{name} and decode group {decode} both serve {min(shared)}"
+                yield name, f"{problem}; give {name} a different served-model-name, or remove it"
+                break
 
 
 def _check_pool(cluster: Cluster, names: tuple[str, ...]) -> Iterator[tuple[str, str]]:

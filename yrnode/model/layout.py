@@ -129,7 +129,7 @@ class RouterLayout:
 
     @property
     def hands_off(self) -> bool:
-        """Whether the relay calls both prefill and decode."""
+        """Whether the relay calls both prefill and decode for a model."""
         return self.is_relay and bool(self.decode)
 
     @cached_property
@@ -148,6 +148,18 @@ class RouterLayout:
     def get_pool(self, group: str) -> tuple[str, ...]:
         """Return the group and its replicas."""
         return self._sets_by_group.get(group, (group,))
+
+    def get_model(self, group: str) -> tuple[str, ...]:
+        """Return all groups of the group's model."""
+        return next((names for names in self.models if group in names), self.groups)
+
+    def is_stage(self, group: str) -> bool:
+        """Whether the group is prefill or decode."""
+        is_candidate = group in self.groups and group not in self.encoders
+        return is_candidate and not set(self.get_model(group)).isdisjoint(self.decode)
+
+    def list_prefill_groups(self, decode: str) -> list[str]:
+        return [name for name in self.get_model(decode) if name not in self.decode and name not in self.encoders]
 
     def can_serve_with(self, groups: Collection[str]) -> bool:
         """Whether these groups are enough to answer every request."""

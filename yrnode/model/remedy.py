@@ -36,7 +36,7 @@ class Step(Extensible):
 class Ladder(Extensible):
     """What the router's node saves.
 
-    `passed_with`: the revision of the router and of each of its groups when the test was last answered. `began_at`:
+    `passed_with`: the revision of the router and of each group when its test was last answered. `began_at`:
     the last time that a first step was taken. `helped`: the remedy that has last ended a failure.
 
     Of the present failure: `failing_since`, 0 without one; `detail`, what the test has shown; `steps`, oldest first;

@@ -147,8 +147,9 @@ class Balancer:
         self, demand: Demand, ranks: Sequence[Target], failed: Sequence[Target], kept: Target | None
     ) -> Target:
         ranks = _prefer(kept, ranks)
-        if not self.table.prefill_ranks:
-            return self._choose_for_prompt(demand, ranks, failed, estimate_replica_waits)
+        if not any(rank.group in self.table.prefill_ranks for rank in ranks):
+            weight = FULL_RANKS_MOVE_WEIGHT if demand.found_ranks_full else 1
+            return self._choose_for_prompt(demand, ranks, failed, estimate_replica_waits, weight)
         rank = choose_least_loaded(demand.conversation or os.urandom(8), ranks, self.loads.read(ranks), failed)
         if rank.group not in self.table.prefill_ranks or not demand.may_reach_engine:
             return rank
@@ -157,7 +158,12 @@ class Balancer:
         return replace(rank, prefill=self._choose_for_prompt(demand, candidates, failed, estimate_prefill_waits))
 
     def _choose_for_prompt(
-        self, demand: Demand, ranks: Sequence[Target], failed: Sequence[Target], estimate_waits: WaitEstimator
+        self,
+        demand: Demand,
+        ranks: Sequence[Target],
+        failed: Sequence[Target],
+        estimate_waits: WaitEstimator,
+        move_weight: int = 1,
     ) -> Target:
         """Choose the rank that computes the prompt."""
         conversation = demand.conversation or os.urandom(8)
@@ -165,8 +171,7 @@ class Balancer:
         if last_rank is None and demand.is_later_turn and not failed:
             # Another relay has passed the earlier turns, probably to this rank.
             last_rank = choose_by_hash(conversation, ranks)
-        weight = FULL_RANKS_MOVE_WEIGHT if demand.found_ranks_full and not self.table.prefill_ranks else 1
-        cached = CachedPrompt(last_rank, weight * demand.size) if last_rank else None
+        cached = CachedPrompt(last_rank, move_weight * demand.size) if last_rank else None
         return choose_rank(conversation, ranks, self.loads.read(ranks), failed, cached, estimate_waits)
 
     @contextmanager

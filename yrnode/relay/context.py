@@ -14,6 +14,7 @@ import aiohttp
 from aiohttp import web
 
 from yrnode.relay.balancer import Balancer
+from yrnode.relay.body_budget import BodyBudget
 from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
 from yrnode.relay.fair_queue import FairQueue
@@ -50,10 +51,9 @@ class RelayContext:
     blocked_requests: deque[tuple[float, BlockedRequest]] = field(
         default_factory=lambda: deque(maxlen=MAX_BLOCKED_REQUESTS)
     )
-    waiting: set[object] = field(default_factory=set)
-    """The waits of all requests that have failed and have made no progress since."""
+    waiting: defaultdict[str, set[object]] = field(default_factory=lambda: defaultdict(set))
+    """By model, the waits of all requests that have failed and have made no progress since."""
     overloaded_until: float = 0.0
-    buffered_bytes: int = 0
     refusals: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(LIMITS_BY_CODE, 0)))
     """By error code. Prometheus would miss the first increase of a counter that does not begin at 0."""
     saturation: RelaySaturation = field(default_factory=RelaySaturation)
@@ -65,6 +65,7 @@ class RelayContext:
     """The inference requests whose records have not ended."""
     tls: RenewableContext = field(default_factory=lambda: RenewableContext(ssl.PROTOCOL_TLS_SERVER))
     keep_alive: KeepAlive = field(init=False)
+    bodies: BodyBudget = field(init=False)
     budget: RetryBudget = field(init=False)
     comparison_budgets: defaultdict[tuple[str, int, str], RetryBudget] = field(init=False)
     """By the group, the status and the kind of a rejection."""
@@ -73,6 +74,7 @@ class RelayContext:
 
     def __post_init__(self) -> None:
         self.keep_alive = KeepAlive(lambda: self.balancer.table.cors_rules)
+        self.bodies = BodyBudget(self.settings)
         self.budget = RetryBudget(self.settings.processes, time.monotonic())
         self.comparison_budgets = defaultdict(lambda: RetryBudget(self.settings.processes, time.monotonic()))
         self.permits = Permits(self.settings, self.quarantine)
@@ -135,13 +137,14 @@ class RelayContext:
     def build_report(self) -> RelayReport:
         oldest = time.monotonic() - self.settings.refuse_for
         reads_records = "versions" in (self.updates.state or {})
+        waiting = sum(map(len, self.waiting.values()))
         return {
-            "counts": {**self.counts, "waiting": len(self.waiting), "queued": self.queue.length},
+            "counts": {**self.counts, "waiting": waiting, "queued": self.queue.length},
             "errors": self.errors,
             "is_overloaded": time.monotonic() < self.overloaded_until,
             "has_certificate": self.tls.has_certificate,
             "reached_limits": self.saturation.list_reached_limits(time.monotonic()),
-            "buffered_bytes": self.buffered_bytes,
+            "buffered_bytes": self.bodies.used_bytes,
             "cpu_s": time.process_time(),
             "refusals": self.refusals,
             "busiest_clients": self.queue.list_busiest_clients(),

@@ -34,7 +34,7 @@ from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.record import CANCELLED, LOST, REFUSED, REJECTED
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry, should_keep_rank
-from yrnode.relay.routes import select_groups
+from yrnode.relay.routes import select_groups, select_limited_model
 from yrnode.relay.waiting import RequestWait
 
 MAX_PERMIT_S = 60.0
@@ -47,7 +47,8 @@ class RelayDelivery:
     def __init__(self, context: RelayContext, client: RelayClient) -> None:
         self._context = context
         self._client = client
-        self._wait = RequestWait(context)
+        self._model = select_limited_model(context.balancer.table, client.demand, client.access.may_use)
+        self._wait = RequestWait(context, self._model)
         self._history = RetryHistory()
         self._backoff = RequestBackoff()
         self._comparison = RejectionComparison(context, client)
@@ -66,8 +67,9 @@ class RelayDelivery:
         with self._context.keep_alive.watch(client, self._context.settings.hold_headers):
             try:
                 self._context.refuse_if_blocked(client)
-                async with self._context.queue.admit(client):
-                    return await self._repeat_attempts()
+                with self._context.bodies.charge_model(self._model, client.demand.size):
+                    async with self._context.queue.admit(client):
+                        return await self._repeat_attempts()
             except RelayError as e:
                 self._record_end(e.status, e.code, is_lost=client.writes > 0 or e.status in (502, 504))
                 return await client.end_with(e.create_response(client.request.path))

@@ -176,7 +176,7 @@ class RelayRoutes(TypedDict, total=False):
     router_timeout_s: float
     """The router ends each request after this time. It is 0 if no such limit is known."""
     has_stages: bool
-    """A request passes prefill or an encoder before the group that answers it."""
+    """The requests of a model pass prefill or an encoder. Only with `kind: relay` may other models lack that."""
     has_custom_router: bool
     """The router is the operator's program, or validates API keys itself."""
     cors_rules: list[CorsRules]
@@ -206,6 +206,8 @@ class RelayClusterState(RelayRoutes):
     """Every request should get an answer."""
     has_fault: bool
     """The router or a group in it has a fault. A daemon of 0.3.0 does not send this."""
+    faulty_groups: list[str]
+    """Those of `groups` whose model has that fault. A daemon of 0.5.0 does not send this."""
     has_prefill: bool
     """The router has prefill and decode groups. A daemon of 0.4.0 sends neither this nor the next key."""
     lacking_stage: list[str]

@@ -51,8 +51,7 @@ async def answer_itself(context: RelayContext, request: web.Request, access: Acc
 async def _collect_lists(context: RelayContext, request: web.Request, access: Access) -> list[_ModelList]:
     """Ranks know their limits and their loaded adapters. The cluster file adds the models that are away."""
     table = context.balancer.table
-    has_one_model = len({names[0] for names in table.models.values()}) == 1
-    if (table.has_custom_router or (table.has_stages and has_one_model)) and context.balancer.router:
+    if (table.has_custom_router or (table.has_stages and not table.has_several_models)) and context.balancer.router:
         own = await _request_list(context, request, access, context.balancer.router)
         if own.cards or (own.rejects_key and table.has_custom_router):
             return [own]

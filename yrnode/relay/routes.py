@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from yrnode.relay.demand import Demand
 from yrnode.relay.messages import ANY_MODEL, DEFAULT_CAPACITY, CorsRules, GroupVersion, RelayBackend, RelayRoutes
@@ -27,7 +28,7 @@ class RouteTable:
     """The names that each group serves, also while it is away. Empty before the daemon's first report."""
     router_kind: str = ""
     has_stages: bool = False
-    """A request needs several groups, such as prefill and decode."""
+    """A request through the router needs several groups, such as prefill and decode."""
     has_prefill: bool = False
     has_custom_router: bool = False
     """The router may have its own paths, models or keys, so it gets every request."""
@@ -35,6 +36,10 @@ class RouteTable:
     versions: Mapping[str, GroupVersion] = field(default_factory=dict)
     avoided: frozenset[str] = frozenset()
     watched: frozenset[str] = frozenset()
+
+    @cached_property
+    def has_several_models(self) -> bool:
+        return len({names[0] for names in self.models.values()}) > 1
 
 
 def read_ranks(routes: RelayRoutes) -> tuple[list[Target], dict[str, list[Target]]]:
@@ -71,6 +76,12 @@ def select_groups(table: RouteTable, demand: Demand, may_use: Callable[[str], bo
     return [group for group, names in permitted.items() if wanted in names]
 
 
+def select_limited_model(table: RouteTable, demand: Demand, may_use: Callable[[str], bool]) -> str:
+    """Return the model for whose limits the request counts. It is empty unless there are several to protect."""
+    groups = select_groups(table, demand, may_use) if table.has_several_models else ()
+    return table.models[groups[0]][0] if groups else ""
+
+
 def may_bypass_router(table: RouteTable, demand: Demand) -> bool:
     """Whether one rank alone can answer the request in place of the router."""
     is_for_rank = demand.path.startswith("/v1/") or classify_path(demand.path) is PathKind.CLIENT
@@ -88,9 +99,8 @@ def can_router_deliver(table: RouteTable, demand: Demand, groups: Sequence[str])
 
 def _predict_router_groups(table: RouteTable, model: str) -> set[str]:
     """With several models, vllm-router has the first name of each group. Otherwise a router takes any group."""
-    first_names = {group: names[0] for group, names in table.models.items()}
-    if table.router_kind == "vllm-router" and model and len(set(first_names.values())) > 1:
-        return {group for group, name in first_names.items() if name == model}
+    if table.router_kind == "vllm-router" and model and table.has_several_models:
+        return {group for group, names in table.models.items() if names[0] == model}
     return set(table.models)
 
 

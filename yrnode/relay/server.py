@@ -151,13 +151,12 @@ class RelayServer:
             )
         finally:
             self._active -= 1
-            context.buffered_bytes -= sum(sizes)
+            context.bodies.used_bytes -= sum(sizes)
             self._answered_at = time.monotonic()
 
     async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
         """`sizes` gets what has been added to the buffered bytes."""
         settings = self._context.settings
-        max_buffered = max(settings.divide(settings.max_bytes), settings.max_body)
         _send_continue(request)
         body = io.BytesIO()
         while max(body.tell(), request.content_length or 0) <= settings.max_body:
@@ -166,9 +165,9 @@ class RelayServer:
             data = request.content.read_nowait() or await _await_data(request)
             # A full relay that refused the daemon's test would be restarted.
             is_exempt = is_test_request(request) and body.tell() + len(data) <= MAX_TEST_BYTES
-            if self._context.buffered_bytes + len(data) > max_buffered and not is_exempt:
-                raise RelayError(503, "too_many_bytes", "the relay has no room for the request")
-            self._context.buffered_bytes += len(data)
+            if not is_exempt:
+                self._context.bodies.require_room(len(data))
+            self._context.bodies.used_bytes += len(data)
             sizes.append(len(data))
             if not body.tell() and request.content.at_eof() and len(data) <= settings.max_body:
                 # A body that has arrived at once needs no copy.

@@ -50,7 +50,9 @@ class StateUpdates:
             return ClusterHealth.SERVING
         if not list_serving_groups(state, model):
             return ClusterHealth.DOWN
-        is_unaffected = list_model_groups(state, model) and not state.get("has_fault", True)
+        own = set(list_model_groups(state, model))
+        faulty = state.get("faulty_groups", state["groups"] if state.get("has_fault", True) else ())
+        is_unaffected = own and own.isdisjoint(faulty)
         return ClusterHealth.SERVING if is_unaffected else ClusterHealth.IMPAIRED
 
     def lacks_replica(self, model: str) -> bool:

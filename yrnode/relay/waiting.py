@@ -20,8 +20,9 @@ class RequestWait:
     It keeps its place during further attempts, or new requests would take it and exceed `max_waiting`.
     """
 
-    def __init__(self, context: RelayContext) -> None:
+    def __init__(self, context: RelayContext, model: str) -> None:
         self._context = context
+        self._model_waits = context.waiting[model]
         self._waited_s = 0.0
         self._is_admitted = False
 
@@ -32,7 +33,7 @@ class RequestWait:
     def check_admission(self) -> None:
         """Raise RelayError if the client should rather try again, perhaps at another relay."""
         context = self._context
-        others = len(context.waiting) - (self in context.waiting)
+        others = len(self._model_waits) - (self in self._model_waits)
         if not self._is_admitted and others >= context.settings.divide(context.settings.max_waiting):
             raise RelayError(503, "too_many_waiting", "too many requests wait for a rank")
         if min(self._waited_s, context.updates.measure_bypassed_s()) > SUBSTITUTE_WAIT_S:
@@ -41,7 +42,7 @@ class RequestWait:
 
     async def wait_for(self, step: Awaitable[object]) -> None:
         """Wait for the step, and raise RelayError when all steps together have taken `max_wait`."""
-        self._context.waiting.add(self)
+        self._model_waits.add(self)
         began_at = time.monotonic()
         try:
             await asyncio.wait_for(step, self.left_s)
@@ -57,5 +58,5 @@ class RequestWait:
             self._context.overloaded_until = time.monotonic() + OVERLOAD_LASTS_S + 2 * retry_after_s
 
     def end(self) -> None:
-        self._context.waiting.discard(self)
+        self._model_waits.discard(self)
         self._waited_s = 0.0

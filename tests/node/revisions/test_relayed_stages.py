@@ -12,7 +12,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.revision import RolloutState
-from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION
+from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION, SIXTH_VERSION
 from yrnode.node.detectors import detect_unpaired_stages
 from yrnode.node.routing.ended_peers import EndedPeers, list_ended_peers
 from yrnode.node.routing.relay_routes import build_routes
@@ -186,6 +186,36 @@ def test_the_ranks_get_the_hook_first_and_lose_it_last(front):
         assert evaluate_earlier_steps(first, snapshot) == ([], [])
         problems, _ = evaluate_earlier_steps(last, snapshot)
         assert problems[0].endswith(f"first run: yrnode rollout {order[0]}")
+
+
+SMALL = {
+    "groups.s": {"ranks": {"a": 1}, "devices": {"a": [5]}, "port": 7500, "model": "small"},
+    "router.groups": ["s"],
+}
+
+
+def test_adding_an_ordinary_model_restarts_nothing_and_needs_this_version():
+    node = TwoRevisions(SMALL, STAGES)
+    snapshot = node.create_snapshot()
+    assert [status.name for status in list_target_statuses(snapshot) if status.is_pending] == ["router"]
+    assert not node.state.revisions.needs_restart("router", node.old, node.new)
+    new = node.loaded[1]
+    assert list(find_newer_settings(new.cluster, new.revision.text, FIFTH_VERSION, {}).values()) == [SIXTH_VERSION]
+    node.run({"s": RolloutState(node.new)})
+    assert evaluate_earlier_steps(plan_rollout("router", snapshot), node.create_snapshot()) == ([], [])
+
+
+def test_an_ordinary_model_takes_no_part_in_the_handoff():
+    node = TwoRevisions({}, STAGES | SMALL)
+    spec = node.state.components["rank/s/0"].spec
+    assert spec.resumption
+    assert not spec.hands_off
+    cluster = node.loaded[0].cluster
+    routes = build_routes(cluster, list_backends(cluster))
+    assert [backend["group"] for backend in routes["backends"]] == ["s"]
+    assert list(routes["models"].items()) == [("d", ["m"]), ("s", ["small"])]
+    state = build_relay_state(node.create_snapshot())
+    assert (state["prefill_groups"], state["lacking_stage"]) == ({"d": ["p"]}, [])
 
 
 def report_phase(node, name, report):

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+from yrnode.model.layout import ETCD_COMPONENT, ROUTER, RouterLayout
 from yrnode.model.roles import Failures, Roles
 
 MAX_NAMES = 4
@@ -167,9 +167,10 @@ def _find_groups(roles: Roles, failures: Failures) -> Iterator[SinglePoint]:
     router = roles.router
     # Without a router, every group is needed.
     names = tuple(name for name in router.groups or roles.groups if name not in router.replicas)
-    nodes = tuple(dict.fromkeys(node for name in names for node in roles.groups[name]))
-    risk = Risk.PREFILL_DECODE if router.decode else Risk.ONLY_REPLICA
-    yield SinglePoint(risk, nodes, names, can_fail_over=router.can_fail_over)
+    for risk in (Risk.PREFILL_DECODE, Risk.ONLY_REPLICA):
+        own = tuple(name for name in names if _classify_needed_group(name, router) is risk)
+        nodes = tuple(dict.fromkeys(node for name in own for node in roles.groups[name]))
+        yield SinglePoint(risk, nodes, own, can_fail_over=router.can_fail_over)
     for replicas in router.replica_sets:
         shared = _list_common_nodes(replicas, roles)
         yield SinglePoint(Risk.SHARED_NODE, shared, replicas)
@@ -177,6 +178,10 @@ def _find_groups(roles: Roles, failures: Failures) -> Iterator[SinglePoint]:
             nodes = tuple(node for node in _list_common_nodes(working, roles) if node not in shared)
             down = tuple(name for name in replicas if name not in working)
             yield SinglePoint(Risk.LAST_REPLICA, nodes, working, down)
+
+
+def _classify_needed_group(name: str, router: RouterLayout) -> Risk:
+    return Risk.PREFILL_DECODE if router.is_stage(name) else Risk.ONLY_REPLICA
 
 
 def _list_common_nodes(groups: Sequence[str], roles: Roles) -> tuple[str, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_health, list_router_groups
-from yrnode.config.routed_groups import list_roles
+from yrnode.config.routed_groups import list_answering_groups
 from yrnode.config.served_models import collect_served_names
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.snapshot import Snapshot
@@ -31,7 +31,7 @@ def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | No
     has_earlier_nodes = bool(list_awaited_nodes(FOURTH_VERSION, snapshot)) and not cluster.has_one_node
     return {
         "is_guarded": is_guarded,
-        "groups": {name: groups[name] for name in list_roles(cluster)[-1]},
+        "groups": {name: groups[name] for name in list_answering_groups(cluster)},
         "prefill_groups": {name: groups[name] for name in router.prefill_groups},
         "has_outdated_router": sends_own_key and bool(own.api_keys) and not is_accepted,
         "health_path": get_router_health(router).partition("?")[0],

@@ -63,8 +63,10 @@ class RelayLink:
 
     def record_delivery(self, delivered: RelayClusterState | None) -> None:
         """Record the ranks that all processes have received. `delivered` is None after the end of the relay."""
-        backends = delivered.get("stage_backends", delivered.get("backends")) if delivered else None
-        urls = None if backends is None else frozenset(backend["url"] for backend in backends)
+        urls = None
+        if delivered and "backends" in delivered:
+            backends = (*delivered["backends"], *delivered.get("stage_backends", ()))
+            urls = frozenset(backend["url"] for backend in backends)
         if urls != self.state.delivered_backends:
             self.state.delivered_backends = urls
             self.state.wake.set()

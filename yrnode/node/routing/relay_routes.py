@@ -7,7 +7,7 @@ from collections.abc import Collection
 from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import ConnectorKind
 from yrnode.config.layout import Server, get_server_url, list_group_servers
-from yrnode.config.routed_groups import list_roles
+from yrnode.config.routed_groups import list_answering_groups, list_pipelines
 from yrnode.config.router import Router
 from yrnode.config.served_models import list_request_names
 from yrnode.model.derived import derive_once
@@ -66,12 +66,12 @@ def _describe_server(cluster: Cluster, server: Server) -> RelayBackend:
 def _describe_groups(cluster: Cluster) -> RelayRoutes:
     if cluster.router is None:
         return {}
-    *earlier_stages, answering = list_roles(cluster)
+    answering = list_answering_groups(cluster)
     return {
         "models": {name: list_request_names(cluster, cluster.groups[name]) for name in answering},
         "router_kind": cluster.router.kind,
         "router_timeout_s": _read_timeout_s(cluster.router),
-        "has_stages": bool(earlier_stages),
+        "has_stages": any(len(pipeline) > 1 for pipeline in list_pipelines(cluster)),
         "has_custom_router": cluster.router.kind == "command" or cluster.router.validates_keys,
         # Another router has rules of its own.
         "cors_rules": _list_cors_rules(cluster, answering) if cluster.router.kind == "relay" else [],

@@ -149,7 +149,7 @@ def _loses_needed_handoff(name: str, revision: str, snapshot: Snapshot) -> bool:
         return False
     reports = list_component_rollouts(ROUTER, snapshot).values()
     others = (snapshot.revisions.get_router_layout(report.rollout.revision) for report in reports)
-    return any(router and router.hands_off and name in router.groups for router in (snapshot.router_layout, *others))
+    return any(router and router.hands_off and router.is_stage(name) for router in (snapshot.router_layout, *others))
 
 
 def _can_run(states: Mapping[str, RolloutState], snapshot: Snapshot) -> bool:

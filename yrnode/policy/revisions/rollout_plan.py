@@ -253,7 +253,7 @@ def _list_early_handoff_changes(plan: RolloutPlan, snapshot: Snapshot) -> list[s
     new = snapshot.revisions.rendered[snapshot.revisions.current].router
     if plan.target == ROUTER and new.hands_off:
         serving = (name for name in new.groups if name in layouts and may_serve(name, snapshot))
-        lacking = (name for name in serving if not layouts[name].hands_off)
+        lacking = (name for name in serving if new.is_stage(name) and not layouts[name].hands_off)
         return [f"{name} runs without the relay's handoff; first run: yrnode rollout {name}" for name in lacking]
     losing = [name for name in plan.interrupted if layouts[name].hands_off and name in (plan.target, *plan.joined)]
     if losing and any(status.passes_stages_on for status in list_target_statuses(snapshot)):

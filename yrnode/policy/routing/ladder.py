@@ -61,9 +61,9 @@ def decide_change(snapshot: Snapshot) -> Change | None:
     result = _get_history(snapshot).last_result
     if result.measurements.get("refused") or is_refuted(snapshot):
         change: Change | None = Change(_end_failure(ladder))
-    elif route is None:
-        change = _follow_failed_start(snapshot)
-    elif result.measurements.get("route") != route.generation:
+    elif prefill_restart := _follow_failed_start(snapshot):
+        change = prefill_restart
+    elif route is None or result.measurements.get("route") != route.generation:
         change = None
     elif result.status is CheckStatus.OK:
         change = _record_success(snapshot, bool(result.measurements.get("queued")))
@@ -104,7 +104,9 @@ def _end_failure(ladder: Ladder) -> Ladder:
 
 def _record_success(snapshot: Snapshot, is_queued: bool) -> Change:
     old = snapshot.ladder
-    ladder = _end_failure(old if is_queued else replace(old, passed_with=_get_revisions(snapshot)))
+    of_others = {name: found for name, found in old.passed_with.items() if name in snapshot.router_layout.groups}
+    passed_with = of_others | _get_revisions(_find_tested_model(snapshot), snapshot)
+    ladder = _end_failure(old if is_queued else replace(old, passed_with=passed_with))
     if not old.steps or old.is_exhausted or _is_pending(old.steps[-1], snapshot):
         return Change(ladder)
     cause = Cause(Reason.RECOVERED, f"requests succeed after {_describe_step(old.steps[-1])}")
@@ -148,7 +150,7 @@ def _list_remedies(route: RequestRoute, test: Measurements, snapshot: Snapshot) 
     remedies: dict[Remedy, tuple[str, ...]] = {} if test.get("ranks_fail") else {Remedy.ROUTER: ()}
     if test.get("ranks_answer"):
         return remedies
-    decode = route.answering if snapshot.router_layout.decode else ()
+    decode = tuple(name for name in route.answering if name in snapshot.router_layout.decode)
     layouts = snapshot.group_layouts
     coupled = (other for name in decode for other in layouts[name].coupled_groups)
     if decode and not set(route.groups) <= {*decode, *coupled}:
@@ -160,13 +162,12 @@ def _list_remedies(route: RequestRoute, test: Measurements, snapshot: Snapshot) 
 
 
 def _follow_failed_start(snapshot: Snapshot) -> Change | None:
-    """Restart prefill if a new decode group fails its start at the KV transfer. The router is not tested then."""
+    """Restart prefill if a new decode group fails its start at the KV transfer. Its model is not tested then."""
     layout = snapshot.router_layout
-    for decode in layout.decode:
+    serving = {name for route in routes.list_routes(snapshot) for name in layout.get_model(route.groups[0])}
+    for decode in (name for name in layout.decode if name not in serving):
         if detail := _find_failed_transfer(decode, snapshot):
-            model = next((groups for groups in layout.models if decode in groups), layout.groups)
-            prefill = [name for name in model if name not in (*layout.decode, *layout.encoders)]
-            ready = tuple(name for name in prefill if routes.is_ready(name, snapshot))
+            ready = tuple(name for name in layout.list_prefill_groups(decode) if routes.is_ready(name, snapshot))
             is_well = ready and not any(list_rank_faults(name, snapshot) for name in ready)
             if Remedy.GROUPS in snapshot.ladder.tried or not is_well:
                 return None
@@ -201,7 +202,8 @@ def _take_step(remedy: Remedy, groups: tuple[str, ...], snapshot: Snapshot) -> C
 
 def _must_wait(groups: tuple[str, ...], snapshot: Snapshot) -> bool:
     """Whether no step may be taken now, because it could not be carried out, or the last one is not complete."""
-    if find_obstacle(snapshot) or not snapshot.cluster_synced or not snapshot.records_restored:
+    model = snapshot.router_layout.get_model(groups[0])
+    if _find_obstacle(model, snapshot) or not snapshot.cluster_synced or not snapshot.records_restored:
         return True
     if snapshot.write_rejection is not None:
         return True
@@ -220,8 +222,8 @@ def _is_pending(step: Step, snapshot: Snapshot) -> bool:
     return any(present.get(name) == generation for name, generation in step.generations.items())
 
 
-def find_obstacle(snapshot: Snapshot) -> str:
-    """Return why no remedy is tried unless an operator acts, or an empty string."""
+def _find_obstacle(model: tuple[str, ...], snapshot: Snapshot) -> str:
+    """Return why no remedy is tried for these groups unless an operator acts, or an empty string."""
     ladder = snapshot.ladder
     check = _get_check(snapshot)
     targets = (ROUTER, *snapshot.router_layout.groups, CACHE_GROUP)
@@ -235,7 +237,7 @@ def find_obstacle(snapshot: Snapshot) -> str:
         return "healing is paused"
     if _is_cut_off_from_ranks(snapshot):
         return "the router cannot connect to the ranks"
-    if ladder.passed_with != _get_revisions(snapshot):
+    if not _get_revisions(model, snapshot).items() <= ladder.passed_with.items():
         return "the test has never passed with this revision"
     if is_before(snapshot.cluster_version.version, SECOND_VERSION):
         return f"remedies need yrnode {SECOND_VERSION} on all nodes"
@@ -254,7 +256,7 @@ def _is_cut_off_from_ranks(snapshot: Snapshot) -> bool:
 def describe_failure(snapshot: Snapshot) -> Cause:
     """Return the present failure, with the step, or with why there is no further one."""
     ladder = snapshot.ladder
-    obstacle = find_obstacle(snapshot)
+    obstacle = _find_obstacle(_find_tested_model(snapshot), snapshot)
     steps = [_describe_step(step) for step in ladder.steps]
     state = obstacle or (f"step {len(steps)} is {steps.pop()}" if steps else "no remedy is due yet")
     tried = f" (tried: {', '.join(steps)})" if steps else ""
@@ -265,8 +267,16 @@ def _describe_step(step: Step) -> str:
     return f"a restart of {' and '.join(step.generations) or ROUTER}"
 
 
-def _get_revisions(snapshot: Snapshot) -> dict[str, str]:
-    records = {name: get_group_record(name, snapshot) for name in snapshot.router_layout.groups}
+def _find_tested_model(snapshot: Snapshot) -> tuple[str, ...]:
+    """Return the groups of the model that the ladder is about, or all if there is none."""
+    layout = snapshot.router_layout
+    if route := routes.find_route(snapshot):
+        return layout.get_model(route.groups[0])
+    return routes.find_remedied_model(snapshot) or layout.groups
+
+
+def _get_revisions(model: tuple[str, ...], snapshot: Snapshot) -> dict[str, str]:
+    records = {name: get_group_record(name, snapshot) for name in model}
     groups = {name: record.rollout.revision for name, record in records.items() if record}
     return {ROUTER: snapshot.revisions.installed.get(ROUTER, ""), **groups}
 

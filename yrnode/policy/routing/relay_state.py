@@ -15,7 +15,7 @@ from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster.operator_requests import find_draining_targets, find_pending_restarts, get_group_record
 from yrnode.policy.components.routers import list_other_serving_routers, list_present_routers
 from yrnode.policy.routing.backends import find_fault
-from yrnode.policy.routing.route import is_ready, list_routes
+from yrnode.policy.routing.route import find_route, is_ready, list_routes
 from yrnode.policy.routing.stage_pairs import pair_stages
 from yrnode.relay.messages import GroupVersion, RelayClusterState, RemovalCause, RemovedBackend
 
@@ -25,12 +25,14 @@ _MAY_BE_RAISED = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT, Reaso
 def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
     layout = snapshot.router_layout
     groups = [name for route in list_routes(snapshot) for name in route.groups]
-    has_fault = snapshot.ladder.failing_since or any(find_fault(name, snapshot) for name in groups)
+    faulty = _list_faulty_groups(groups, snapshot)
+    has_fault = snapshot.ladder.failing_since or faulty
     state: RelayClusterState = {
         "departures": dict(_list_removals(snapshot)),
         "groups": groups,
         "is_complete": layout.can_serve_with(groups) and not has_fault,
         "has_fault": bool(has_fault),
+        "faulty_groups": faulty,
         "has_drain": _has_drain(snapshot),
         "has_prefill": bool(layout.decode),
         "lacking_stage": list(_list_groups_lacking_stage(snapshot)),
@@ -47,6 +49,16 @@ def build_relay_state(snapshot: Snapshot) -> RelayClusterState:
 
 def list_deadly_requests(snapshot: Snapshot) -> list[DeadlyRequest]:
     return [request for node in list_present_routers(snapshot).values() for request in node.health.deadly_requests]
+
+
+def _list_faulty_groups(groups: list[str], snapshot: Snapshot) -> list[str]:
+    """List those of the serving groups whose model has a fault."""
+    if snapshot.ladder.failing_since and not snapshot.router_layout.is_relay:
+        # The fault may be in the other router program, which all models need.
+        return groups
+    failing = find_route(snapshot) if snapshot.ladder.failing_since else None
+    faulty = {name for name in groups if find_fault(name, snapshot)}.union(failing.groups if failing else ())
+    return [name for name in groups if not faulty.isdisjoint(snapshot.router_layout.get_model(name))]
 
 
 def _has_drain(snapshot: Snapshot) -> bool:
@@ -75,7 +87,7 @@ def _list_groups_lacking_stage(snapshot: Snapshot) -> Iterator[str]:
         remaining = {name for name in groups if name not in layout.encoders and not _is_down(name, snapshot)}
         has_decode = remaining.intersection(layout.decode)
         has_prefill = remaining.difference(layout.decode)
-        if not (has_prefill and has_decode):
+        if any(map(layout.is_stage, groups)) and not (has_prefill and has_decode):
             yield from groups
 
 

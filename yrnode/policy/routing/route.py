@@ -21,7 +21,19 @@ from yrnode.policy.routing.stage_pairs import pair_stages
 def find_route(snapshot: Snapshot) -> RequestRoute | None:
     """For the router's node. None while a request cannot succeed for a known reason: it is not tested then, because
     each request that fails at decode holds blocks of prefill. Of several models, it is for the first that serves."""
-    return next(iter(list_routes(snapshot)), None)
+    routes = list_routes(snapshot)
+    remedied = find_remedied_model(snapshot)
+    if remedied and not any(route.groups[0] in remedied for route in routes):
+        # A response of another model would not show whether the remedy has helped.
+        return None
+    return next(iter(routes), None)
+
+
+def find_remedied_model(snapshot: Snapshot) -> tuple[str, ...]:
+    """Return the groups of the model of which the present escalation has restarted any."""
+    layout = snapshot.router_layout
+    restarted = (name for step in snapshot.ladder.steps for name in step.generations if name in layout.groups)
+    return next(map(layout.get_model, restarted), ())
 
 
 def list_tested_routes(snapshot: Snapshot) -> list[RequestRoute]:
@@ -86,7 +98,8 @@ def list_answering_groups(snapshot: Snapshot) -> tuple[str, ...]:
 def _list_answering(groups: tuple[str, ...], snapshot: Snapshot) -> tuple[str, ...]:
     """Prefill and encoders also succeed with requests that fail later."""
     layout = snapshot.router_layout
-    return tuple(name for name in groups if name in (layout.decode or groups) and name not in layout.encoders)
+    earlier = {*layout.encoders, *filter(layout.is_stage, groups)}.difference(layout.decode)
+    return tuple(name for name in groups if name not in earlier)
 
 
 def get_generations(groups: Collection[str], snapshot: Snapshot) -> dict[str, int]:

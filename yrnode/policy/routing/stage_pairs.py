@@ -20,8 +20,7 @@ def pair_stages(snapshot: Snapshot) -> dict[str, list[str]]:
     router = snapshot.router_layout
     pairs = {}
     for decode in router.decode if router.is_relay else ():
-        model = next((groups for groups in router.models if decode in groups), router.groups)
-        pairs[decode] = [name for name in model if name not in router.decode and may_pair(name, decode, snapshot)]
+        pairs[decode] = [name for name in router.list_prefill_groups(decode) if may_pair(name, decode, snapshot)]
     return pairs
 
 

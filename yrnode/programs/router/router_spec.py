@@ -24,7 +24,7 @@ from yrnode.config.layout import (
     list_backends,
     list_router_groups,
 )
-from yrnode.config.routed_groups import build_router_layout, list_roles
+from yrnode.config.routed_groups import build_router_layout, list_answering_groups, list_ordinary_groups
 from yrnode.config.router import Router
 from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.model.check_params import HttpParams, RouterTestParams, ServerParams
@@ -175,7 +175,7 @@ def find_prompt_hazard(cluster: Cluster) -> str:
     router = cluster.router
     if router is None or router.kind == "command":
         return ""
-    prompted = router.prefill_groups or list_router_groups(cluster)
+    prompted = (*router.prefill_groups, *list_ordinary_groups(cluster))
     name = next((name for name in prompted if is_decode_group(cluster.groups[name])), None)
     return (
         f"the router sends prompts to decode group {name}; correct router.prefill and router.decode" if name else ""
@@ -260,7 +260,7 @@ def _find_key(cluster: Cluster, env: Mapping[str, str]) -> str:
     """For a vllm-router that validates keys. It passes a client's key on, so it has to accept that of the ranks."""
     if cluster.router is None or cluster.router.kind != "vllm-router":
         return ""
-    group = cluster.groups[list_roles(cluster)[-1][0]]
+    group = cluster.groups[list_answering_groups(cluster)[0]]
     head = group, get_head_node(group), 0
     key = rank_spec.expand_api_key(merge_rank_args(*head), merge_rank_env(cluster, *head), env)
     if KEY_VARIABLE in cluster.router.env:
@@ -300,7 +300,7 @@ def create_client(
 def list_completion_params(host: Host, url: str) -> dict[str, ServerParams]:
     """The parameters of a completion through the router, for each group that gives answers."""
     params = {}
-    for name in list_roles(host.cluster)[-1]:
+    for name in list_answering_groups(host.cluster):
         group = host.cluster.groups[name]
         model, key = rank_spec.get_request_settings(host, group)
         key = key or _find_key(host.cluster, host.engine_env)
