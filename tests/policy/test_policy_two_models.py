@@ -40,7 +40,7 @@ def test_each_model_is_tested_at_the_groups_that_respond():
 
 def test_a_response_of_the_other_model_does_not_end_the_escalation():
     s = settle(fail_test(create_two_models(), ranks_fail=1))
-    assert list_steps(s) == ["dec"]
+    assert (list_steps(s), s.ladder.detail) == (["dec"], "dec: HTTP 500")
     s = set_group(s, "dec", 2, Phase.STARTING)
     s = settle(set_result(s, CheckStatus.OK, route=list_routes(s)[0].generation))
     s = settle(fail_test(set_group(s, "dec", 2), ranks_fail=1))

@@ -102,7 +102,7 @@ async def test_the_held_requests_of_one_model_leave_room_for_the_other(tmp_path,
     ):
         await serve(healthy)
         requests = [asyncio.create_task(post(failed)) for _ in range(20)]
-        await until(lambda: sum(request.done() for request in requests) >= 20 - held - 2)
+        await until(lambda: sum(request.done() for request in requests) == 20 - held)
         assert await asyncio.wait_for(post(healthy), scale(30)) == 200
 
         # The other model can still wait through a fault of its own.

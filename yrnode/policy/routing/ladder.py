@@ -68,7 +68,8 @@ def decide_change(snapshot: Snapshot) -> Change | None:
     elif result.status is CheckStatus.OK:
         change = _record_success(snapshot, bool(result.measurements.get("queued")))
     elif result.status is CheckStatus.FAIL and result.measurements.get("confirmed"):
-        failing = _record_failure(result.detail, snapshot)
+        tested = f"{', '.join(route.answering)}: " if snapshot.router_layout.models else ""
+        failing = _record_failure(tested + result.detail, snapshot)
         change = Change(failing) if failing != ladder else _climb(route, result.measurements, snapshot)
     else:
         change = None
