@@ -46,7 +46,7 @@ def test_only_several_groups_are_replicas(router: str, expected: RouterLayout, t
         ("model: m, kv_connector: {mooncake: {}}", BOTH, "cannot serve alone"),
         ("model: m", "kind: vllm-router, groups: [a, a]", "a is listed twice"),
         ("model: m", "kind: vllm-router, groups: [a, x]", "there is no group x"),
-        ("model: m", f"{BOTH}, prefill: a, decode: b", "has prefill and decode already"),
+        ("model: m", f"{BOTH}, prefill: a, decode: b", "set kind: relay"),
         ("model: m", "script: /p.py, groups: [a]", "needs prefill and decode, or several groups"),
     ],
 )

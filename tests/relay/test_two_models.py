@@ -118,7 +118,7 @@ async def test_the_held_requests_of_one_model_leave_room_for_the_other(tmp_path,
         assert Counter(await asyncio.gather(*requests)) == {200: held, code: 20 - held}
 
 
-COUNTED = 200, " 3, 4, 5,"
+COUNTED = 200, " 4, 5, 6,"
 
 
 def build_ordinary_group(model, device, **args):
@@ -126,7 +126,7 @@ def build_ordinary_group(model, device, **args):
 
 
 async def complete(http, url, model):
-    answer = await read_stream(http, url, {"model": model, "prompt": "1, 2,", "max_tokens": 3})
+    answer = await read_stream(http, url, {"model": model, "prompt": "1, 2, 3,", "max_tokens": 3})
     return answer.status, answer.parts["text"]
 
 
@@ -140,7 +140,7 @@ async def assert_all_apis_work(http, url):
     assert await complete(http, url, "tiny") == await complete(http, url, "small") == COUNTED
     status, embeddings = await post("/v1/embeddings", model="embed", input="a text")
     assert (status, len(embeddings["data"][0]["embedding"])) == (200, VECTOR_LENGTH)
-    status, completion = await post("/v1/completions", prompt="1, 2,", max_tokens=3)
+    status, completion = await post("/v1/completions", prompt="1, 2, 3,", max_tokens=3)
     assert (status, completion["model"]) == (200, "tiny")
     status, refusal = await post("/v1/completions", model="other", prompt="a")
     assert (status, refusal["error"]["message"].partition(": ")[2]) == (404, "tiny, small, embed")
@@ -151,8 +151,9 @@ async def test_models_are_added_and_fail_without_touching_the_others():
     def list_restarted():
         return {name for name, pid in node.pids().items() if pids.get(name, pid) != pid}
 
-    def read_headline():
-        return node.cli("status").stdout.partition("NOT SERVING")[2].partition("\n")[0]
+    def read_outage():
+        service = node.status()["service"]
+        return service["state"] == "not-serving" and list(service["parts"])
 
     stages = {"prefill": build_fake_stage("producer", {}), "decode": build_fake_stage("consumer", {})}
     with relayed(stages, STAGES) as node:
@@ -182,7 +183,7 @@ async def test_models_are_added_and_fail_without_touching_the_others():
                 async with http.get(f"{url}/health") as response:
                     assert response.status == 200
                 assert not held.done()
-                assert node.cli("start", group).returncode == 0
+                run_command(node, "start", group)
                 assert await held == COUNTED
                 node.wait_for_state(seconds=60)
                 assert list_restarted() == {f"rank/{group}/0"}
@@ -190,7 +191,7 @@ async def test_models_are_added_and_fail_without_touching_the_others():
             for group, failed, healthy in (("decode", "tiny", "small"), ("small", "small", "tiny")):
                 pids = node.pids()
                 os.kill(pids[f"rank/{group}/0"], signal.SIGKILL)
-                assert node.wait("the outage", read_headline).endswith(f": {group} is restarting")
+                assert node.wait("the outage", read_outage) == [group]
                 assert (
                     await asyncio.gather(complete(http, url, healthy), complete(http, url, failed)) == [COUNTED] * 2
                 )
