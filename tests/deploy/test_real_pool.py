@@ -19,6 +19,10 @@ pytestmark = [
 ]
 
 
+def read_events(host):
+    return [json.loads(line) for line in host.run("yrnode", "events", "-n", "1000", "-o", "json").splitlines()]
+
+
 def test_the_master_starts_before_the_ranks_and_restarts_without_them(site):
     hosts = [site.add_host(), site.add_host()]
     for host in hosts:
@@ -30,9 +34,9 @@ def test_the_master_starts_before_the_ranks_and_restarts_without_them(site):
     assert f"runs on npu2; the pool's files must name {netns.address(1)}:51234" in output
     assert output.count("warning: ") == output.count("warning: not tested")
     deployed = site.deploy()
-    events = [json.loads(host.run("yrnode", "events", "-o", "json")) for host in hosts]
-    ready = next(e["time"] for e in events[1] if (e["target"], e["type"]) == (SERVICE, "ready"))
-    starts = [e["time"] for own in events for e in own if e["target"].startswith("rank/") and e["type"] == "starting"]
+    events = [read_events(host) for host in hosts]
+    ready = next(e["at"] for e in events[1] if (e["target"], e["type"]) == (SERVICE, "ready"))
+    starts = [e["at"] for own in events for e in own if e["target"].startswith("rank/") and e["type"] == "starting"]
     assert len(starts) == 2
     assert ready <= min(starts)
 
