@@ -119,6 +119,13 @@ def test_the_values_of_the_host_reach_the_master(init):
     assert "the Python of vLLM is used" in notes
 
 
+def test_a_file_in_the_working_directory_gets_a_note(init, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    cluster, notes = init(quote(MEMCACHE, META.replace("/srv", "$PWD")))
+    assert cluster.services["meta-service"].env == {"MMC_META_CONFIG_PATH": f"{tmp_path}/meta.conf"}
+    assert "check that the nodes have this path" in notes
+
+
 def test_a_group_waits_for_the_providers_on_its_own_hosts(init):
     cluster, notes = init(quote(MEMCACHE, META, PROVIDER))
     providers = [(s.nodes, s.needed_by, s.env) for name, s in cluster.services.items() if "provider" in name]

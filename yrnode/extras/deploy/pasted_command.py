@@ -60,9 +60,13 @@ def read_other_programs(
     budget = StepBudget()
     context = _follow_script(_parse_block(repair_script(text), budget), budget, ShellState(_NAME, os.getcwd()))
     started = [found for found in context.findings.processes if is_wanted(found.process.argv)]
-    _reject_doubts(context, started)
+    # A path from $PWD only gets a note, because init then looks for the file on the hosts.
+    reasons = {doubt.reason for doubt in context.local_paths.values()}
+    local = {doubt for found in started for doubt in found.doubts if doubt.reason in reasons}
+    _reject_doubts(context, [found._replace(doubts=found.doubts - local) for found in started])
+    notes = [f"{doubt.text}: {doubt.reason}" for doubt in sorted(local)]
     processes = [found.process for found in started]
-    return processes, _describe_omissions(context, processes) if processes else []
+    return processes, [*notes, *_describe_omissions(context, processes)] if processes else []
 
 
 def _read_words(words: tuple[str, ...]) -> PastedCommand:
