@@ -24,7 +24,7 @@ from yrnode.node.revisions.rendering import Renderer
 from yrnode.programs.specs import build_specs, create_host
 
 SERVE = "vllm serve /m -tp 8"
-OUTSIDE = {"PATH": "/usr/bin:/bin", "LD_LIBRARY_PATH": "/old", "HOME": "/home/a"}
+OUTSIDE = {"PATH": "/usr/bin:/bin", "LD_LIBRARY_PATH": "/old", "HOME": "/home/a", "ASCEND_A_PATH": "/cann"}
 
 
 @pytest.fixture
@@ -61,6 +61,8 @@ def get_rank_env(text):
         "export LD_LIBRARY_PATH=/x:$LD_LIBRARY_PATH\nexport A=$LD_LIBRARY_PATH:$(uname -m)",
         "export HOME=$HOME/'\"$x'\nb=$HOME/y\nexport A=$(echo $b $HOME | rev)",
         "export A=$(uname -m)\nexport A=1\nexport B=$(\n  # why\n  uname -m |\n  rev\n)",
+        "export ASCEND_A_PATH=$(uname -m)/a${ASCEND_A_PATH:+:$ASCEND_A_PATH}",
+        "export ASCEND_A_PATH=/a:${ASCEND_A_PATH:-} B_PATH=/b${B_PATH:+:$B_PATH}",
         "cd /usr\nexport A=$(ls -d bi*; /bin/sh -c 'true')",
         'export A=/a/b\\\n/c,\\\nd B="e\\\nf"',
     ],
@@ -69,7 +71,7 @@ def test_the_rank_gets_the_values_of_bash(block, vllm):
     output = subprocess.run(["bash", "-c", f"{block}\nenv -0"], env=OUTSIDE, capture_output=True, check=True).stdout
     expected = dict(field.split("=", 1) for field in output.decode().split("\0") if field)
     found = get_rank_env(write_file(block, vllm))
-    names = ("A", "B", "LD_LIBRARY_PATH", "HOME", "top", "a", "b", "n")
+    names = ("A", "B", "ASCEND_A_PATH", "B_PATH", "LD_LIBRARY_PATH", "HOME", "top", "a", "b", "n")
     assert {name: found.get(name) for name in names} == {name: expected.get(name) for name in names}
 
 

@@ -180,8 +180,10 @@ class ShellExpander:
         if part.operator[-1:] in ("-", "=", "+"):
             is_set = any(values) if part.operator[0] == ":" else bool(values)
             # A search path is extended with `${X:+:$X}` or `${X:-}`, and keeps what the node has in it.
-            if name in (*SEARCH_PATHS, "LD_PRELOAD") and self._context.state.get(name).inherited:
-                is_set = part.operator[-1] == "+" or not part.operand
+            keeps_value = part.operator[-1] == "+" or not part.operand
+            extends_path = keeps_value and name == variables.target and name.endswith("PATH")
+            if (name in (*SEARCH_PATHS, "LD_PRELOAD") or extends_path) and self._context.state.get(name).inherited:
+                is_set = keeps_value
             elif not values:
                 variables.assume_unset(name)
             elif part.operator == ":+" and _may_be_several(values):
