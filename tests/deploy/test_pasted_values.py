@@ -196,3 +196,18 @@ def test_a_backslash_joins_a_word(before):
 def test_the_hash_seed_of_a_guide(seed, env):
     line = read_serve_line([f"export PYTHONHASHSEED={seed}\n{SERVE}"])
     assert (line.env, "PYTHONHASHSEED" in str(line.notes)) == (env, not env)
+
+
+@pytest.mark.parametrize("form", ["if [[ -f /a.so ]]; then {}; fi", '[ -e "/a.so" ] && {}', "test -f /a.so && {}"])
+def test_an_optional_library(form):
+    line = read_serve_line([f"{form.format('export LD_PRELOAD=/a.so:$LD_PRELOAD')}\n{SERVE}"])
+    assert (line.env, "read as true" in str(line.notes)) == ({"LD_PRELOAD": "/a.so:${LD_PRELOAD}"}, True)
+
+
+@pytest.mark.parametrize(
+    "body",
+    ["export A=/a.so", "export LD_PRELOAD=/b.so", "export LD_PRELOAD=/a.so; n=2", "export LD_PRELOAD=/a.so; . /a"],
+)
+def test_a_test_for_a_file_decides_nothing_else(body):
+    with pytest.raises(UsageError, match="not known before the script runs"):
+        read_serve_line([f"n=1\nif [ -f /a.so ]; then {body}; fi\n{SERVE} --seed $n"])

@@ -10,6 +10,7 @@ from typing import NamedTuple, NoReturn
 
 from yrnode.extras.deploy.pasted_launcher import LAUNCHER_CALL, read_launch, split_launcher
 from yrnode.extras.deploy.pasted_text import describe_odd_characters, repair_script, repair_words, split_plain_command
+from yrnode.extras.deploy.pasted_variables import list_optional_paths
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
 from yrnode.extras.importer.model.partial_values import MARKS
 from yrnode.extras.importer.model.started_process import StartedProcess, locate_serve_command
@@ -173,7 +174,7 @@ def _reject_uncertain(context: RunContext, started: Sequence[FoundProcess], prog
 
 def _reject_doubts(context: RunContext, started: Sequence[FoundProcess]) -> None:
     doubts = {doubt for found in started for doubt in found.doubts}
-    for doubt in sorted(doubts.difference(context.unknown_parts.values())):
+    for doubt in sorted(doubts.difference(context.unknown_parts.values(), list_optional_paths(context))):
         if not is_about_sourced_script(doubt):
             _reject(doubt)
 
@@ -198,6 +199,8 @@ def _describe_omissions(context: RunContext, started: Sequence[StartedProcess]) 
         # A variable or a flag may name that directory.
         if doubt.text.startswith("mkdir "):
             omitted.add(doubt.source, doubt.text, _OTHER_COMMAND)
+    for doubt in sorted(list_optional_paths(context)):
+        omitted.add(doubt.source, doubt.text, "read as true; a host that lacks the path skips it")
     for path in started[0].sourced:
         omitted.add(ALL_SCRIPTS, f"source {path}", _SOURCED)
     return format_notes("ignored", omitted)

@@ -12,6 +12,8 @@ from yrnode.extras.importer.model.import_notes import ImportNotes, format_notes
 from yrnode.extras.importer.model.partial_values import is_known, order_assignments, replace_outputs
 from yrnode.extras.importer.model.started_process import StartedProcess
 from yrnode.extras.importer.rank_settings import format_env
+from yrnode.extras.importer.shell.context import RunContext
+from yrnode.extras.importer.shell.state import SEARCH_PATHS, Doubt
 from yrnode.extras.importer.vllm import DEVICES
 from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.errors import UsageError
@@ -19,6 +21,8 @@ from yrnode.model.secrets import is_secret_name
 
 _PLACEMENT_VARIABLES = (*NIC_VARIABLES, "HCCL_IF_IP", "VLLM_HOST_IP", "DS_WORKER_ADDR", "PROMETHEUS_MULTIPROC_DIR")
 """They describe one server of the guide, and would be wrong for the others."""
+_PATH_LISTS = (*SEARCH_PATHS, "LD_PRELOAD")
+_FILE_TEST = re.compile(r"""(\[\[?|test) +-[defr] +["']?(?P<path>/[^\s"']+)["']?( +\]\]?)?""")
 _ENGINE_VARIABLE = re.compile(r"(VLLM|HCCL|PYTORCH_NPU|OMP)_\w+|TASK_QUEUE_ENABLE")
 
 
@@ -76,6 +80,20 @@ def list_env_sources(scripts: Iterable[str], *commands: Mapping[str, str]) -> li
     """Return `env_from` for the hosts' scripts, and the commands of each block."""
     merged = {name: command for table in commands for name, command in table.items()}
     return [*scripts, *({name: command} for name, command in merged.items())]
+
+
+def list_optional_paths(context: RunContext) -> set[Doubt]:
+    """List the tests for a file that only decide whether a search path gets it. There, a missing one is skipped."""
+    variables = context.state.variables
+    optional = set()
+    for doubt in {doubt for variable in variables.values() for doubt in variable.doubts}:
+        test = _FILE_TEST.fullmatch(doubt.text)
+        if not test or doubt in context.state.assumptions or doubt in context.findings.unread:
+            continue
+        affected = {name: str(variable.value) for name, variable in variables.items() if doubt in variable.doubts}
+        if all(name in _PATH_LISTS and test["path"] in value.split(":") for name, value in affected.items()):
+            optional.add(doubt)
+    return optional
 
 
 def describe_missing_variables(exported: Iterable[str], cluster: Cluster) -> list[str]:
