@@ -228,3 +228,9 @@ def test_import_takes_what_the_relay_cannot_connect(call_init, tmp_path, connect
         kind,
         ["producer", "consumer"],
     )
+
+
+def test_only_variables_that_place_a_rank_are_left_out():
+    exports = "export RANK=$4 SPILL=/ssd/$4\nmkdir $SPILL\n"
+    line = read_serve_line([f"{exports}{TEMPLATE.replace('$4', '$RANK')}\n{CALL}"])
+    assert (line.env, line.rank_env) == ({}, [{"SPILL": f"/ssd/{rank}"} for rank in range(4)])

@@ -9,8 +9,10 @@ from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.extras.deploy.pasted_variables import format_variables, is_helper_variable
 from yrnode.extras.importer.flags import parse_number
 from yrnode.extras.importer.kv_connectors import list_connectors, parse_json_mapping
+from yrnode.extras.importer.model.import_notes import ImportNotes
 from yrnode.extras.importer.model.started_process import StartedProcess
 from yrnode.extras.importer.vllm import DEVICES, parse_devices
+from yrnode.extras.importer.vllm_flags import parse_serve_flags
 from yrnode.model.errors import UsageError
 
 RANK_FLAG = "data-parallel-rank"
@@ -101,7 +103,7 @@ def _split_variables(servers: Sequence[StartedProcess]) -> tuple[StartedProcess,
         raise UsageError(f"the ranks unset different variables; {_IMPORT_ADVICE}")
     names = dict.fromkeys(name for server in servers for name in server.env if name != DEVICES)
     differing = [name for name in names if any(server.env.get(name) != first.env.get(name) for server in servers)]
-    helpers = [name for name in differing if is_helper_variable(first, name)]
+    helpers = [name for name in differing if all(_places_rank(server, name) for server in servers)]
     kept = [name for name in differing if name not in helpers]
     own = [format_variables(each, {name: each.env[name] for name in kept if name in each.env})[0] for each in servers]
     notes = []
@@ -112,3 +114,10 @@ def _split_variables(servers: Sequence[StartedProcess]) -> tuple[StartedProcess,
         notes.append(f"the ranks differ in {', '.join(kept)}{repetition}; review per_rank in the file")
     common = {name: value for name, value in first.env.items() if name not in (*differing, DEVICES)}
     return replace(first, env=common), own if kept else [], notes
+
+
+def _places_rank(server: StartedProcess, name: str) -> bool:
+    """Whether the variable only carries the port, the number or the NPUs of the rank into its command."""
+    flags = parse_serve_flags(server, ImportNotes())
+    values = [server.env.get(DEVICES), *map(flags.get, _RANK_FLAGS)]
+    return name in server.env and is_helper_variable(server, name) and server.env[name] in values
