@@ -8,7 +8,7 @@ PY := $(VENV)/bin/python
 VLLM := .vllm
 ASCEND := .ascend
 # The releases of vllm-ascend for the tests, oldest first.
-RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1
+RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1 0.30.0rc2 0.35.0rc1
 NEWEST_LAB := $(ASCEND)/$(lastword $(RELEASES))/.installed
 ROUTER := .vllm-router
 ROUTER_RELEASE := vllm-router==0.1.17
@@ -191,10 +191,15 @@ $(VENV)/mooncake/.done: | $(VENV)/.dev
 mooncake: $(VENV)/mooncake/.done
 	@dpkg -s libibverbs1 >/dev/null 2>&1 || { apt-get -qq update && apt-get -qq -y install libibverbs1; } >/dev/null
 
-# Other versions of the datasystem, of Python and of etcd. Needs micromamba and Debian.
+# Other versions of the datasystem, of vllm-router, of Python and of etcd. Needs micromamba and Debian.
 $(VERSIONS)/datasystem-%/.done: | $(VENV)/.dev
 	$(PY) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install -q --disable-pip-version-check openyuanrong-datasystem==$*
+	@touch $@
+
+$(VERSIONS)/vllm-router-%/.done: | $(VENV)/.dev
+	$(PY) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: vllm-router==$*
 	@touch $@
 
 $(VERSIONS)/conda-%/.done:

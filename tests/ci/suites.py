@@ -29,6 +29,7 @@ LARGE_INSTALLATIONS = {
     "vllm": "vllm-lab",
     "arm": "arm-package",
     "tests/versions/test_other_versions.py": "other-versions",
+    "tests/node/test_vllm_router.py": ".versions/vllm-router-0.2.0/.done",
     "tests/ascend/test_real_agents.py": "coding-agents",
     "tests/deploy/test_real_pool.py": "mooncake",
     "tests/extras/demo/test_faults_in_real_text.py": "chat-model",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import threading
 import urllib.error
@@ -14,11 +15,13 @@ from typing import Any
 
 import pytest
 
+from tests.support.pages import ROOT
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, routed_file, running, split
 from tests.support.waiting import scale
 
 ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
+LATEST_ROUTER = ROOT / ".versions/vllm-router-0.2.0/bin/vllm-router"
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 pytestmark = [
     pytest.mark.slow,
@@ -28,11 +31,22 @@ pytestmark = [
 ]
 
 
+@pytest.fixture(params=["pinned", pytest.param("0.2.0", marks=pytest.mark.release)])
+def program(request):
+    return Path(ROUTER) if request.param == "pinned" else LATEST_ROUTER
+
+
 def get_roles(node: Node, key: str = "") -> dict[str, str]:
     """The roles of the router's backends, by URL."""
     headers = {"Authorization": f"Bearer {key}"} if key else {}
     with _OPEN(urllib.request.Request(f"{node.router}/workers", None, headers), timeout=scale(5)) as answer:
         return {w["url"]: w["worker_type"] for w in json.load(answer)["workers"]}
+
+
+def count_tokens(node: Node) -> float:
+    """Those that decode has generated."""
+    with _OPEN(f"http://{node.url(D)}/metrics", timeout=scale(5)) as answer:
+        return sum(map(float, re.findall(r"(?m)^vllm:generation_tokens_total\S* (\S+)", answer.read().decode())))
 
 
 def restart_router(node: Node) -> None:
@@ -43,8 +57,9 @@ def restart_router(node: Node) -> None:
     node.wait_ready()
 
 
-def test_the_router_gets_prefill_and_decode_ranks_with_their_roles() -> None:
-    with running(split({"fake-token-time": 0.05}, kind="vllm-router")) as node:
+def test_the_router_gets_prefill_and_decode_ranks_with_their_roles(program) -> None:
+    file = split({"fake-token-time": 0.05}, kind="vllm-router")
+    with running(file.changed({"bin.vllm_router": program})) as node:
         node.wait_members(p="in", d="in")
         roles = {f"http://{node.url(P)}": "prefill", f"http://{node.url(D)}": "decode"}
         assert get_roles(node) == roles
@@ -52,10 +67,11 @@ def test_the_router_gets_prefill_and_decode_ranks_with_their_roles() -> None:
         node.wait("completion", lambda: node.component("router")["checks"]["completion"]["status"] == "ok", 60)
         before = len(node.events())
         answers: list[Any] = []
+        generated = count_tokens(node)
         busy = threading.Thread(target=lambda: answers.append(ask(node.router, 60, max_tokens=60)))
         busy.start()
-        load = f"http://{node.url(D)}/load"
-        node.wait("a request", lambda: json.load(_OPEN(load, timeout=scale(5)))["server_load"], 20)
+        # The daemon's test requests are shorter.
+        node.wait("the request in decode", lambda: count_tokens(node) >= generated + 15, 20)
         assert node.cli("restart", "d", "--yes").returncode == 0
         node.wait("d out", lambda: node.members()[D] == "out")
         assert list(get_roles(node).values()) == ["prefill"]
@@ -100,7 +116,7 @@ def validation_url():
 
 
 @pytest.mark.parametrize("models", [["a"], ["a", "b"]])
-def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_url, models):
+def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_url, models, program):
     launcher = tmp_path / "launcher.py"
     launcher.write_text(WITH_VALIDATION)
     groups = {
@@ -119,8 +135,10 @@ def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_u
         "args": {"intra-node-data-parallel-size": 2},
         "env": {"OPENAI_API_KEY": KEY, "VALIDATION_URL": validation_url},
     }
-    program = [Path(ROUTER).with_name("python"), launcher]
-    with running(routed_file(groups, router).changed({"bin.vllm_router": program})) as node:
+    command = [program.with_name("python"), launcher]
+    # With several models, 0.2.0 leaves the choice of the engine to the server.
+    suffixes = [""] if program == LATEST_ROUTER and len(models) > 1 else ["@0", "@1"]
+    with running(routed_file(groups, router).changed({"bin.vllm_router": command})) as node:
 
         def list_workers(key=KEY):
             request = urllib.request.Request(f"{node.router}/list_workers", None, {"Authorization": f"Bearer {key}"})
@@ -128,7 +146,8 @@ def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_u
                 return sorted(json.load(answer)["urls"])
 
         node.wait_members(**dict.fromkeys(models, "in"))
-        assert list_workers() == [f"http://{node.url(f'rank/{name}/0')}@{n}" for name in models for n in (0, 1)]
+        servers = [f"http://{node.url(f'rank/{name}/0')}" for name in models]
+        assert list_workers() == [server + suffix for server in servers for suffix in suffixes]
         assert set(get_roles(node, KEY).values()) == {"regular"}
         with pytest.raises(urllib.error.HTTPError, match="401"):
             list_workers("another")

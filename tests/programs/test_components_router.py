@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import HostOf, by_name
+from tests.support.cluster_file import ClusterFile
 from tests.support.routed_node import FAKE_PROXY
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec, RequiredPort
@@ -212,6 +213,30 @@ def test_the_installed_router_is_asked_for_its_flags(create_host, tmp_path, usag
     host = create_host(f"{file}kind: vllm-router, {settings}}}\n")
     [found] = check_router_flags(PreflightContext(host, specs.build_specs(host)))
     assert (found.severity.value, text in found.message) == (severity, True), found
+
+
+@pytest.mark.parametrize(
+    ("version", "model", "text"),
+    [
+        ("vllm-router 0.1.17", "other", "has all"),
+        ("vllm-router 0.2.0", "other", "so it is left out"),
+        ("vllm-router 0.2.0", "m", "has all"),
+        ("", "other", "version is not known"),
+    ],
+)
+def test_engines_with_several_models_depend_on_the_version(create_host, tmp_path, version, model, text):
+    script = f'#!/bin/sh\nif [ "$1" = --version ]; then echo {version}; else echo {HELP} --enable-igw; fi\n'
+    groups = {
+        name: {"model": served, "mode": "headless", "ranks": {"n0": 2}, "devices": {"n0": [at, at + 2]}}
+        | {"port": 7000 + 100 * at, "rpc_port": 7050 + 100 * at}
+        for at, (name, served) in enumerate({"a": "m", "b": model}.items())
+    }
+    router = {"node": "n0", "kind": "vllm-router", "groups": ["a", "b"], "args": {"intra-node-data-parallel-size": 2}}
+    programs = {"vllm_router": str(write_program(tmp_path / "router", script))}
+    file = ClusterFile.parse(f"{ONE}}}").changed({"groups": groups, "router": router, "bin": programs})
+    host = create_host(str(file))
+    [found] = check_router_flags(PreflightContext(host, specs.build_specs(host)))
+    assert text in found.message
 
 
 def test_the_flags_of_a_proxy_are_read_from_its_script(create_host):

@@ -108,6 +108,15 @@ async def test_the_engines_of_a_server_count_as_one_backend(connect, models, bac
     assert named == [*workers, *dict.fromkeys([*workers, backend.url])]
 
 
+@pytest.mark.parametrize(("code", "suffixes"), [("INVALID_WORKER_URL", ["@0", ""]), ("UNAUTHORIZED", ["@0"])])
+async def test_only_a_rejected_engine_is_replaced_by_its_server(connect, code, suffixes):
+    server = Server({"error": "no", "code": code}, 400)
+    client = await connect(server, lambda http, url: VllmRouter(http, url, {"s": "m"}, engines=2))
+    with pytest.raises(RouterError, match=code):
+        await client.add_backend(REGULAR, 2.0)
+    assert [body["url"] for _, _, body in server.requests] == [REGULAR.url + suffix for suffix in suffixes]
+
+
 @pytest.mark.parametrize("make", [proxy, vllm_router])
 @pytest.mark.parametrize(
     ("answer", "status", "says"),

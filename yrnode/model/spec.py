@@ -175,7 +175,7 @@ class ComponentSpec:
     access_log_dir: Path | None = None
     """It belongs to the component's user. The component also starts without it."""
     program_length: int = 1
-    """For a rank, the worker and etcd: how many words of `argv` are those of `bin`."""
+    """For a rank, the worker, etcd and a router: how many words of `argv` are those of `bin`."""
     program_choices: tuple[str, ...] = ()
     """For etcd, if it is searched by its name: the programs among which each start chooses."""
     stack_dir: Path | None = None
@@ -188,6 +188,8 @@ class ComponentSpec:
     """For a rank that uses the datasystem: the settings of the plug-in with the circuit breaker."""
     is_relay: bool = False
     """It runs the relay: in front of the router, or as the router itself."""
+    is_gateway: bool = False
+    """It runs vllm-router, which yrnode has given `--enable-igw`."""
     earlier_commands: tuple[EarlierCommand, ...] = ()
     """The oldest one is first."""
 

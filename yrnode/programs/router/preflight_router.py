@@ -18,7 +18,7 @@ from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_as_component, run_query
 from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.base.spec.python_programs import find_python_command, locate_word
-from yrnode.programs.router import router_spec
+from yrnode.programs.router import engines_flag, router_spec
 from yrnode.programs.router.vllm_router import ENGINES_FLAG, count_engines
 
 FLAGS = "router's flags"
@@ -58,7 +58,7 @@ def check_router_flags(context: PreflightContext) -> list[Finding]:
     spec = next(iter(context.select_specs("router")), None)
     if router is None or spec is None or router.kind == "command":
         return []
-    found = list(_compare_engines(context.host.cluster, router))
+    found = list(_check_engines_flag(context.host.cluster, router, spec))
     try:
         found += _compare_flags(spec, _list_known_flags(context, router, spec))
     except NoResult as e:
@@ -92,9 +92,23 @@ def _compare_flags(spec: ComponentSpec, known: set[str]) -> Iterator[Finding]:
         yield Finding.warning(FLAGS, message, "", "set bin.vllm_router to the binary that cargo builds")
 
 
+def _check_engines_flag(cluster: Cluster, router: Router, spec: ComponentSpec) -> Iterator[Finding]:
+    if count_engines(router) == 1 or router.prefill:
+        return
+    is_left_out = engines_flag.must_leave_out(spec)
+    limit = f"since {engines_flag.UNUSABLE_SINCE}, vllm-router cannot use {ENGINES_FLAG} with several models"
+    advice = "remove it from router.args"
+    if is_left_out:
+        yield Finding.warning(FLAGS, f"{limit}, so it is left out, and each server chooses its rank", advice=advice)
+        return
+    if is_left_out is None:
+        yield Finding.warning(FLAGS, f"the router's version is not known, and {limit}", advice=advice)
+    yield from _compare_engines(cluster, router)
+
+
 def _compare_engines(cluster: Cluster, router: Router) -> Iterator[Finding]:
     assumed = count_engines(router)
-    for name in layout.list_router_groups(cluster) if assumed > 1 and not router.prefill else ():
+    for name in layout.list_router_groups(cluster):
         group = cluster.groups[name]
         counts = {server.rank_count for server in layout.list_distinct_servers(group) if server.port}
         counts = {layout.get_data_parallel_size(group)} if group.mode == "headless" else counts

@@ -11,7 +11,7 @@ from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.router import host_checks, keepalived_spec, router_spec
+from yrnode.programs.router import engines_flag, host_checks, keepalived_spec, router_spec
 from yrnode.programs.router.relay_health import RelayHealthCheck
 from yrnode.programs.router.rollout import ROLLOUT
 from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, OtherModelsCheck, RouterCompletionCheck
@@ -28,9 +28,15 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
 
 
 class _RouterHooks(LifecycleHooks):
+    _lacks_engines = False
+
+    def prepare_files(self) -> None:
+        self._lacks_engines = bool(engines_flag.must_leave_out(self._view.spec))
+
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
-        """The sample proxy's workers share a temporary file with a fixed name, which in /tmp another user may own."""
-        return replace(spec, env={"TMPDIR": str(spec.working_dir), **spec.env})
+        argv = engines_flag.remove_flag(spec.argv) if self._lacks_engines else spec.argv
+        # The sample proxy's workers share a temporary file with a fixed name, which in /tmp another user may own.
+        return replace(spec, argv=argv, env={"TMPDIR": str(spec.working_dir), **spec.env})
 
 
 CHECKS = (

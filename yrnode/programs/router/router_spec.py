@@ -134,6 +134,8 @@ def build_spec(host: Host, router: Router) -> ComponentSpec:
         starts_without=(Tier.CACHE,),
         account=account,
         needs_many_files=True,
+        program_length=len(program),
+        is_gateway=router.kind == "vllm-router" and _needs_gateway(build_router_layout(cluster)),
     )
     if not _turns_breaker_off(router):
         return spec

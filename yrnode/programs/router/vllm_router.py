@@ -1,10 +1,11 @@
-"""The API of vllm-router, tested with version 0.1.17.
+"""The API of vllm-router, tested with versions 0.1.17 and 0.2.0.
 
 Prefill and decode servers can be added at run time only with --enable-igw. The router then accepts a server without a
 request to it, and does not retry requests to a dead one. It also routes by model, with one name for each server.
 
 With --intra-node-data-parallel-size, it has a worker `URL@N` for each engine of a server. With --enable-igw it does
-not create these itself, and cannot use them for prefill and decode.
+not create these itself, and cannot use them for prefill and decode. Since 0.2.0 it also rejects them in that mode. It
+then runs without the flag (`engines_flag.py`), and gets the server itself, which chooses among its engines.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from yrnode.model.routing import Backend, Role
 from yrnode.programs.router.router_api import RouterError, build_headers, request_router
 
 ENGINES_FLAG = "intra-node-data-parallel-size"
+_REJECTED_URL = "INVALID_WORKER_URL"
 
 
 def count_engines(router: Router) -> int:
@@ -58,7 +60,16 @@ class VllmRouter:
         if backend.group not in self._models:
             await self._request("POST", "add_worker", timeout_s, params={"url": backend.url})
             return
-        for url in self._list_workers(backend):
+        urls = self._list_workers(backend)
+        try:
+            await self._add_workers(backend, urls, timeout_s)
+        except RouterError as e:
+            if urls == [backend.url] or _REJECTED_URL not in str(e):
+                raise
+            await self._add_workers(backend, [backend.url], timeout_s)
+
+    async def _add_workers(self, backend: Backend, urls: list[str], timeout_s: float) -> None:
+        for url in urls:
             worker = {"url": url, "worker_type": backend.role.value, "model_id": self._models[backend.group]}
             await self._request("POST", "workers", timeout_s, json=worker)
 
