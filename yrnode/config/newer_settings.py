@@ -120,6 +120,8 @@ def _list_sixth_version(cluster: Cluster, _text: str) -> Iterator[str]:
         yield "a command in env_from"
     if cluster.router is not None and cluster.router.hands_off and cluster.router.groups:
         yield "router.groups with a model beside prefill and decode"
+    if "Rust frontend" in cluster.warn_only:
+        yield "warn_only: Rust frontend"
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {

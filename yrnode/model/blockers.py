@@ -33,6 +33,7 @@ REDUCIBLE = {
     "vLLM for GROUP": "the installed vLLM rejects the group's flags, configuration or connectors",
     "vllm-ascend": "the installed source has no yuanrong backend, or one that rejects its caller's arguments",
     "handoff": "with `kind: relay` for prefill and decode, the installed vLLM is missing a name that the relay uses",
+    "Rust frontend": "the file turns it on for prefill or decode behind a relay, which need the middleware",
     "yr.datasystem": "the ranks' Python fails to import the SDK",
     "vllm-ascend with datasystem": "the installed SDK is missing a method or keyword that the installed backend uses",
     "datasystem client": "the installed SDK rejects a call of the worker's health checks",

@@ -50,7 +50,7 @@ from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
 from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
-from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors
+from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors, rust_frontend
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
 from yrnode.programs.vllm.spec.api_key import move_api_key
 from yrnode.programs.vllm.spec.block_format import has_blocks_in_store
@@ -140,7 +140,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         hands_off=layout.hands_off(cluster, server.group),
         earlier_commands=tuple(_build_earlier_commands(host, server, group, program, file_args)),
     )
-    if layout.resumes_streams(cluster, server.group):
+    if layout.resumes_streams(cluster, server.group) and not rust_frontend.replaces_middleware(cluster, server, env):
         spec = add_resumption(spec, group.model, args, run_dir)
     if uses_datasystem(format_arguments(args)):
         has_blocks = has_blocks_in_store(parse_flags(args).get(KV_TRANSFER_KEY))

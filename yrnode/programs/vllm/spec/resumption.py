@@ -16,6 +16,7 @@ from yrnode.model.limits import DAY_S
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import find_status
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.vllm.spec import rust_frontend
 from yrnode.programs.vllm.spec.rank_packages import (
     build_package_files,
     read_rank_file,
@@ -48,7 +49,7 @@ def add_resumption(spec: ComponentSpec, model: str, args: Mapping[str, Any], run
         "revision": str(args.get("revision", "")),
         "run_dir": str(run_dir),
     }
-    return replace(spec, env={**spec.env, "PYTHONPATH": path}, resumption=settings)
+    return replace(spec, env=rust_frontend.turn_off(spec.env) | {"PYTHONPATH": path}, resumption=settings)
 
 
 def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, ...]:

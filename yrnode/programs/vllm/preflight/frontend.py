@@ -1,0 +1,37 @@
+"""Report what follows if a rank behind a relay is set to use vLLM's Rust frontend."""
+
+from __future__ import annotations
+
+from yrnode.config import layout
+from yrnode.config.layout import Server
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.vllm.spec.rank_spec import build_environment
+from yrnode.programs.vllm.spec.rust_frontend import VARIABLE, is_turned_on, needs_middleware, parse_value
+
+NAME = "Rust frontend"
+_CONFLICT = "the Rust frontend rejects the relay's middleware"
+
+
+def check_rust_frontend(context: PreflightContext) -> list[Finding]:
+    host = context.host
+    servers = layout.list_node_servers(host.cluster, host.node)
+    found = (_check_server(host, server) for server in servers if layout.resumes_streams(host.cluster, server.group))
+    return list(dict.fromkeys(filter(None, found)))
+
+
+def _check_server(host: Host, server: Server) -> Finding | None:
+    env = build_environment(host, server, server.name, host.cluster.bin.vllm)
+    if parse_value(env) == 0:
+        return None
+    group = server.group
+    is_needed = needs_middleware(host.cluster, group)
+    if not is_turned_on(host.cluster, server, env):
+        message = f"{VARIABLE} is changed to 0 for group {group}, because {_CONFLICT}"
+        alternative = "" if is_needed else ", or to 1 to serve without the middleware"
+        return Finding.warning(NAME, message, advice=f"set it to 0 in groups.{group}.env{alternative}")
+    advice = f"remove {VARIABLE} from the cluster file"
+    if is_needed:
+        return Finding.blocker(NAME, f"{_CONFLICT}, which group {group} needs as prefill or decode", advice=advice)
+    cost = "its interrupted streams end with an error, and its stuck requests are not retried"
+    return Finding.warning(NAME, f"{_CONFLICT}, so group {group} runs without it: {cost}", advice=advice)
