@@ -280,7 +280,7 @@ async def slow_steps(trial: Trial) -> None:
     await keep_for_long(trial, "worker", f"delay {3 * STEP_S}")
 
 
-@fault("harmless", ("lockstep",), args={"max-num-seqs": 2}, env={"VLLM_ASCEND_BALANCE_SCHEDULING": "1"})
+@fault("harmless", ("lockstep",), args={"max-num-seqs": 2, "additional-config": {"enable_balance_scheduling": True}})
 async def balance_scheduling(trial: Trial) -> None:
     tokens = int(LONG * trial.timeouts.stall_s / STEP_S)
     await asyncio.gather(*(trial.judge.send(0, tokens, is_long=True) for _ in range(2)))

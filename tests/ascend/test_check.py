@@ -129,8 +129,9 @@ def test_check_asks_the_release_about_variables_switches_and_the_driver(lab, tmp
     groups["old-key"] = {"kv_connector": {"ascend_store": {"extra": {"consumer_is_to_load": True}}}}
     _, found, _ = run_check(build_file(lab, groups))
     is_new = parse_version(lab.release) >= (0, 35, 0)
+    ignores_balance = parse_version(lab.release) >= (0, 30, 0)
     assert found["variables of vLLM"]["message"].endswith(
-        f"ignores {'VLLM_ASCEND_BALANCE_SCHEDULING, ' * is_new}VLLM_USE_V1"
+        f"ignores {'VLLM_ASCEND_BALANCE_SCHEDULING, ' * ignores_balance}VLLM_USE_V1"
     )
     assert {name for name in found if name.removesuffix(" for serve") in args} == (
         {"swa-bounded-replay for serve"} if is_new else set()

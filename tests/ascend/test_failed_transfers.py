@@ -25,19 +25,20 @@ pytestmark = [pytest.mark.ascend, pytest.mark.heavy, pytest.mark.timeout(1200)]
 LOAD = Load(clients=4, stream_s=1, expect_text=lambda _: "a" * TOKENS)
 ONE_GROUP, SEVERAL_GROUPS = "glm5", "hybrid"
 """The lab's models, by their number of KV cache groups."""
-SINCE_0_23 = pytest.mark.releases("0.23.0.post1", "0.26.0rc1", "0.35.0rc1")
-SINCE_0_35 = pytest.mark.releases("0.35.0rc1")
+SINCE_0_23 = pytest.mark.releases("0.23.0.post1", "0.26.0rc1", "0.30.0rc2", "0.35.0rc1")
+SINCE_0_30 = pytest.mark.releases("0.30.0rc2", "0.35.0rc1")
 COMBINATIONS = [
     pytest.param(V1, ONE_GROUP),
     pytest.param(V1, SEVERAL_GROUPS, marks=SINCE_0_23),
     pytest.param(HYBRID, ONE_GROUP, marks=SINCE_0_23),
     pytest.param(HYBRID, SEVERAL_GROUPS, marks=SINCE_0_23),
-    pytest.param(V2, ONE_GROUP, marks=SINCE_0_35),
-    pytest.param(V2, SEVERAL_GROUPS, marks=SINCE_0_35),
+    pytest.param(V2, ONE_GROUP, marks=SINCE_0_30),
+    pytest.param(V2, SEVERAL_GROUPS, marks=SINCE_0_30),
 ]
 KNOWN_FAULTS = {
     ("0.23.0.post1", V1, SEVERAL_GROUPS): "after a hit in decode's cache, it skips blocks of the sliding window",
     ("0.26.0rc1", V1, SEVERAL_GROUPS): "it has the same code as 0.23, and decode also dies in this test",
+    ("0.30.0rc2", V1, SEVERAL_GROUPS): "it skips the same blocks, and its `_get_kernel_block_ids` ends decode",
 }
 
 

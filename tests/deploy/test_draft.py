@@ -164,8 +164,8 @@ def test_blocks_are_copied_directly_unless_the_guide_tunes_the_copies(words, pol
 @pytest.mark.parametrize(
     ("changes", "is_async"),
     [
-        *(({"release": release}, True) for release in ("0.23.0.post1", "0.26.0rc1", "0.35.0rc1")),
-        *(({"release": release}, False) for release in ("", "0.1.dev1+g1234567", "0.30.0", "0.40.0")),
+        *(({"release": release}, True) for release in ("0.23.0.post1", "0.26.0rc1", "0.30.0rc2", "0.35.0rc1")),
+        *(({"release": release}, False) for release in ("", "0.1.dev1+g1234567", "0.28.0", "0.40.0")),
         ({"words": with_store("yuanrong")}, False),
         ({"words": "VLLM_PLUGINS=ascend vllm serve /m"}, False),
     ],
@@ -177,7 +177,7 @@ def test_replicas_load_asynchronously_only_where_that_is_tested(changes, is_asyn
 
 
 def test_hosts_with_different_releases_load_synchronously():
-    machines = [create_machine(1, release="0.23.0"), create_machine(2, release="0.30.0")]
+    machines = [create_machine(1, release="0.23.0"), create_machine(2, release="0.28.0")]
     assert "load_async" not in draft_file(machines, Choices("prod", "/models/m"), "").text
 
 

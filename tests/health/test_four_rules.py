@@ -17,7 +17,8 @@ from tests.support.waiting import scale
 WINDOWS = {"yrnode.policy.ranks.delivery.ERRORS_S": 3.0, "yrnode.policy.ranks.delivery.START_FAULT_S": 3.0}
 pytestmark = [pytest.mark.long, pytest.mark.windows(WINDOWS)]
 FIRST, SECOND = "rank/serve/0", "rank/serve/1"
-ENV = {"VLLM_ASCEND_BALANCE_SCHEDULING": 1, "VLLM_SERVER_DEV_MODE": 1}
+ENV = {"VLLM_SERVER_DEV_MODE": 1}
+BALANCED = {"additional-config": {"enable_balance_scheduling": True}}
 CHECKS = {
     "rank.progress": {"period": "500ms", "stall_timeout": "10s"},
     "rank.canary": {"period": "2s", "timeout": "3s"},
@@ -32,7 +33,7 @@ def faults(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def node(faults):
-    args = {"max-num-seqs": 2, "fake-token-time": 0.05, "fake-faults": faults}
+    args = {"max-num-seqs": 2, "fake-token-time": 0.05, "fake-faults": faults, **BALANCED}
     file = cluster_file(1, ranks=2, args=args, checks=CHECKS)
     with cluster(file.changed({"groups.serve.env": ENV, "restarts.group_max_delay": "1s"}), 1, ready=True) as nodes:
         yield nodes["n0"]

@@ -57,20 +57,24 @@ _LOADS = "test_failed_loads.py::test_through_the_relay_seeded_faults_cause_no_wr
 _ASYNC_LOADS = "test_async_loads.py::test_a_failed_load_fails_only_its_request"
 _TRANSFERS = "test_failed_transfers.py::test_a_failed_transfer_gives_no_wrong_response"
 _V1, _V2, _HYBRID = "MooncakeConnectorV1", "MooncakeConnectorV2", "MooncakeHybridConnector"
-_SINCE_0_23 = ("0.23", "0.26", "0.35")
+_SINCE_0_23 = ("0.23", "0.26", "0.30", "0.35")
 
 TABLE = (
     TableRow(STORE_CONNECTOR, DATASYSTEM, [], _SINCE_0_23, _LOADS),
     TableRow(STORE_CONNECTOR, DATASYSTEM, [Trait.ASYNC], _SINCE_0_23, f"{_ASYNC_LOADS}[breaker]"),
     TableRow(
-        STORE_CONNECTOR, DATASYSTEM, [Trait.ASYNC, Trait.NO_BREAKER], _SINCE_0_23, f"{_ASYNC_LOADS}[no-breaker]"
+        STORE_CONNECTOR,
+        DATASYSTEM,
+        [Trait.ASYNC, Trait.NO_BREAKER],
+        ["0.23", "0.26", "0.35"],
+        f"{_ASYNC_LOADS}[no-breaker]",
     ),
     TableRow(_V1, "", [], ["0.18", *_SINCE_0_23], f"{_TRANSFERS}[{_V1}-glm5]"),
     TableRow(_V1, "", [Trait.HYBRID_MODEL], ["0.35"], f"{_TRANSFERS}[{_V1}-hybrid]"),
     TableRow(_HYBRID, "", [], _SINCE_0_23, f"{_TRANSFERS}[{_HYBRID}-glm5]"),
     TableRow(_HYBRID, "", [Trait.HYBRID_MODEL], _SINCE_0_23, f"{_TRANSFERS}[{_HYBRID}-hybrid]"),
-    TableRow(_V2, "", [], ["0.35"], f"{_TRANSFERS}[{_V2}-glm5]"),
-    TableRow(_V2, "", [Trait.HYBRID_MODEL], ["0.35"], f"{_TRANSFERS}[{_V2}-hybrid]"),
+    TableRow(_V2, "", [], ["0.30", "0.35"], f"{_TRANSFERS}[{_V2}-glm5]"),
+    TableRow(_V2, "", [Trait.HYBRID_MODEL], ["0.30", "0.35"], f"{_TRANSFERS}[{_V2}-hybrid]"),
 )
 """No row has `recompute`: one of its faults is in the model runner, which the lab only imitates."""
 

@@ -71,8 +71,9 @@ def test_a_chunked_prefill_shows_only_in_the_flops(vllm_lab):
 
 
 def test_with_balance_scheduling_a_full_rank_holds_back_the_others(vllm_lab):
+    env = {"VLLM_ASCEND_BALANCE_SCHEDULING": "1", "FAKE_VLLM_VERSION": "0.26.0"}
     flags = ("--max-num-seqs", 1, "--fake-token-time", 0.1)
-    full, other = (r.ready() for r in vllm_lab.group(flags=flags, env={"VLLM_ASCEND_BALANCE_SCHEDULING": "1"}))
+    full, other = (r.ready() for r in vllm_lab.group(flags=flags, env=env))
     full.in_flight(timeout=120, max_tokens=2000)
     wait_until(lambda: full.metric("vllm:generation_tokens_total") > 0, 30)
     Background(lambda: other.complete(unique(), timeout=120))

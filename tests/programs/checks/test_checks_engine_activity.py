@@ -333,7 +333,7 @@ def test_a_test_that_hangs_is_no_client(clients: int, stalled_s: float, backlog_
 
 
 @pytest.mark.parametrize(
-    ("answer", "is_excused"), [({"version": "0.26.0"}, True), ({"version": "0.35.0"}, False), ({}, True)]
+    ("answer", "is_excused"), [({"version": "0.26.0"}, True), ({"version": "0.30.0"}, False), ({}, True)]
 )
 async def test_the_running_release_decides(http, serve, answer, is_excused):
     tokens = itertools.count()

@@ -123,7 +123,7 @@ def test_the_config_file_counts_unless_a_flag_overrides_it(tmp_path):
     ("group", "model", "release", "subject", "advises_against_cache"),
     [
         (with_store(), {}, "0.22.1rc1", f"{DATASYSTEM} on vllm-ascend 0.22.1rc1", True),
-        (with_store(), {}, "0.30.0", f"{DATASYSTEM} on vllm-ascend 0.30.0", False),
+        (with_store(), {}, "0.28.0", f"{DATASYSTEM} on vllm-ascend 0.28.0", False),
         (with_store(), {}, "1.0.0", f"{DATASYSTEM} on vllm-ascend 1.0.0", False),
         (with_store(use_layerwise=True), {}, "0.23.0", f"{DATASYSTEM} with use_layerwise", False),
         (with_store(), HYBRID, "0.23.0", f"{DATASYSTEM} with a hybrid model", True),

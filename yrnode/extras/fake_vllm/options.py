@@ -178,7 +178,7 @@ class VllmOptions(argparse.Namespace):
     def has_balance_scheduling(self) -> bool:
         """Whether no rank of the group begins a request while one of them is full."""
         config = self.additional_config or {}
-        default = RELEASE < (0, 35) and os.environ.get("VLLM_ASCEND_BALANCE_SCHEDULING") == "1"
+        default = RELEASE < (0, 30) and os.environ.get("VLLM_ASCEND_BALANCE_SCHEDULING") == "1"
         return bool((config | config.get("scheduler_config", {})).get("enable_balance_scheduling", default))
 
     def get_engine_title(self, rank: int) -> str:

@@ -58,7 +58,7 @@ FILES_SHARE = 0.1
 UNREADABLE = "cannot read the server's metrics"
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0
-VARIABLE_IGNORED_SINCE = "0.35.0"
+VARIABLE_IGNORED_SINCE = "0.30.0"
 REJECTIONS_COUNTED_SINCE = "0.26.0"
 """An earlier server may count an invalid request as 5xx, although the client gets status 400."""
 
