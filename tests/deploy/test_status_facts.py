@@ -16,7 +16,8 @@ from yrnode.api.status import build_status
 from yrnode.compat.deprecated.messages import read_command
 from yrnode.extras.deploy import health, steps
 from yrnode.extras.deploy.findings import merge_findings
-from yrnode.extras.deploy.replacement_status import is_drained_by_deploy, list_stopped_by_operator
+from yrnode.extras.deploy.health import is_drained_by_deploy
+from yrnode.extras.deploy.replacement_status import list_stopped_by_operator
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import REQUEST_MARK, OperatorCommand, OperatorRequest
 from yrnode.model.errors import CommandFailed

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from yrnode.compat.deprecated.messages import read_unready
+from yrnode.compat.deprecated.messages import read_command, read_unready
+from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 
 if TYPE_CHECKING:
@@ -94,3 +95,13 @@ def _needs_fenced_node(status: StatusJson) -> bool:
         return True
     replaceable = {name for names in status["config"]["replica_sets"] if set(names) - groups for name in names}
     return status["service"]["state"] != "reduced" and bool(status["service"]["parts"].keys() & groups - replaceable)
+
+
+def is_drained_by_deploy(status: StatusJson) -> bool:
+    return has_deploy_mark(status["node"], status)
+
+
+def has_deploy_mark(target: str, status: StatusJson) -> bool:
+    """Return whether the operator's request for this target comes from a deployment."""
+    command = read_command(target, status)
+    return command is not None and command["note"] == REQUEST_MARK

@@ -20,6 +20,7 @@ from yrnode.extras.deploy.container_state import CURRENT, list_return_moves
 from yrnode.extras.deploy.container_unit import has_active_unit, install_unit
 from yrnode.extras.deploy.datasystem import stage_datasystem
 from yrnode.extras.deploy.files import PUBLIC, File
+from yrnode.extras.deploy.health import is_drained_by_deploy
 from yrnode.extras.deploy.host_command import build_host_command
 from yrnode.extras.deploy.machine import StagedMachine
 from yrnode.extras.deploy.node_paths import list_node_paths
@@ -33,7 +34,6 @@ from yrnode.extras.deploy.on_host.inspection import (
     read_daemon_command,
 )
 from yrnode.extras.deploy.on_host.stale_mounts import describe_stale_mounts
-from yrnode.extras.deploy.replacement_status import is_drained_by_deploy
 from yrnode.extras.deploy.shell import UNIT, ProgramFailed
 from yrnode.model.errors import CommandFailed
 from yrnode.process.lock import LOCK_FILE

@@ -6,11 +6,10 @@ from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from yrnode.compat.deprecated.messages import read_command, read_component_faults
-from yrnode.extras.deploy.health import list_fenced_nodes
+from yrnode.compat.deprecated.messages import read_component_faults
+from yrnode.extras.deploy.health import has_deploy_mark, list_fenced_nodes
 from yrnode.extras.deploy.replacement_plan import RoleHealth
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
-from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ETCD_COMPONENT, KEEPALIVED, RELAY, ROUTER
 from yrnode.policy.ranks.wrong_answers import ANSWERS_CHECK
@@ -74,16 +73,7 @@ def _is_routed(group: str, status: StatusJson) -> bool:
 
 def list_stopped_by_operator(status: StatusJson) -> set[str]:
     requests = status["operator_requests"].items()
-    return {name for name, each in requests if not each["should_run"] and not _has_mark(name, status)}
-
-
-def is_drained_by_deploy(status: StatusJson) -> bool:
-    return _has_mark(status["node"], status)
-
-
-def _has_mark(target: str, status: StatusJson) -> bool:
-    command = read_command(target, status)
-    return command is not None and command["note"] == REQUEST_MARK
+    return {name for name, each in requests if not each["should_run"] and not has_deploy_mark(name, status)}
 
 
 def list_awaited(status: StatusJson, groups: Collection[str], ignored: Collection[str]) -> Iterator[str]:
