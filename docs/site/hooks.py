@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from yrnode.runbook import make_anchor
+from yrnode.api.runbook import make_anchor
 
 
 def on_config(config: Any) -> None:

@@ -13,7 +13,7 @@ from yrnode.extras.deploy.container_script import ContainerScript
 from yrnode.extras.deploy.container_state import ContainerSpec, Goal, Move, list_differences, list_moves
 from yrnode.extras.deploy.container_unit import install_unit, is_runtime_disabled
 from yrnode.extras.deploy.runtime import Runtime, format_labels
-from yrnode.shipped import find_shipped
+from yrnode.util.shipped import find_shipped
 
 UNIT_COMMANDS = Path(container_script.__file__).with_name("on_host") / "container.sh"
 SPEC = ContainerSpec("i:1", "id1")

@@ -25,7 +25,7 @@ from yrnode.extras.deploy.pools import form_pools
 from yrnode.extras.deploy.recommendation import Choices, choose_addresses, name_model, write_recommendation
 from yrnode.extras.deploy.serve_line import read_serve_line
 from yrnode.model.errors import UsageError
-from yrnode.shipped import SHIPPED
+from yrnode.util.shipped import SHIPPED
 
 GB = 1 << 30
 HOST = Survey(

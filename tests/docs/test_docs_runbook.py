@@ -9,11 +9,11 @@ import pytest
 
 from tests.support.pages import ROOT, list_anchors
 from tests.support.releases import FORMAT_1, LAST_RELEASE, VERSIONS, require_commit
+from yrnode.api.runbook import find_section, make_anchor
 from yrnode.api.runbook_page import render_runbook
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
 from yrnode.explain.incidents.chinese import WORDS_ZH
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
-from yrnode.runbook import find_section, make_anchor
 
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")
 TEMPLATES = (*ADVICE.values(), *PATTERN_ADVICE.values(), CANNOT_START, AdviceTemplate(True, "", GENERAL_SECTION))

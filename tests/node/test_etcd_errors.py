@@ -7,7 +7,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tests.policy.incident_snapshots import cluster, get_status
-from yrnode import setbacks
 from yrnode.cli.status_summary import format_summary
 from yrnode.explain.incidents.chinese import WORDS_ZH
 from yrnode.node.coordination import etcd_monitor
@@ -16,6 +15,7 @@ from yrnode.store.errors import LeaseExpired, StoreError, StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.transport import create_rejection
 from yrnode.telemetry.events import EventLog
+from yrnode.util import setbacks
 
 BUSY = create_rejection("a", "kv/txn", 8, "etcdserver: too many requests")
 DENIED = create_rejection("a", "kv/range", 7, "etcdserver: permission denied")

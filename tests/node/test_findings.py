@@ -7,7 +7,6 @@ import pytest
 from tests.policy.snapshots import snapshot
 from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.support.etcd import free_port
-from yrnode import setbacks
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.incident import NodeTime, Problem
@@ -18,8 +17,9 @@ from yrnode.policy.components.health import add_result
 from yrnode.policy.published_health import limit_problems
 from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.command.service_checks import TcpCheck
-from yrnode.saved_file import SavedFile
 from yrnode.store.http_responses import open_session
+from yrnode.store.saved_file import SavedFile
+from yrnode.util import setbacks
 
 
 @pytest.fixture

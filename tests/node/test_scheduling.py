@@ -20,7 +20,7 @@ from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.runner.prober import Prober
 from yrnode.programs import health_checks
 from yrnode.programs.base.checks.check_context import CheckSubject
-from yrnode.scheduling import COMPONENTS_PER_OFFSET, compute_delay, spread_offsets, wait_turn
+from yrnode.util.scheduling import COMPONENTS_PER_OFFSET, compute_delay, spread_offsets, wait_turn
 
 PERIODS = st.sampled_from((0.1, 0.5, 1.0, 2.0, 5.0, 7.3, 30.0))
 OFFSETS = st.floats(0.0, 1.0)

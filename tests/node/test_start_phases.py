@@ -15,7 +15,7 @@ from tests.support.cluster_file import node_file
 from tests.support.node import BIN, RunningNode, yrnode
 from yrnode.node.ranks.start_tracker import RANK_STARTS_FILE, StartsByRank
 from yrnode.process.instance_output import OutputReader, format_header
-from yrnode.saved_file import SavedFile
+from yrnode.store.saved_file import SavedFile
 
 RANK = "rank/serve/0"
 

@@ -24,7 +24,7 @@ from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.vllm.preflight.fast_recovery import check_compiled_files
 from yrnode.programs.vllm.spec import compiled_files
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables, keep_compile_dir, prepare_compile_dir
-from yrnode.setbacks import Setbacks
+from yrnode.util.setbacks import Setbacks
 
 ROOT, PREFIX = "VLLM_CACHE_ROOT", "PYTHONPYCACHEPREFIX"
 PACKAGES = "lib/python3.11/site-packages"

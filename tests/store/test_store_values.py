@@ -17,7 +17,7 @@ from yrnode.store.datasystem import DatasystemKeys, parse_ring, parse_topology
 from yrnode.store.keys import ClusterKeys, get_range_end
 from yrnode.store.operations import Delete, KeyEvent, KeyValue, Listing
 from yrnode.store.watch import diff_listing
-from yrnode.timing import Backoff
+from yrnode.util.timing import Backoff
 
 # Written by two workers of openyuanrong-datasystem 0.8.1 at 127.0.0.1:2184 and 127.0.0.1:21840.
 RING = (

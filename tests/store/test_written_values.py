@@ -27,8 +27,8 @@ from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.model.replacement import Machine
 from yrnode.process import instance_record
 from yrnode.process.instance_record import InstanceRecord
-from yrnode.saved_file import SavedFile
 from yrnode.store import codec
+from yrnode.store.saved_file import SavedFile
 from yrnode.telemetry.event_file import format_event_line, parse_event
 
 ROUNDS = 15
@@ -149,7 +149,7 @@ def test_no_type_is_stored_past_these_tests() -> None:
     assert {GroupRecord, PhaseReport, NodeRegistration, Event, InstanceRecord} < set(STORED_TYPES)
     assert find_sources("write_json", "to_json_data").keys() == {
         *("yrnode.model.formats", "yrnode.model.event", "yrnode.store.codec", "yrnode.process.json_file"),
-        *("yrnode.saved_file", "yrnode.process.instance_record", "yrnode.programs.etcd.membership"),
+        *("yrnode.store.saved_file", "yrnode.process.instance_record", "yrnode.programs.etcd.membership"),
         # It lists files of /dev/shm, and has no record.
         "yrnode.process.cleanup.shared_memory",
     }, "store a record with codec.encode or SavedFile, which make it valid"

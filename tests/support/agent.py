@@ -46,7 +46,7 @@ from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import Put, absent
 from yrnode.telemetry.events import EventLog
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 GROUP = "serve"
 GATE = CheckSpec("gate", period_s=1.0, timeout_s=1.0, gate=True, runs_when_ready=False)

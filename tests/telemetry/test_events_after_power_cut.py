@@ -13,7 +13,7 @@ from yrnode.model.event import EventType
 from yrnode.telemetry import event_numbers
 from yrnode.telemetry.event_file import read_events
 from yrnode.telemetry.events import EventLog
-from yrnode.threads import Lane
+from yrnode.util.threads import Lane
 
 
 @pytest.fixture

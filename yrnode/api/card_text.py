@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from yrnode.api.cards import select_lines
+from yrnode.api.runbook import make_anchor
 from yrnode.api.timestamps import format_age, format_local_time
 from yrnode.model.text import sanitize_text
-from yrnode.runbook import make_anchor
 
 if TYPE_CHECKING:
     from yrnode.interface.cards import CardJson, CardLineJson

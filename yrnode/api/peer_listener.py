@@ -16,9 +16,9 @@ from yrnode.config.ports import find_peer_port
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.node import background
-from yrnode.setbacks import FAILURES
 from yrnode.store.credentials import ReloadingContext
 from yrnode.telemetry.events import EventLog
+from yrnode.util.setbacks import FAILURES
 
 PORT_RETRY_S = 1.0
 MAX_HANDSHAKES = 32

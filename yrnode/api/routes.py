@@ -37,7 +37,7 @@ from yrnode.model.layout import RELAY
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.policy.published_health import list_routed_groups
 from yrnode.policy.routing.shared_address import find_unserved_reason
-from yrnode.threads import Lane
+from yrnode.util.threads import Lane
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Middleware

@@ -3,7 +3,7 @@
 import functools
 import re
 
-from yrnode.runbook import make_anchor, read_runbook
+from yrnode.api.runbook import make_anchor, read_runbook
 
 CONTENT_POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 _STYLE = (

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from yrnode import threads
 from yrnode.api.control import create_control_app
 from yrnode.api.peer_listener import PeerListener
 from yrnode.api.rejected_requests import RateLimitFilter
@@ -29,8 +28,9 @@ from yrnode.node import background
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.process.cleanup.ports import find_holder
 from yrnode.process.paths import find_status
-from yrnode.scheduling import wait_turn
-from yrnode.setbacks import FAILURES
+from yrnode.util import threads
+from yrnode.util.scheduling import wait_turn
+from yrnode.util.setbacks import FAILURES
 
 if TYPE_CHECKING:
     from yrnode.interface.control import LocationJson

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.api.cards import CardWriter, select_lines
 from yrnode.api.chinese_cards import ChineseCardWriter
+from yrnode.api.runbook import make_anchor
 from yrnode.api.timestamps import format_timestamp
 from yrnode.explain.incidents import chinese
 from yrnode.model.event import Event, EventType
 from yrnode.model.grouping import group_pairs
 from yrnode.model.units import format_time_span
-from yrnode.runbook import make_anchor
 
 if TYPE_CHECKING:
     from yrnode.interface.cards import CardJson, CardLineJson

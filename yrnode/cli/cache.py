@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, cast
 
-from yrnode import threads
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon, read_response
 from yrnode.cli.peer_client import PeerError
@@ -29,6 +28,7 @@ from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 from yrnode.programs.vllm.preflight.cache_capacity import CacheCapacity, compute_capacities, describe_capacities
+from yrnode.util import threads
 
 if TYPE_CHECKING:
     from yrnode.interface.cache import BreakerJson, CacheCallsJson

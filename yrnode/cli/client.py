@@ -80,7 +80,7 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
     from yrnode.config.load import load_cluster
     from yrnode.config.local_node import identify_node
     from yrnode.config.paths import find_file
-    from yrnode.threads import call_with_timeout
+    from yrnode.util.threads import call_with_timeout
 
     file = find_file(args.config)
     try:

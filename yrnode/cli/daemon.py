@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from yrnode import __version__, threads
+from yrnode import __version__
 from yrnode.api.notification_text import write_notification_text
 from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
@@ -58,6 +58,7 @@ from yrnode.store.credentials import Credentials
 from yrnode.telemetry import systemd_library
 from yrnode.telemetry.log import configure_logging
 from yrnode.telemetry.systemd_notify import SystemdNotifier, get_watchdog_s, send_notification
+from yrnode.util import threads
 
 if TYPE_CHECKING:
     from yrnode.interface.control import LocationJson

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.cli.table import print_result
 from yrnode.model.errors import UsageError
-from yrnode.shipped import find_shipped
+from yrnode.util.shipped import find_shipped
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import WrittenFilesJson

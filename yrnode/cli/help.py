@@ -8,7 +8,7 @@ import textwrap
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from yrnode import runbook
+from yrnode.api import runbook
 
 TASKS = {
     "Set up": {

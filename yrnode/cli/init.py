@@ -41,7 +41,7 @@ from yrnode.extras.importer.model.partial_values import format_unknown
 from yrnode.extras.importer.shell.limits import MAX_FILE_BYTES
 from yrnode.model.errors import UsageError
 from yrnode.model.text import shorten_names
-from yrnode.shipped import find_shipped
+from yrnode.util.shipped import find_shipped
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import InitJson

@@ -12,7 +12,6 @@ from dataclasses import asdict
 
 from pydantic import TypeAdapter, ValidationError
 
-from yrnode import threads
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.client import DaemonLocation, locate_daemon
 from yrnode.cli.peer_client import PeerClient, PeerError
@@ -27,6 +26,7 @@ from yrnode.model.request_summary import RequestSummary
 from yrnode.programs.known_secrets import list_running_secrets
 from yrnode.relay.records import access_log
 from yrnode.relay.records.request_id import clean_name
+from yrnode.util import threads
 
 DEFAULT_LIMIT = 10
 DEFAULT_WINDOW_S = 3600.0

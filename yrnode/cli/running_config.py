@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from yrnode import threads
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.config.cluster import Cluster
@@ -33,6 +32,7 @@ from yrnode.node.revisions.startup import keep_reading
 from yrnode.programs.known_secrets import list_file_secrets
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.specs import build_specs, create_host, list_present_scripts
+from yrnode.util import threads
 
 _TIMEOUT_S = 5.0
 """For `state_dir`, in commands that also work without it."""

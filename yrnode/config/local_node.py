@@ -10,7 +10,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.layout import is_loopback
 from yrnode.model.errors import UsageError
-from yrnode.synced_files import replace_file
+from yrnode.util.synced_files import replace_file
 
 NAME_FILE = "node-name"
 

@@ -6,7 +6,6 @@ import os
 import sys
 from functools import partial
 
-from yrnode import threads
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.config.cluster import Cluster
@@ -23,6 +22,7 @@ from yrnode.programs.router.preflight_entry import check_entry
 from yrnode.programs.router.preflight_proxy import check_proxy
 from yrnode.programs.vllm.preflight import vllm_config
 from yrnode.store.connect import check_client_settings
+from yrnode.util import threads
 
 STATE_TIMEOUT_S = 5.0
 

@@ -23,9 +23,9 @@ from yrnode.model.limits import truncate_text
 from yrnode.model.snapshot import NodeProblem
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
-from yrnode.scheduling import DAEMON_OFFSET_S, wait_turn
 from yrnode.telemetry.events import EventLog
-from yrnode.timing import compute_backoff
+from yrnode.util.scheduling import DAEMON_OFFSET_S, wait_turn
+from yrnode.util.timing import compute_backoff
 
 log = logging.getLogger("yrnode.node")
 

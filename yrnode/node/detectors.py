@@ -22,8 +22,8 @@ from yrnode.node.state import NodeState
 from yrnode.policy.routing.stage_pairs import list_unpaired_groups
 from yrnode.policy.withheld_restarts import find_withheld_restarts
 from yrnode.process.log_rotation import DISK_FULL_ERRORS
-from yrnode.setbacks import list_setbacks
 from yrnode.telemetry.events import EventLog
+from yrnode.util.setbacks import list_setbacks
 
 PERIOD_S = 1.0
 _ABSOLUTE_PATH = re.compile(r"(?<=[ '])/[^ ':]+")

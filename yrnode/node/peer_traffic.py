@@ -25,7 +25,7 @@ from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.store import codec
 from yrnode.store.credentials import Credentials, ReloadingContext
 from yrnode.store.http_responses import MAX_PAGE_BYTES, read_at_most
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 NO_CERTIFICATES = "other nodes are reached only with the certificates of etcd.tls"
 NOT_REPORTING = "yrnode does not report there"

@@ -23,8 +23,8 @@ from yrnode.model.remedy import Ladder
 from yrnode.model.snapshot import GroupView
 from yrnode.model.versions import ClusterVersion
 from yrnode.process import json_file
-from yrnode.saved_file import SavedFile
 from yrnode.store import codec
+from yrnode.store.saved_file import SavedFile
 
 ETCD_DATA_FILE = "etcd-data.json"
 REQUESTS_FILE = "operator-requests.json"

@@ -7,8 +7,8 @@ import logging
 from collections.abc import Iterator, Sequence
 
 from yrnode.model.snapshot import WriteRejection
-from yrnode.setbacks import Setbacks
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected
+from yrnode.util.setbacks import Setbacks
 
 log = logging.getLogger("yrnode.node")
 

@@ -22,7 +22,7 @@ from yrnode.process.ownership import list_instance_processes, read_instance_user
 from yrnode.process.paths import get_owner
 from yrnode.process.process_table import ProcessInfo, ProcessTable
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, SharedMemorySegment, list_mapped_memory
-from yrnode.threads import Lane, wait_until_done
+from yrnode.util.threads import Lane, wait_until_done
 
 MAX_RECORDED_SESSIONS = 100
 SAVE_TIMEOUT_S = 1.0

@@ -18,7 +18,7 @@ from yrnode.model.limits import END
 from yrnode.process import json_file, process_table
 from yrnode.process.process_table import InstanceMarks, ProcessInfo
 from yrnode.process.shared_memory import SharedMemorySegment
-from yrnode.validity import get_adapter, make_valid
+from yrnode.util.validity import get_adapter, make_valid
 
 
 @dataclass(frozen=True)

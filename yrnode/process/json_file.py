@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.process.paths import rename_aside
-from yrnode.synced_files import replace_file
+from yrnode.util.synced_files import replace_file
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 """Enough for a request for each rank of a large cluster, with the longest texts."""

@@ -20,7 +20,7 @@ from yrnode.store import codec
 from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
 from yrnode.store.keys import ClusterKeys
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 if TYPE_CHECKING:
     from yrnode.interface.status import PeerJson

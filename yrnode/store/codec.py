@@ -14,8 +14,8 @@ from yrnode.model.limits import END
 from yrnode.model.revision import Revision
 from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.store.operations import KeyValue
-from yrnode.validity import InvalidValueError as InvalidValueError  # noqa: PLC0414  the readers raise it too
-from yrnode.validity import encode_valid, get_adapter, make_valid
+from yrnode.util.validity import InvalidValueError as InvalidValueError  # noqa: PLC0414  the readers raise it too
+from yrnode.util.validity import encode_valid, get_adapter, make_valid
 
 T = TypeVar("T")
 

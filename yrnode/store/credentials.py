@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from yrnode.threads import Lane, wait_until_done
+from yrnode.util.threads import Lane, wait_until_done
 
 RELOAD_TIMEOUT_S = 0.2
 

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from yrnode.setbacks import ABANDONED_S, Setbacks
 from yrnode.store import wire
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreError, StoreUnavailable
 from yrnode.store.operations import Alarm, Compare, KeyValue, Listing, Op, Status, TxnResult
 from yrnode.store.transport import EtcdTransport, WatchStream
+from yrnode.util.setbacks import ABANDONED_S, Setbacks
 
 T = TypeVar("T")
 REQUESTS = "requests"

@@ -29,7 +29,7 @@ from yrnode.store.transport import (
     is_rejection,
 )
 from yrnode.store.wire import Json, Request, WatchRequest
-from yrnode.threads import Lane
+from yrnode.util.threads import Lane
 
 T = TypeVar("T")
 

@@ -23,7 +23,7 @@ from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.http_responses import open_session, read_at_most
 from yrnode.store.http_transport import HttpTransport
 from yrnode.store.wire import Json, Request
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
 from yrnode.store.operations import StartTask
-from yrnode.timing import Backoff
+from yrnode.util.timing import Backoff
 
 _log = logging.getLogger(__name__)
 _MIN_RETRY_DELAY_S = 0.05

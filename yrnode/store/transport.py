@@ -26,7 +26,7 @@ from yrnode.store.errors import (
 )
 from yrnode.store.operations import KeyEvent
 from yrnode.store.wire import Json, Request, WatchRequest
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from yrnode.store.etcd import Store
 from yrnode.store.operations import KeyEvent, KeyValue, Listing, StartTask
 from yrnode.store.transport import WatchStream
 from yrnode.store.wire import Fingerprint
-from yrnode.timing import Backoff
+from yrnode.util.timing import Backoff
 
 _log = logging.getLogger(__name__)
 _MAX_EVENT_DELAY_S = 0.5

@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 
 from yrnode.model.limits import END
-from yrnode.synced_files import sync_directory
+from yrnode.util.synced_files import sync_directory
 
 BLOCK = 5000
 """At least so many further numbers are reserved. They have to last while the disk does not answer."""

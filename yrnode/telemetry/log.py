@@ -16,9 +16,9 @@ from datetime import datetime, timezone
 
 from yrnode.model.limits import truncate_text
 from yrnode.model.redaction import Redactor
-from yrnode.setbacks import DROPS
 from yrnode.telemetry.systemd_library import JOURNAL_SOCKET, LIBRARY
-from yrnode.threads import Lane, ThreadPool
+from yrnode.util.setbacks import DROPS
+from yrnode.util.threads import Lane, ThreadPool
 
 JOURNAL_FIELDS = "journal_fields"
 """The attribute of a log record with its additional fields for the journal."""

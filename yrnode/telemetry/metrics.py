@@ -24,7 +24,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.routing.recent_requests import RecentRequests
 from yrnode.telemetry.gauges import Gauges
-from yrnode.threads import Lane
+from yrnode.util.threads import Lane
 
 FAILURES = (Reason.EXITED, Reason.KILLED, Reason.CHECK_FAILED, Reason.HUNG, Reason.START_TIMEOUT, Reason.START_FAILED)
 RESTART_REASONS = (*FAILURES, Reason.GROUP, Reason.OPERATOR)

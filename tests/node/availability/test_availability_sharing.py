@@ -12,7 +12,6 @@ import pytest
 
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support import future
-from yrnode import threads
 from yrnode.explain.availability import sharing
 from yrnode.explain.availability.journal import Observation
 from yrnode.explain.availability.report import select_window
@@ -24,6 +23,7 @@ from yrnode.node.state import NodeState
 from yrnode.store import codec
 from yrnode.store.availability import HistoryStore
 from yrnode.store.operations import KeyValue, TxnResult
+from yrnode.util import threads
 
 WALL = 1_800_000_000.0
 UP = Observation(ServingLevel.SERVING, AGREED)

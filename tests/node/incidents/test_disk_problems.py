@@ -22,8 +22,8 @@ from yrnode.node.problems import report_problems
 from yrnode.node.runner import directory_monitor
 from yrnode.node.state import NodeState
 from yrnode.programs.base.checks import mount
-from yrnode.setbacks import Setback
 from yrnode.telemetry.events import EventLog
+from yrnode.util.setbacks import Setback
 
 GIB = 1024**3
 CLUSTER = b"""

@@ -37,7 +37,7 @@ from yrnode.programs.base.preflight.finding import PreflightContext, Severity
 from yrnode.programs.specs import build_specs
 from yrnode.programs.vllm.preflight.kv_settings import check_hash_seed
 from yrnode.programs.vllm.spec.hash_seeds import choose_hash_seeds
-from yrnode.threads import Lane
+from yrnode.util.threads import Lane
 
 RED = {"ranks": {"a": 1}, "port": 7200, "devices": {"a": [5]}, "kv_connector": {"ascend_store": {}}}
 SEEDS = {"blue": 77, "green": 77}

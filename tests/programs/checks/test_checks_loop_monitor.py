@@ -15,7 +15,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks import loop_monitor
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.loop_monitor import RECOVERY_PERIOD_S, TICK_S, LoopMonitor
-from yrnode.scheduling import compute_delay
+from yrnode.util.scheduling import compute_delay
 
 
 def advance_clock(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:

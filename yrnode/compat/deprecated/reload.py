@@ -23,7 +23,7 @@ from yrnode.node.container.contract import is_child_of_init
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 from yrnode.process.systemd_job import find_own_unit
-from yrnode.threads import Lane
+from yrnode.util.threads import Lane
 
 log = logging.getLogger("yrnode.run")
 

@@ -32,7 +32,7 @@ from yrnode.process.launch import InstanceOwner
 from yrnode.process.paths import get_owner, list_directory
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, find_segment
 from yrnode.store.codec import dump_record, is_newer
-from yrnode.synced_files import replace_file, sync_directory
+from yrnode.util.synced_files import replace_file, sync_directory
 
 log = logging.getLogger("yrnode.migration")
 

@@ -28,7 +28,7 @@ from yrnode.process import termination
 from yrnode.process.cleanup import orphans
 from yrnode.process.cleanup.ports import find_free_port, find_port_conflict
 from yrnode.process.python_command import build_yrnode_command
-from yrnode.shipped import find_shipped
+from yrnode.util.shipped import find_shipped
 
 DEMO_FILE = "local-demo.yaml"
 MAX_NODES = 16

@@ -22,7 +22,7 @@ from yrnode.config.paths import INSTALL_DIR
 from yrnode.extras.deploy import wheels
 from yrnode.extras.deploy.wheels import Platform
 from yrnode.model.errors import CommandFailed
-from yrnode.shipped import PACKAGE, SHIPPED, find_shipped
+from yrnode.util.shipped import PACKAGE, SHIPPED, find_shipped
 
 YRNODE = "yrnode"
 DATASYSTEM = "openyuanrong-datasystem"

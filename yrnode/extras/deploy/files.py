@@ -15,7 +15,7 @@ from yrnode.config.paths import DEFAULT_FILE
 from yrnode.extras.deploy.fleet import HostsFailed
 from yrnode.model.text import shorten_names
 from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, is_other_authority, issue_certificates
-from yrnode.synced_files import create_directory, replace_file
+from yrnode.util.synced_files import create_directory, replace_file
 
 SECRET = 0o600
 PUBLIC = 0o644

@@ -38,7 +38,7 @@ from yrnode.extras.deploy.shell import UNIT, ProgramFailed
 from yrnode.model.errors import CommandFailed
 from yrnode.process.lock import LOCK_FILE
 from yrnode.programs.base.preflight.finding import Finding, Severity
-from yrnode.shipped import find_shipped
+from yrnode.util.shipped import find_shipped
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson

@@ -10,7 +10,7 @@ from yrnode.extras.deploy.connection import AgentConnection, get_last_line
 from yrnode.extras.deploy.on_host import agent
 from yrnode.extras.deploy.wheels import PYTHONS
 from yrnode.model.errors import CommandFailed
-from yrnode.shipped import find_shipped
+from yrnode.util.shipped import find_shipped
 
 TIMEOUT_S = 600.0
 UNIT = "yrnode.service"

@@ -13,7 +13,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.process import process_table
-from yrnode.saved_file import SavedFile
+from yrnode.store.saved_file import SavedFile
 
 DOWNTIMES_FILE = "downtimes.json"
 RECORD_PERIOD_S = 10.0

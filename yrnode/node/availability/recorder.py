@@ -30,11 +30,11 @@ from yrnode.node import background
 from yrnode.node.availability.downtime_log import RECORD_PERIOD_S, DowntimeLog
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
-from yrnode.saved_file import SavedFile
-from yrnode.setbacks import FAILURES
 from yrnode.store.availability import HistoryStore, StoredHistory
 from yrnode.store.errors import StoreError, StoreRejected
-from yrnode.threads import FLUSH_TIMEOUT_S, Lane, wait_until_done
+from yrnode.store.saved_file import SavedFile
+from yrnode.util.setbacks import FAILURES
+from yrnode.util.threads import FLUSH_TIMEOUT_S, Lane, wait_until_done
 
 log = logging.getLogger("yrnode.node")
 

@@ -34,7 +34,6 @@ from yrnode.node.persisted_state import PersistedState, describe_save_error
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import cluster_sync
 from yrnode.policy.components import cache
-from yrnode.setbacks import FAILURES
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
@@ -43,6 +42,7 @@ from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, not_put_since, value_is
 from yrnode.store.watch import Watch
 from yrnode.telemetry.events import EventLog
+from yrnode.util.setbacks import FAILURES
 
 log = logging.getLogger("yrnode.node")
 

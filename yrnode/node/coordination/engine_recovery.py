@@ -29,7 +29,7 @@ from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.fault_tolerance import FaultToleranceClient, build_instruction
 from yrnode.programs.vllm.client.handshake import NotTested
 from yrnode.programs.vllm.spec.rank_spec import create_model_server
-from yrnode.timing import wait_for_event
+from yrnode.util.timing import wait_for_event
 
 HEALTHY_PERIOD_S = 0.5
 RECOVERY_PERIOD_S = 0.05

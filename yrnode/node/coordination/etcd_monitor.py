@@ -16,12 +16,12 @@ from yrnode.node.problems import report_problems
 from yrnode.node.rejected_writes import build_grant_commands
 from yrnode.node.state import NodeState
 from yrnode.programs.etcd.member_checks import build_alarm_commands, format_alarms
-from yrnode.scheduling import compute_delay
 from yrnode.store import codec
 from yrnode.store.errors import StoreError, StoreOverloaded, StoreRejected
 from yrnode.store.etcd import REQUESTS, Store
 from yrnode.store.operations import KeyValue, Put, mod_is
 from yrnode.telemetry.events import EventLog
+from yrnode.util.scheduling import compute_delay
 
 PERIOD_S = 1.0
 UNAVAILABLE_PERIOD_S = 0.2

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
-from yrnode import threads
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_head_node
 from yrnode.config.ports import list_node_ports
@@ -27,6 +26,7 @@ from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.ranks.engine_recovery import describe_step
 from yrnode.process.cleanup.ports import find_free_port
 from yrnode.telemetry.events import EventLog
+from yrnode.util import threads
 
 SAVE_RETRY_S = 5.0
 CONFIRM_TIMEOUT_S = 3.0

@@ -13,7 +13,7 @@ from yrnode.model.check_result import CheckStatus
 from yrnode.model.snapshot import Connection
 from yrnode.node.state import NodeState
 from yrnode.programs.base.checks.http import classify_request_error
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 PERIOD_S = 2.0
 TIMEOUT_S = 2.0

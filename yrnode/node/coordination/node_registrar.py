@@ -42,7 +42,7 @@ from yrnode.store.keys import ClusterKeys
 from yrnode.store.lease import PersistentLease
 from yrnode.store.operations import Compare, Delete, KeyValue, Op, Put, mod_is
 from yrnode.telemetry.events import EventLog
-from yrnode.timing import Backoff
+from yrnode.util.timing import Backoff
 
 log = logging.getLogger("yrnode.node")
 

@@ -13,10 +13,10 @@ from yrnode.config.layout import get_worker_address
 from yrnode.node.background import start_periodic_task
 from yrnode.node.state import NodeState
 from yrnode.policy.components.cache import list_silent_workers
-from yrnode.setbacks import FAILURES
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
+from yrnode.util.setbacks import FAILURES
 
 log = logging.getLogger("yrnode.node")
 

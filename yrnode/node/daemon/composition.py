@@ -16,7 +16,6 @@ from typing import Protocol, TypeVar
 
 import aiohttp
 
-from yrnode import threads
 from yrnode.compat.migration.etcd import migrate_etcd
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
@@ -94,7 +93,6 @@ from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.connector import ServerConnector
-from yrnode.scheduling import DAEMON_OFFSET_S
 from yrnode.store.availability import HistoryStore
 from yrnode.store.connect import connect, load_credentials
 from yrnode.store.credentials import Credentials
@@ -106,6 +104,8 @@ from yrnode.store.keys import ClusterKeys
 from yrnode.store.revisions import RevisionStore
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
+from yrnode.util import threads
+from yrnode.util.scheduling import DAEMON_OFFSET_S
 
 ETCD_TIMEOUT_S = 2.0
 FILES_PERIOD_S = 5.0

@@ -35,11 +35,11 @@ from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import build_health
-from yrnode.scheduling import compute_delay
-from yrnode.setbacks import FAILURES
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
-from yrnode.timing import wait_for_event
+from yrnode.util.scheduling import compute_delay
+from yrnode.util.setbacks import FAILURES
+from yrnode.util.timing import wait_for_event
 
 log = logging.getLogger("yrnode.node")
 

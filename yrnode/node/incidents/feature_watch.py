@@ -25,7 +25,7 @@ from yrnode.programs.vllm.cache_plugin.settings import PLUGIN
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
 from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin, has_own_keys, read_breaker_report
 from yrnode.programs.vllm.spec.cache_use import list_features
-from yrnode.threads import Lane
+from yrnode.util.threads import Lane
 
 RECONNECT_S = 30.0
 """A rank may log errors for so long after the fault of a dependency."""

@@ -20,7 +20,7 @@ from yrnode.node.incidents.start_facts import read_start_facts
 from yrnode.node.runner.start_times import compute_command_digest
 from yrnode.node.state import NodeState
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables, keep_compile_dir
-from yrnode.saved_file import SavedFile
+from yrnode.store.saved_file import SavedFile
 
 GOOD_STARTS_FILE = "good-starts.json"
 KEPT_SETTINGS = 3

@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from yrnode import threads
 from yrnode.config.cluster import Cluster
 from yrnode.explain.incidents import situation
 from yrnode.explain.incidents.headline import ServingState
@@ -27,8 +26,9 @@ from yrnode.node.notifications.webhook_client import DeliveryFailed, WebhookClie
 from yrnode.node.problems import report_problems
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import notifications as policy
-from yrnode.saved_file import SavedFile
+from yrnode.store.saved_file import SavedFile
 from yrnode.telemetry.events import EventLog
+from yrnode.util import threads
 
 if TYPE_CHECKING:
     from yrnode.interface.notify import NotifyJson, ReceiverJson

@@ -18,7 +18,7 @@ from yrnode.model.notification import SenderContact, SenderReport
 from yrnode.node import background
 from yrnode.policy.cluster.notifications import SILENT_AFTER_S
 from yrnode.store import codec
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 CONNECT_TIMEOUT_S = 2.0
 RECONNECT_S = 0.5

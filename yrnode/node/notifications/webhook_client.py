@@ -25,8 +25,8 @@ from yrnode.model.notification import Notification
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.node.notifications.webhook_formats import WEBHOOK_FORMATS, WebhookFormat
 from yrnode.store.http_responses import open_session, read_at_most
-from yrnode.threads import Lane
-from yrnode.timing import run_with_timeout
+from yrnode.util.threads import Lane
+from yrnode.util.timing import run_with_timeout
 
 TIMEOUT_S = 10.0
 FILES_TIMEOUT_S = 5.0

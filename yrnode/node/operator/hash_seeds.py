@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from yrnode import threads
 from yrnode.config.hash_seeds import assign_hash_seeds
 from yrnode.model.grouping import group_pairs
 from yrnode.model.limits import END
@@ -18,6 +17,7 @@ from yrnode.policy.components.cached_blocks import collect_weights_times
 from yrnode.policy.revisions import joined_groups as policy
 from yrnode.policy.revisions.changed_weights import collect_change_times, list_examined_groups, reads_changed_weights
 from yrnode.programs.vllm.spec.hash_seeds import SeedSource, choose_hash_seeds, has_overriding_program
+from yrnode.util import threads
 
 WEIGHTS_TIMEOUT_S = 5.0
 

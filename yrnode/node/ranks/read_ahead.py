@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from yrnode import threads
 from yrnode.model.limits import DAY_S
 from yrnode.model.spec import Account
 from yrnode.model.weights import WeightSource, WeightStatus
@@ -23,6 +22,7 @@ from yrnode.process.python_command import build_script_command
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.datasystem.worker_memory import read_budget
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
+from yrnode.util import threads
 
 HELPER = Path(__file__).with_name("read_ahead_helper.py")
 PERIOD_S = 1.0

@@ -11,7 +11,6 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 
-from yrnode import threads
 from yrnode.model.feature import Feature, FeatureEvidence
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.model.spec import ComponentSpec
@@ -29,6 +28,7 @@ from yrnode.programs.vllm.logs.engine_errors import find_last_exception
 from yrnode.programs.vllm.spec.cache_breaker import prepare_cache_plugin
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python
+from yrnode.util import threads
 
 log = logging.getLogger("yrnode.node")
 

@@ -19,7 +19,7 @@ from yrnode.node.runner.start_times import compute_command_digest
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.start_log import find_start_markers
-from yrnode.saved_file import SavedFile
+from yrnode.store.saved_file import SavedFile
 
 RANK_STARTS_FILE = "rank-starts.json"
 MAX_STARTS_PER_RANK = 20

@@ -13,7 +13,7 @@ from yrnode.model.limits import Name
 from yrnode.model.replacement import Replacements
 from yrnode.model.revision import Revision, RolloutState, get_number
 from yrnode.model.spec import CheckLimits
-from yrnode.saved_file import SavedFile
+from yrnode.store.saved_file import SavedFile
 
 
 @dataclass(frozen=True)

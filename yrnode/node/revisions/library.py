@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
-from yrnode import threads
 from yrnode.config.cluster import Cluster
 from yrnode.config.fixed_keys import list_fixed_changes
 from yrnode.config.running_cluster import combine_revisions
@@ -23,7 +22,8 @@ from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.state import NodeState
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store.revisions import list_old_revisions
-from yrnode.threads import Lane
+from yrnode.util import threads
+from yrnode.util.threads import Lane
 
 
 @dataclass(frozen=True)

@@ -23,12 +23,12 @@ from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.policy.cluster.replacements import choose_usable_replacements
 from yrnode.policy.revisions import current as policy
 from yrnode.programs.known_secrets import find_secret_comment, find_secret_key
-from yrnode.setbacks import FAILURES
 from yrnode.store import codec
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 from yrnode.telemetry.events import EventLog
-from yrnode.timing import Backoff, wait_for_event
+from yrnode.util.setbacks import FAILURES
+from yrnode.util.timing import Backoff, wait_for_event
 
 log = logging.getLogger("yrnode.node")
 

@@ -36,8 +36,8 @@ from yrnode.programs.host_checks import find_revision_problem
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.specs import build_specs
 from yrnode.telemetry.events import EventLog
-from yrnode.threads import Lane
-from yrnode.timing import run_with_timeout
+from yrnode.util.threads import Lane
+from yrnode.util.timing import run_with_timeout
 
 FILE_PERIOD_S = 5.0
 MOUNTS_PERIOD_S = 0.5

@@ -18,8 +18,8 @@ from yrnode.policy.routing.ended_ranks import has_ended
 from yrnode.programs.vllm.spec.decode_ranks import list_decode_groups
 from yrnode.programs.vllm.spec.rank_packages import write_rank_file
 from yrnode.relay.rank.switch import ENDED_PEERS_FILE
-from yrnode.setbacks import FAILURES
-from yrnode.threads import Lane
+from yrnode.util.setbacks import FAILURES
+from yrnode.util.threads import Lane
 
 PERIOD_S = 0.5
 

@@ -26,9 +26,9 @@ from yrnode.policy.routing.backends import (
     update_known_backends,
 )
 from yrnode.programs.router.router_api import RouterBusy, RouterClient, RouterError
-from yrnode.setbacks import FAILURES
 from yrnode.telemetry.events import EventLog
-from yrnode.timing import compute_backoff, wait_for_event
+from yrnode.util.setbacks import FAILURES
+from yrnode.util.timing import compute_backoff, wait_for_event
 
 _READ = "read the ranks of the router"
 _CHANGE = "change the ranks of the router"

@@ -27,8 +27,8 @@ from yrnode.process.termination import signal_processes
 from yrnode.programs.router.address_files import CUT_OFF_FILE, WITHDRAWN_FILE
 from yrnode.programs.router.keepalived_spec import build_reload_command
 from yrnode.relay.gateways import is_local_address
-from yrnode.threads import Lane
-from yrnode.timing import Backoff
+from yrnode.util.threads import Lane
+from yrnode.util.timing import Backoff
 
 HAND_OVER_TIMEOUT_S = 10.0
 POLL_PERIOD_S = 0.1

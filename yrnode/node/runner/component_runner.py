@@ -25,7 +25,6 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from yrnode import threads
 from yrnode.explain.incidents.fault_reports import add_logged_error, answers_with_errors
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult
@@ -51,7 +50,8 @@ from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.specs import explain_exit
-from yrnode.scheduling import spread_offsets
+from yrnode.util import threads
+from yrnode.util.scheduling import spread_offsets
 
 RETRY_DELAY_S = 1.0
 EXPLAIN_TIMEOUT_S = 2.0

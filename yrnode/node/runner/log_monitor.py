@@ -21,8 +21,8 @@ from yrnode.process.instance import Instance
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.base.checks import disk
 from yrnode.programs.specs import list_client_logs, list_own_log_dirs
-from yrnode.setbacks import DROPS
 from yrnode.telemetry.events import EventLog
+from yrnode.util.setbacks import DROPS
 
 log = logging.getLogger("yrnode.node")
 

@@ -16,7 +16,7 @@ from yrnode.process.cleanup.component_cleanup import CountRemoved
 from yrnode.process.launch import InstanceOwner
 from yrnode.programs.base.checks import disk
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
-from yrnode.timing import Backoff
+from yrnode.util.timing import Backoff
 
 # Between two attempts to clean up, which read all processes of the host.
 MIN_CLEANUP_DELAY_S = 0.2

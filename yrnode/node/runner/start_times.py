@@ -20,7 +20,7 @@ from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.state import NodeState
-from yrnode.saved_file import SavedFile
+from yrnode.store.saved_file import SavedFile
 
 START_TIMES_FILE = "start-times.json"
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.datasystem.worker_kv import SDK_LOAD_TIMEOUT_S, KvHelper
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import KvSizeJson, LatenciesJson

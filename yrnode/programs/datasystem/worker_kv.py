@@ -22,7 +22,7 @@ from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknow
 from yrnode.process.python_command import build_isolated_command
 from yrnode.process.spawn import spawn_process
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
-from yrnode.threads import wait_until_done
+from yrnode.util.threads import wait_until_done
 
 HELPER = Path(__file__).with_name("kv_helper.py")
 VALUE_BYTES = 1024

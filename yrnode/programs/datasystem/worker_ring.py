@@ -22,7 +22,7 @@ from yrnode.store.datasystem import (
 )
 from yrnode.store.errors import StoreError
 from yrnode.store.operations import KeyValue
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 REREAD_S = 60.0
 """The ring is read again after this time even if its revision is the same: etcd may have been replaced."""

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from yrnode.config.etcd import CA, CERT, CERTIFICATE_DNS_NAME, KEY
 from yrnode.model.errors import UsageError
-from yrnode.synced_files import create_directory, replace_file
+from yrnode.util.synced_files import create_directory, replace_file
 
 CA_KEY = "ca.key"
 SHARED = "all"

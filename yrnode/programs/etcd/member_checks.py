@@ -18,7 +18,7 @@ from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error
 from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.operations import Alarm, Status
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 NEARLY_FULL_RATIO = 0.9
 _ALARM_ERRORS = ("database space exceeded", "corrupt cluster")

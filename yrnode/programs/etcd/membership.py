@@ -41,13 +41,13 @@ from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
 from yrnode.programs.etcd import etcd_data_dir, etcd_wal, program_choice
 from yrnode.programs.etcd.member_list import EtcdContext, MemberList
-from yrnode.setbacks import FAILURES
 from yrnode.store import codec
 from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd_member import EtcdMemberClient, MembershipAnnouncer, PeerPortReply
 from yrnode.store.keys import ClusterKeys
-from yrnode.timing import Backoff
+from yrnode.util.setbacks import FAILURES
+from yrnode.util.timing import Backoff
 
 log = logging.getLogger("yrnode.node")
 

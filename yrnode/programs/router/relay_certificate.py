@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from yrnode.config.certificates import read_expiry, read_relay_certificate
-from yrnode.threads import Lane, wait_until_done
+from yrnode.util.threads import Lane, wait_until_done
 
 READ_TIMEOUT_S = 0.1
 """A dead mount must not delay the state of the groups, which the relay gets in the same message."""

@@ -21,7 +21,7 @@ from yrnode.programs.base.checks.check_context import Check, CheckContext, Check
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
 from yrnode.programs.router.relay_certificate import RelayCertificate
 from yrnode.relay.messages import MAX_REPORT_BYTES, RelayClusterState, RelayReport
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 SAMPLES_PER_TIMEOUT = 10
 """How often the progress counters are read while a report is missing."""

@@ -25,7 +25,7 @@ from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client import completion, decode_tests
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, ModelServer
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, count_unfinished_requests, read_engines, read_load
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 ANSWER_WAIT_S = 0.5
 """A probe waits for the answer for this long, and then looks at the ranks."""

@@ -16,7 +16,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.loop_monitor import LoopMonitor
 from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient
-from yrnode.threads import Lane
+from yrnode.util.threads import Lane
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from yrnode.scheduling import compute_delay
+from yrnode.util.scheduling import compute_delay
 
 TICK_S = 0.5
 LATE_S = 2.0

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from yrnode.model.check_result import CheckResult
 from yrnode.process.paths import parse_mounts, read_text
-from yrnode.scheduling import compute_delay
-from yrnode.threads import Lane
+from yrnode.util.scheduling import compute_delay
+from yrnode.util.threads import Lane
 
 PING_PERIOD_S = 0.5
 """An outage must be known before the first process that it blocks counts as hung, which takes 3 s."""

@@ -11,7 +11,7 @@ from typing import Any
 from yrnode.model.formats import Extensible
 from yrnode.policy.ranks.calibration import Calibration
 from yrnode.policy.ranks.speed import SpeedHistory
-from yrnode.saved_file import SavedFile
+from yrnode.store.saved_file import SavedFile
 
 ANSWERS_FILE = "answers.json"
 MAX_MODELS = 100

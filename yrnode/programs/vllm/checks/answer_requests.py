@@ -27,7 +27,7 @@ from yrnode.programs.vllm.client.handshake import NotTested
 from yrnode.programs.vllm.client.own_requests import Turn
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
 from yrnode.programs.vllm.client.stage_calls import StagePair
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 STEP_TIMEOUT_FACTOR = 20
 """The requests of one run of a check may take so many times the timeout of a single one."""

@@ -21,7 +21,7 @@ from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, select_sente
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
 from yrnode.programs.vllm.checks.recall import Recall
 from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 # A prompt is sent twice: to the same rank, or first to another one of the group. That is a rank which this node
 # checks too, because any other would take the probe for the request of a client.

@@ -17,7 +17,7 @@ from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.client.completion import PROBE_QUERY
 from yrnode.programs.vllm.spec.resumption import PACKAGE
 from yrnode.relay.rank import handoffs
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 _COST = "so the blocks of cancelled requests wait for the connector's timeout"
 

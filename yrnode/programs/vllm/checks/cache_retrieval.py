@@ -24,7 +24,7 @@ from yrnode.programs.vllm.client.cache_counters import find_external_hit, read_r
 from yrnode.programs.vllm.client.completion import Prompt, create_long_prompt, create_short_prompt
 from yrnode.programs.vllm.client.own_requests import NoRoom, Turn
 from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, Hit, PromptLength
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 FIRST_PROMPT_TIMEOUT_S = 30.0
 """The first long prompt after a start may include a compilation."""

@@ -26,7 +26,7 @@ from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_engines
 from yrnode.programs.vllm.client.handshake import NotTested
 from yrnode.programs.vllm.client.own_requests import Turn
 from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 FIRST_CANARY_TIMEOUT_S = 30.0
 """The first completion after a start may include a compilation."""

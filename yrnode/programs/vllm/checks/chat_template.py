@@ -15,7 +15,7 @@ from yrnode.model.json_text import parse_json
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import send_request
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 _CHAT = (
     {"role": "user", "content": "How much is 12 + 30?"},

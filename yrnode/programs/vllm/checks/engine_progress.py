@@ -41,8 +41,8 @@ from yrnode.programs.vllm.client.engine_metrics import (
 )
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
 from yrnode.store.http_responses import MAX_PAGE_BYTES
-from yrnode.threads import Lane, wait_until_done
-from yrnode.timing import run_with_timeout
+from yrnode.util.threads import Lane, wait_until_done
+from yrnode.util.timing import run_with_timeout
 
 OVERTAKEN_PERIODS = 30
 CLIENT_ERRORS = 5

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from pathlib import Path
 
-from yrnode import threads
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.logs.engine_errors import find_failed_step, read_failure_output
+from yrnode.util import threads
 
 LATE_WORK_S = 10.0
 """The metrics may show work this much later than it was done."""

@@ -27,7 +27,7 @@ from yrnode.programs.vllm.client.stage_calls import StagePair, send_through_stag
 from yrnode.programs.vllm.spec.rank_packages import read_rank_file, write_rank_file
 from yrnode.programs.vllm.spec.resumption import HANDOFF_DIED_FILE, HANDOFF_PROVING_FILE, MAX_DEATHS
 from yrnode.relay.rank.handoffs import Interruption
-from yrnode.timing import compute_backoff, run_with_timeout
+from yrnode.util.timing import compute_backoff, run_with_timeout
 
 ATTEMPTS = 3
 """In one round. Each has another peer if there is one."""

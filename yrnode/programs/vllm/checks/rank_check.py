@@ -22,7 +22,7 @@ from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, read_engines
 from yrnode.programs.vllm.client.own_requests import GroupTurns, OwnRequests, create_turns
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 READ_TIMEOUT_S = 4.0
 """Metrics that do not come must not use up the time of a test."""

@@ -24,7 +24,7 @@ from yrnode.programs.vllm.spec.rank_packages import write_rank_file
 from yrnode.programs.vllm.spec.resumption import DIED, PROVING_FILE, read_off_reason
 from yrnode.relay.rank import marks, switch
 from yrnode.relay.rank.handoffs import HandoffStage
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 TOKENS = 16
 """More than one step of speculative decoding has."""

@@ -9,7 +9,7 @@ from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_page
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 _STATES = {"is_sleeping": "asleep until POST /wake_up", "is_paused": "paused until POST /resume"}
 """By the name of the route and of its key."""

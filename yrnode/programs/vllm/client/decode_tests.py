@@ -25,7 +25,7 @@ from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ServerKin
 from yrnode.programs.vllm.client.stage_calls import PrefillError, StageCall, StagePair
 from yrnode.relay.handoff import HandoffRejected
 from yrnode.relay.rank.handoffs import Interruption
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 ATTEMPTS = 2
 """A decode rank answers with an error if its prefill rank has just died, so one error proves nothing."""

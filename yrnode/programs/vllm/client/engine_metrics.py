@@ -19,7 +19,7 @@ from yrnode.model.versions import is_before
 from yrnode.programs.base.checks.http import send_request
 from yrnode.programs.vllm.client.request_ledger import Counts
 from yrnode.store.http_responses import MAX_PAGE_BYTES
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError, OverflowError)
 _RUNNING = b"vllm:num_requests_running{"

@@ -19,7 +19,7 @@ from yrnode.model.check_result import NOT_TESTED, Measurements, unknown
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, TRANSFER, ModelServer, Prompt
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 NO_HANDSHAKE = "a decode rank can only be tested through a prefill group with Mooncake or NIXL"
 _PREFILL_FIELDS = {**MIN_ONE_TOKEN, TRANSFER: {"do_remote_decode": True, "do_remote_prefill": False}}

@@ -20,7 +20,7 @@ from yrnode.relay.handoff import HandoffCall, StageRank
 from yrnode.relay.rank.claims import AWAITED_PATH
 from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER, HandoffStage
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, read_at_most
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 
 class PrefillError(aiohttp.ClientError):

@@ -46,7 +46,7 @@ from yrnode.programs.vllm.client.engine_room import describe_lack_of_room
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ENCODER
 from yrnode.store.http_responses import open_session
-from yrnode.timing import run_with_timeout
+from yrnode.util.timing import run_with_timeout
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import VerificationJson, VerifiedRankJson, VerifiedRatesJson

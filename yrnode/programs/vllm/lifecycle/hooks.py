@@ -9,7 +9,6 @@ from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode import threads
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.failed_starts import must_recompile
@@ -24,6 +23,7 @@ from yrnode.programs.vllm.spec.cache_breaker import prepare_cache_plugin
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 from yrnode.programs.vllm.spec.resumption import prepare_resumption
 from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
+from yrnode.util import threads
 
 _EXPERT_FLAGS = frozenset(f"--{flag}" for flag in ("enable-expert-parallel", *FAULT_TOLERANCE_FLAGS))
 _MAX_CONFIG_BYTES = 16 * 1024**2

@@ -22,13 +22,13 @@ from concurrent.futures import wait
 from pathlib import Path
 from urllib.parse import unquote
 
-from yrnode import threads
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import process_table
 from yrnode.process.paths import list_directory, make_passable, open_regular
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm.spec.recompilation import OwnDirectories
-from yrnode.setbacks import DROPS
+from yrnode.util import threads
+from yrnode.util.setbacks import DROPS
 
 log = logging.getLogger("yrnode.node")
 

@@ -8,13 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from yrnode import threads
 from yrnode.config.fields import to_text
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.limits import MAX_BYTES
 from yrnode.config.yaml import parse_yaml
 from yrnode.model.errors import UsageError
 from yrnode.process.paths import open_regular
+from yrnode.util import threads
 
 READ_TIMEOUT_S = 5.0
 """The daemon must adopt its ranks even if the file's mount does not answer."""

@@ -2,7 +2,7 @@
 
 import re
 
-from yrnode.shipped import find_shipped
+from yrnode.util.shipped import find_shipped
 
 FILES = {"en": "docs/runbook.md", "zh": "docs/runbook.zh.md"}
 

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from yrnode.process import json_file
-from yrnode.setbacks import FAILURES
 from yrnode.store import codec
-from yrnode.threads import Lane
+from yrnode.util.setbacks import FAILURES
+from yrnode.util.threads import Lane
 
 log = logging.getLogger("yrnode.node")
 

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from tests.support.waiting import scale
-from yrnode.threads import Lane, ThreadPool
+from yrnode.util.threads import Lane, ThreadPool
 
 
 def test_blocked_calls_do_not_use_up_the_pool():
@@ -20,7 +20,7 @@ def test_blocked_calls_do_not_use_up_the_pool():
 
 
 def test_a_blocked_call_does_not_keep_the_process():
-    script = "import time; from yrnode.threads import POOL; POOL.submit(time.sleep, 600)"
+    script = "import time; from yrnode.util.threads import POOL; POOL.submit(time.sleep, 600)"
     subprocess.run([sys.executable, "-c", script], timeout=scale(30), check=True)
 
 

@@ -1,0 +1,1 @@
+"""Threads, timers and files, for all packages that have effects."""
