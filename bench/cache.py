@@ -21,12 +21,12 @@ from types import SimpleNamespace
 from tests.support import ascend
 from tests.support.ascend_releases import NEWEST
 from tests.support.block_cluster import RELAY, RIGHT, A, B, BlockCluster, block_cluster, count_results, create_text
+from yrnode.injected.cache_plugin.copy_progress import CopyProgress, ProgressSlot
+from yrnode.injected.cache_plugin.guarded_client import GuardedClient
+from yrnode.injected.cache_plugin.save_gate import SaveGate
+from yrnode.injected.cache_plugin.settings import Settings
+from yrnode.injected.cache_plugin.shared_state import SharedState
 from yrnode.model.units import MB
-from yrnode.programs.vllm.cache_plugin.copy_progress import CopyProgress, ProgressSlot
-from yrnode.programs.vllm.cache_plugin.guarded_client import GuardedClient
-from yrnode.programs.vllm.cache_plugin.save_gate import SaveGate
-from yrnode.programs.vllm.cache_plugin.settings import Settings
-from yrnode.programs.vllm.cache_plugin.shared_state import SharedState
 
 CALLS = 5000
 LOST_MACHINE_S = 60.0

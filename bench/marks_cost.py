@@ -16,7 +16,7 @@ from tests.support.ascend_cluster import build_group
 from tests.support.relay import open_client
 from tests.support.relayed_node import relayed
 from tests.support.streams import CHAT, MESSAGES, RESPONSES
-from yrnode.relay.rank import marks
+from yrnode.injected.middleware import marks
 
 STREAMS = 32
 TOKENS = 150

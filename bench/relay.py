@@ -29,10 +29,10 @@ from tests.support.ports import allocate_ports
 from tests.support.relay import build_command, create_settings
 from tests.support.releases import VERSION_0_3_0, build_release
 from tests.support.waiting import until
+from yrnode.injected.middleware import marks
 from yrnode.programs.relay.program import ALLOCATOR
 from yrnode.programs.router.relay_health import exchange_state
 from yrnode.relay.messages import RelaySettings
-from yrnode.relay.rank import marks
 
 LOADS = {10: 0.02, 1000: 0.5}
 """By the number of streams, the seconds between two chunks of one."""

@@ -35,7 +35,7 @@ LEVELS = (
     {"explain"},
     {"policy"},
     {"model", "relay"},
-    {"relay.rank"},
+    {"injected"},
 )
 FAKE_VLLM = "extras.fake_vllm"
 DEPRECATED = "compat.deprecated"
@@ -248,10 +248,10 @@ def test_a_class_name_is_used_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("folder", "of_vllm"), [("relay/rank", {"aiohttp", "msgspec", "zmq"}), ("programs/vllm/cache_plugin", set())]
+    ("folder", "of_vllm"), [("injected/middleware", {"aiohttp", "msgspec", "zmq"}), ("injected/cache_plugin", set())]
 )
 def test_a_part_in_a_rank_needs_only_what_every_vllm_has(folder, of_vllm) -> None:
     names = {name for source in read_sources(ROOT / folder).values() for _, name in imports(source)}
-    copied = (f"yrnode.{folder.replace('/', '.')}", "yrnode.relay.rank.hooks")
+    copied = (f"yrnode.{folder.replace('/', '.')}", "yrnode.injected.hooks")
     others = {name.partition(".")[0] for name in names if not name.startswith(copied)}
     assert others <= sys.stdlib_module_names | of_vllm

@@ -21,7 +21,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.extras.demo.stack",
     "yrnode.config.programs",
     "yrnode.extras.collect.sources",
-    "yrnode.process.standby_template",
+    "yrnode.injected.standby.standby_template",
     "yrnode.extras.importer.proof.intended",
 }
 """Only the first seven start the interpreter. The others use its path to find programs, show it or compare it."""
@@ -55,6 +55,7 @@ READ_ANSWERS = {
 Use `process.output` to read the output of other programs."""
 SERVERS = (
     "yrnode.relay.",
+    "yrnode.injected.middleware.",
     "yrnode.extras.demo.",
     "yrnode.api",
     "yrnode.extras.fake_vllm",

@@ -9,7 +9,7 @@ from tests.support.ascend_cluster import build_group
 from tests.support.ascend_releases import NEWEST
 from tests.support.relay import open_client
 from tests.support.relayed_node import relayed
-from yrnode.relay.rank import marks
+from yrnode.injected.middleware import marks
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1200)]
 

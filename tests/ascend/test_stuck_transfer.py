@@ -8,7 +8,7 @@ import pytest
 
 from tests.support import netns
 from tests.support.ascend_cluster import MODEL, RANK_PORT, ROUTER, build_prefill_decode_file, running
-from yrnode.relay.rank.stalls import NAME_HEADER
+from yrnode.injected.middleware.stalls import NAME_HEADER
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1500)]
 

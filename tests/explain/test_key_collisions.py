@@ -5,15 +5,15 @@ from dataclasses import replace
 import pytest
 
 from tests.explain.test_feature_evidence import Node
+from tests.injected.cache_plugin.test_key_space import FILE, STAGES
 from tests.policy.snapshots import view
-from tests.programs.cache_plugin.test_key_space import FILE, STAGES
 from tests.programs.conftest import by_name, create_host  # noqa: F401  a fixture
 from tests.support.cluster_file import REMOVED
 from yrnode.explain.incidents.key_collisions import detect_key_collisions
 from yrnode.explain.status.cache_stats import CacheHistory
+from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
 from yrnode.node.incidents.feature_watch import FeatureWatch
 from yrnode.programs.base.preflight.finding import PreflightContext
-from yrnode.programs.vllm.cache_plugin.key_space import IDENTITY_FILE
 from yrnode.programs.vllm.preflight.block_keys import check_block_keys
 from yrnode.programs.vllm.spec.group_layouts import build_group_layouts
 

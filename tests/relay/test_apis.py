@@ -15,11 +15,11 @@ from tests.support.relay import relay_before
 from tests.support.relayed_node import FAKE, relayed
 from tests.support.sdk_clients import KEY, open_sdks, stream_during
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
+from yrnode.injected.middleware import marks, switch
 from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError, format_error_event
-from yrnode.relay.rank import marks, switch
 from yrnode.relay.routes import RouteTable
 from yrnode.relay.stages import require_both_stages
 

@@ -14,12 +14,12 @@ from tests.relay.test_retries import create_error, get_group, post, read_prompt,
 from tests.support.relay import create_settings, relay_before
 from tests.support.stage_ranks import running_ranks
 from tests.support.streams import CHAT, RESPONSES, TEXT
+from yrnode.injected.middleware import marks
 from yrnode.policy.routing.recent_requests import SampledRequest
 from yrnode.policy.routing.rejections import list_rejections
 from yrnode.relay.access import Access
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.demand import Demand, read_demand
-from yrnode.relay.rank import marks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_budget import MAX_BURST
 

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from tests.support.marked_streams import FORMS, answer_request
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT, number_random_values
+from yrnode.injected.middleware import journal, marks, switch
 from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.event_stream import EventStreamReader
-from yrnode.relay.rank import journal, marks, switch
 
 BODY = {"model": "tiny", "stream": True, "stream_options": {"include_usage": True}}
 REQUESTS = {path: make_mocked_request("POST", path) for path in FORMS}

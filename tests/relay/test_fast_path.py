@@ -14,10 +14,10 @@ from aiohttp.test_utils import RawTestServer
 from tests.support.marked_streams import FORMS, answer_request
 from tests.support.streams import CHAT, number_random_values
 from tests.support.waiting import until
+from yrnode.injected.middleware import switch
 from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.event_stream import EventStreamReader
-from yrnode.relay.rank import switch
 
 BODY = {"model": "tiny", "stream": True}
 HEADERS = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -10,12 +10,12 @@ import pytest
 from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
+from yrnode.injected.middleware import marks
 from yrnode.relay import server
 from yrnode.relay.access import Access
 from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
 from yrnode.relay.json_body import parse_body
-from yrnode.relay.rank import marks
 
 CHAT = "/v1/chat/completions"
 REQUEST = make_mocked_request("POST", CHAT)

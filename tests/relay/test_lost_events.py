@@ -12,11 +12,11 @@ from tests.relay.test_retries import relay_before_ranks
 from tests.support.relay import relay_before
 from tests.support.releases import VERSION_0_5_0
 from tests.support.stage_ranks import running_ranks
+from yrnode.injected.middleware import marks, sent_streams, switch
+from yrnode.injected.middleware.exchange import Exchange
+from yrnode.injected.middleware.journal import StreamJournal
+from yrnode.injected.middleware.stalls import Obstacle
 from yrnode.programs.vllm.checks.stalled_requests import exchange_stall_files
-from yrnode.relay.rank import marks, sent_streams, switch
-from yrnode.relay.rank.exchange import Exchange
-from yrnode.relay.rank.journal import StreamJournal
-from yrnode.relay.rank.stalls import Obstacle
 
 MAX_WAIT_S = 3
 VERSIONS = {group: {"revision": "1-a", "generation": 1} for group in ("blue", "green")}

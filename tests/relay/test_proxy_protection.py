@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 
+from tests.injected.middleware.test_resumable_params import SamplingParams
 from tests.node.revisions.two_revisions import TwoRevisions, load
-from tests.relay.test_resumable_params import SamplingParams
 from tests.relay.test_routes import ONE, create_balancer, describe_targets
 from tests.support.relay import relay_before
 from tests.support.streams import CHAT, TEXT
@@ -16,11 +16,11 @@ from tests.support.waiting import until
 from yrnode.api.config_status import build_config_status
 from yrnode.cli.main import main
 from yrnode.config.proxy_hazards import BARE_PROXY
+from yrnode.injected.middleware import marks, switch
+from yrnode.injected.middleware.middleware import Resumption
 from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION
 from yrnode.programs.router.preflight_proxy import check_proxy
 from yrnode.relay import state_updates
-from yrnode.relay.rank import marks, switch
-from yrnode.relay.rank.middleware import Resumption
 
 FROM_PREFILL = {"kv_transfer_params": {"do_remote_prefill": True}}
 

@@ -10,9 +10,9 @@ from aiohttp import web
 
 from tests.support.relay import relay_before
 from tests.support.waiting import until
+from yrnode.injected.middleware import marks
 from yrnode.model.traffic import RelayCounts
 from yrnode.relay import diagnosis
-from yrnode.relay.rank import marks
 
 DONE = b"data: [DONE]\n\n"
 SERVING = {"groups": ["blue"], "is_complete": True}

@@ -13,9 +13,9 @@ from tests.relay.test_relay import WHOLE, count_up
 from tests.relay.test_retries import create_error, post, relay_before_ranks
 from tests.support.marked_streams import answer_request
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
+from yrnode.injected.middleware import switch
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, KEPT_S, RecentRequests, SampledRequest
 from yrnode.relay.guard import EntryGuard
-from yrnode.relay.rank import switch
 from yrnode.relay.records.error_kinds import ABORTED
 from yrnode.relay.records.record import COMPLETED, LOST, AttemptRecord, RequestRecord
 from yrnode.relay.records.response_end import read_response_end

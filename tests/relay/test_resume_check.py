@@ -10,10 +10,10 @@ from aiohttp.test_utils import RawTestServer
 
 from tests.support.marked_streams import answer_request
 from tests.support.streams import MESSAGES, RESPONSES, TEXT
+from yrnode.injected.middleware import marks, switch
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.checks.resume import ATTEMPTS, ResumeCheck
 from yrnode.programs.vllm.spec.resumption import DIED
-from yrnode.relay.rank import marks, switch
 
 
 class CheckWithoutNode(ResumeCheck):

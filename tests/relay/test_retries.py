@@ -11,7 +11,7 @@ from aiohttp import web
 from tests.relay.test_relay import SERVING, WHOLE, count_up, remove
 from tests.support.relay import relay_before
 from tests.support.waiting import until
-from yrnode.relay.rank import marks
+from yrnode.injected.middleware import marks
 from yrnode.relay.retry_budget import MAX_BURST
 
 ENGINE_DEAD = "The server had an error while processing your request."

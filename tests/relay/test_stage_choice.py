@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.relay import create_settings
+from yrnode.injected.middleware.connectors import list_release_messages, read_lease
+from yrnode.injected.middleware.engine import BlockLease
 from yrnode.relay.access import Access
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.demand import Demand
-from yrnode.relay.rank.connectors import list_release_messages, read_lease
-from yrnode.relay.rank.engine import BlockLease
 
 PAIRS = {"d1": ["p1", "p2"], "d2": ["p1", "p2"], "other-d": ["other-p"]}
 MODELS = {"d1": ["m"], "d2": ["m"], "other-d": ["other"]}

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.relay.test_handoff import stages  # noqa: F401
+from tests.injected.middleware.test_handoff import stages  # noqa: F401
 from tests.support.waiting import until
+from yrnode.injected.middleware import switch
+from yrnode.injected.middleware.stalls import NAME_HEADER, Obstacle
 from yrnode.programs.vllm.checks.stalled_requests import exchange_stall_files
-from yrnode.relay.rank import switch
-from yrnode.relay.rank.stalls import NAME_HEADER, Obstacle
 
 LIMIT_S = 0.1
 SHORT = dict.fromkeys(Obstacle, LIMIT_S)

@@ -6,13 +6,13 @@ from collections import Counter
 import pytest
 from aiohttp import web
 
-from tests.relay.test_handoff import stages  # noqa: F401
+from tests.injected.middleware.test_handoff import stages  # noqa: F401
 from tests.relay.test_relay import SERVING, WHOLE, count_up
 from tests.relay.test_retries import create_error, post, read_prompt
 from tests.support.relay import relay_before
 from tests.support.waiting import until
+from yrnode.injected.middleware import marks
 from yrnode.relay.backoff import RequestBackoff
-from yrnode.relay.rank import marks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_budget import MAX_BURST
 

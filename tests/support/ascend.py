@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.support.node import BIN
 from tests.support.waiting import scale
-from yrnode.programs.vllm.cache_plugin.settings import Settings
+from yrnode.injected.cache_plugin.settings import Settings
 from yrnode.programs.vllm.spec.cache_breaker import build_plugin_files
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
 

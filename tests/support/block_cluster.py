@@ -25,8 +25,8 @@ from tests.support.ascend_cluster import MODEL, RANK_PORT, LabNode, build_cluste
 from tests.support.cluster_file import STORE
 from tests.support.node import open_url
 from tests.support.waiting import scale
-from yrnode.programs.vllm.cache_plugin.copy_progress import PROGRESS_PREFIX, ProgressSlot
-from yrnode.programs.vllm.cache_plugin.shared_state import parse_slots
+from yrnode.injected.cache_plugin.copy_progress import PROGRESS_PREFIX, ProgressSlot
+from yrnode.injected.cache_plugin.shared_state import parse_slots
 from yrnode.programs.vllm.spec.cache_breaker import read_state_files
 
 A, B = (f"http://{netns.address(i)}:{RANK_PORT}" for i in range(2))

@@ -2,7 +2,7 @@
 
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from yrnode.extras.fake_vllm import replies
-from yrnode.relay.rank import journal, marks
+from yrnode.injected.middleware import journal, marks
 
 FORMS = {
     TEXT: replies.TextReply,

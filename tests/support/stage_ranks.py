@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from aiohttp import web
 
 from tests.support.releases import build_release
+from yrnode.injected import middleware as rank_package
 from yrnode.programs.vllm.spec.rank_packages import build_package_files, write_package_files
-from yrnode.relay import rank as rank_package
 
 CACHED_TOKENS = 3
 

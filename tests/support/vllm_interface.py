@@ -6,8 +6,8 @@ import subprocess
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from yrnode.injected.middleware import sampling
 from yrnode.relay.paths import INFERENCE_PATHS, PathKind, classify_path, may_reach_engine
-from yrnode.relay.rank import sampling
 
 ADMINISTRATION = (
     *("*/abort_requests", "/checkpoint/*", "/collective_rpc", "*/fault_tolerance/apply", "*_lora_adapter"),

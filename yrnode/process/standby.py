@@ -21,9 +21,10 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 
+from yrnode.injected.standby import standby_program
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyState, StandbyStatus, get_standby_name
-from yrnode.process import json_file, process_table, standby_program, termination
+from yrnode.process import json_file, process_table, termination
 from yrnode.process.adoption import find_marked_record
 from yrnode.process.instance_output import read_instance_output
 from yrnode.process.instance_record import InstanceRecord, get_record_path, load_record
@@ -80,7 +81,7 @@ class Standby:
         """`python`: the command that starts the rank's interpreter. Raises LaunchError or OSError."""
         # Passed as text: the rank's user may be unable to read yrnode's files. The blanks reserve room in /proc.
         source = Path(standby_program.__file__).read_text()
-        template = Path(__file__).with_name("standby_template.py").read_text()
+        template = Path(standby_program.__file__).with_name("standby_template.py").read_text()
         argv = (*python, "-c", source, self._spec.name, module, script, template, " " * len(" ".join(rank.argv)))
         reserve = " " * (_MARK_BYTES + 2 * len(bytes(self._owner.state_dir)))
         spec = replace(_derive_spec(rank), argv=argv, env={**rank.env, standby_program.RESERVE_VARIABLE: reserve})

@@ -15,6 +15,7 @@ from http import HTTPStatus
 import aiohttp
 from aiohttp import web
 
+from yrnode.injected.middleware.handoffs import INTERRUPTION_HEADER
 from yrnode.relay.backoff import parse_retry_after
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
@@ -31,7 +32,6 @@ from yrnode.relay.outcome import (
     is_generation_error,
     is_retriable,
 )
-from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.error_kinds import ABORTED, classify_rejection

@@ -12,6 +12,7 @@ from typing import Any
 
 from aiohttp import web
 
+from yrnode.injected.middleware import marks
 from yrnode.relay.access import Access
 from yrnode.relay.cors import build_cors_headers
 from yrnode.relay.demand import read_demand, read_max_tokens
@@ -20,7 +21,6 @@ from yrnode.relay.headers import copy_headers
 from yrnode.relay.json_body import encode_body, parse_body
 from yrnode.relay.messages import CorsRules
 from yrnode.relay.paths import is_inference
-from yrnode.relay.rank import marks
 from yrnode.relay.records.request_id import shorten_id
 from yrnode.relay.records.trace import get_trace, is_test_request
 

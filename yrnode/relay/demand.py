@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from yrnode.injected.middleware import marks
 from yrnode.relay.conversation import hash_conversation, is_later_turn
 from yrnode.relay.paths import may_reach_engine
-from yrnode.relay.rank import marks
 from yrnode.relay.rank_choice import Target
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')

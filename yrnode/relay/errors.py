@@ -8,7 +8,7 @@ from typing import Any
 
 from aiohttp import web
 
-from yrnode.relay.rank import marks
+from yrnode.injected.middleware import marks
 
 RETRY_AFTER_S = 5
 _OPENAI_TYPE = "relay_error"

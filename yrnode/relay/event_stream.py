@@ -7,11 +7,11 @@ from collections.abc import Callable
 import aiohttp
 from aiohttp import web
 
+from yrnode.injected.middleware import marks
 from yrnode.relay.client import EVENT_STREAM, RelayClient
 from yrnode.relay.empty_events import is_empty_event
 from yrnode.relay.errors import InvalidRequestError, parse_error_event
 from yrnode.relay.fast_path import FastPath
-from yrnode.relay.rank import marks
 
 PROOF_EVENTS = 8
 """A request that gets so many new events does not kill at this place."""

@@ -13,8 +13,8 @@ from typing import Any
 
 import aiohttp
 
+from yrnode.injected.middleware import marks
 from yrnode.relay.client import RelayClient
-from yrnode.relay.rank import marks
 
 READ_BYTES = 1 << 16
 """asyncio allocates 256 kB for each read, which glibc maps and unmaps each time."""

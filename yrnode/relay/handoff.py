@@ -16,8 +16,8 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-from yrnode.relay.rank import handoffs
-from yrnode.relay.rank.handoffs import HandoffStage
+from yrnode.injected.middleware import handoffs
+from yrnode.injected.middleware.handoffs import HandoffStage
 
 
 class StageUnavailable(aiohttp.ClientError):

@@ -6,8 +6,8 @@ import re
 from enum import Enum
 from http import HTTPStatus
 
-from yrnode.relay.rank import marks
-from yrnode.relay.rank.handoffs import Interruption
+from yrnode.injected.middleware import marks
+from yrnode.injected.middleware.handoffs import Interruption
 
 _ENGINE_DEAD_MESSAGES = (
     b"EngineCore encountered an issue",

@@ -12,8 +12,8 @@ from http import HTTPStatus
 
 import aiohttp
 
+from yrnode.injected.middleware.sent_streams import CONTENT_TYPE, PATH, StreamProgress
 from yrnode.relay.client import RelayClient
-from yrnode.relay.rank.sent_streams import CONTENT_TYPE, PATH, StreamProgress
 
 CHECK_PERIOD_S = 5.0
 QUESTIONS = 10

@@ -10,12 +10,12 @@ from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 import aiohttp
 from yarl import URL
 
+from yrnode.injected.middleware import handoffs, sent_streams
+from yrnode.injected.middleware.stalls import NAME_HEADER
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.headers import build_request_headers
-from yrnode.relay.rank import handoffs, sent_streams
-from yrnode.relay.rank.stalls import NAME_HEADER
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.prompt_work import RankInflows
 from yrnode.relay.records.record import AttemptRecord

@@ -9,7 +9,7 @@ import pytest
 
 import yrnode.extras.demo
 from tests.support.waiting import scale
-from yrnode.programs.vllm.cache_plugin.stores import CPU_STORE_MODULE
+from yrnode.injected.cache_plugin.stores import CPU_STORE_MODULE
 from yrnode.programs.vllm.spec.cache_breaker import build_plugin_files, read_state_files
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
 

@@ -8,6 +8,7 @@ import pytest
 from tests.node.revisions.two_revisions import RENDERER, TwoRevisions, load
 from yrnode.config.layout import list_backends
 from yrnode.config.newer_settings import find_newer_settings
+from yrnode.injected.middleware import switch
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.group import Phase, PhaseReport
@@ -21,7 +22,6 @@ from yrnode.policy.revisions.rollout_plan import evaluate_earlier_steps, plan_ro
 from yrnode.policy.revisions.warnings import list_pending_warnings
 from yrnode.policy.routing.relay_state import build_relay_state
 from yrnode.programs.vllm.spec import resumption
-from yrnode.relay.rank import switch
 
 
 def create_group(role, ranks, at=0, model="m", name="m"):

@@ -9,16 +9,16 @@ import pytest_asyncio
 from aiohttp import web
 
 from tests.programs.checks.conftest import RANK, Clock, create_context
+from yrnode.injected.cache_plugin import copy_progress
+from yrnode.injected.cache_plugin.copy_progress import PROGRESS_PREFIX, CopyProgress, ProgressSlot
+from yrnode.injected.cache_plugin.shared_state import map_slots
+from yrnode.injected.middleware.stalls import LIMITS_FILE, Obstacle, StalledRequest
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.health_checks import create_check
-from yrnode.programs.vllm.cache_plugin import copy_progress
-from yrnode.programs.vllm.cache_plugin.copy_progress import PROGRESS_PREFIX, CopyProgress, ProgressSlot
-from yrnode.programs.vllm.cache_plugin.shared_state import map_slots
 from yrnode.programs.vllm.checks import long_copies
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.stalled_requests import StallHistory, compute_request_limits
-from yrnode.relay.rank.stalls import LIMITS_FILE, Obstacle, StalledRequest
 
 PERIOD_S = 2
 PAGE = 'vllm:num_requests_running{{engine="{0}"}} 1\nvllm:num_requests_waiting{{engine="{0}"}} 0\n'

@@ -6,10 +6,10 @@ import time
 
 import pytest
 
+from yrnode.injected.middleware.stalls import REPORT_PREFIX, Obstacle, StalledRequest
 from yrnode.model.check_result import fail, ok
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.stalled_requests import StallHistory, compute_request_limits, exchange_stall_files
-from yrnode.relay.rank.stalls import REPORT_PREFIX, Obstacle, StalledRequest
 
 LIMITS = compute_request_limits(180, 480)
 ONCE = [(0, 180)]

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.programs.preflight.contexts import create_context, write_files
+from yrnode.injected import middleware as rank
 from yrnode.programs.vllm.preflight.handoff_hook import HANDOFF_NAMES, RELEASE_NAMES, check_handoff_hook
-from yrnode.relay import rank
 
 NAMES = HANDOFF_NAMES | RELEASE_NAMES
 

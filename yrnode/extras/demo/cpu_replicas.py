@@ -21,9 +21,9 @@ from yrnode.extras.demo.client import MODEL_NAME
 from yrnode.extras.demo.cpu_vllm import TESTED_RELEASE, CpuVllm, find_cpu_vllm
 from yrnode.extras.demo.hub_model import download_model
 from yrnode.extras.demo.stack import DemoStack, format_installation, parse_flags, require_etcd
+from yrnode.injected.cache_plugin.stores import CPU_STORE_MODULE
 from yrnode.model.errors import UsageError
 from yrnode.model.units import MB, format_size
-from yrnode.programs.vllm.cache_plugin.stores import CPU_STORE_MODULE
 
 GROUPS = ("blue", "green")
 SDK_DISTRIBUTION = "openyuanrong-datasystem"

@@ -10,6 +10,7 @@ from yrnode.explain.incidents import failing_features as rule
 from yrnode.explain.incidents.breaker_evidence import add_report
 from yrnode.explain.incidents.cache_stalls import add_stall
 from yrnode.explain.status.cache_stats import CacheHistory
+from yrnode.injected.cache_plugin.settings import PLUGIN
 from yrnode.model.cache_breaker import BreakerReport
 from yrnode.model.check_params import PromptParams
 from yrnode.model.check_result import CheckStatus
@@ -21,7 +22,6 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import FIFTH_VERSION, SIXTH_VERSION
 from yrnode.node.state import NodeState
 from yrnode.process.instance_output import OutputReader
-from yrnode.programs.vllm.cache_plugin.settings import PLUGIN
 from yrnode.programs.vllm.logs.feature_errors import find_feature_errors
 from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin, has_own_keys, read_breaker_report
 from yrnode.programs.vllm.spec.cache_use import list_features

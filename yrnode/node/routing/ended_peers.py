@@ -9,6 +9,7 @@ from pathlib import Path
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
+from yrnode.injected.middleware.switch import ENDED_PEERS_FILE
 from yrnode.model.derived import derive_once
 from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import RUNNING
@@ -17,7 +18,6 @@ from yrnode.node.state import NodeState
 from yrnode.policy.routing.ended_ranks import has_ended
 from yrnode.programs.vllm.spec.decode_ranks import list_decode_groups
 from yrnode.programs.vllm.spec.rank_packages import write_rank_file
-from yrnode.relay.rank.switch import ENDED_PEERS_FILE
 from yrnode.util.setbacks import FAILURES
 from yrnode.util.threads import Lane
 

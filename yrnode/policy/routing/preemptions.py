@@ -9,7 +9,7 @@ from yrnode.policy.cluster.operator_requests import get_group_record
 
 
 def list_unprotected_groups(snapshot: Snapshot) -> list[str]:
-    """List the running groups with the recompute scheduler whose ranks lack `relay/rank/preemption.py`."""
+    """List the running groups with the recompute scheduler whose ranks lack `injected/middleware/preemption.py`."""
     layout = snapshot.router_layout
     return [] if layout.is_relay else [name for name in layout.decode if _is_unprotected(name, snapshot)]
 

@@ -9,6 +9,7 @@ import asyncio
 
 import aiohttp
 
+from yrnode.injected.middleware import handoffs
 from yrnode.model.check_params import HandoffParams
 from yrnode.model.check_result import CheckResult, fail, not_tested, ok
 from yrnode.programs.base.checks.check_context import CheckSubject
@@ -16,7 +17,6 @@ from yrnode.programs.base.checks.http import describe_request_error, send_reques
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.client.completion import PROBE_QUERY
 from yrnode.programs.vllm.spec.resumption import PACKAGE
-from yrnode.relay.rank import handoffs
 from yrnode.util.timing import run_with_timeout
 
 _COST = "so the blocks of cancelled requests wait for the connector's timeout"

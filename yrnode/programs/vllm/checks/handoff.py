@@ -15,6 +15,7 @@ from pathlib import Path
 
 import aiohttp
 
+from yrnode.injected.middleware.handoffs import Interruption
 from yrnode.model.check_params import HandoffParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, CheckStatus, fail, not_tested, ok, unknown
 from yrnode.programs.base.checks.check_context import CheckSubject
@@ -26,7 +27,6 @@ from yrnode.programs.vllm.client.server_kinds import COMPLETION
 from yrnode.programs.vllm.client.stage_calls import StagePair, send_through_stages
 from yrnode.programs.vllm.spec.rank_packages import read_rank_file, write_rank_file
 from yrnode.programs.vllm.spec.resumption import HANDOFF_DIED_FILE, HANDOFF_PROVING_FILE, MAX_DEATHS
-from yrnode.relay.rank.handoffs import Interruption
 from yrnode.util.timing import compute_backoff, run_with_timeout
 
 ATTEMPTS = 3

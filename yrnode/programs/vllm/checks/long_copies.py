@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 
-from yrnode.programs.vllm.cache_plugin.copy_progress import PROGRESS_PREFIX, EngineCopies, ProgressSlot, combine_slots
-from yrnode.programs.vllm.cache_plugin.shared_state import parse_slots
+from yrnode.injected.cache_plugin.copy_progress import PROGRESS_PREFIX, EngineCopies, ProgressSlot, combine_slots
+from yrnode.injected.cache_plugin.shared_state import parse_slots
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.spec.rank_packages import read_rank_file
 

@@ -12,6 +12,8 @@ from typing import Any
 
 import aiohttp
 
+from yrnode.injected.middleware import marks, switch
+from yrnode.injected.middleware.handoffs import HandoffStage
 from yrnode.model.check_params import ResumeParams
 from yrnode.model.check_result import NOT_TESTED, CheckResult, fail, not_tested, ok, unknown
 from yrnode.programs.base.checks.check_context import CheckSubject
@@ -22,8 +24,6 @@ from yrnode.programs.vllm.client.server_kinds import COMPLETION
 from yrnode.programs.vllm.client.stage_calls import PrefillError, StagePair, send_through_stages
 from yrnode.programs.vllm.spec.rank_packages import write_rank_file
 from yrnode.programs.vllm.spec.resumption import DIED, PROVING_FILE, read_off_reason
-from yrnode.relay.rank import marks, switch
-from yrnode.relay.rank.handoffs import HandoffStage
 from yrnode.util.timing import run_with_timeout
 
 TOKENS = 16

@@ -15,11 +15,11 @@ from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
+from yrnode.injected.middleware.stalls import LIMITS_FILE, REPORT_PREFIX, Obstacle, StalledRequest
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.json_text import parse_json
 from yrnode.programs.vllm.checks.engine_activity import BACKLOG_REQUESTS, EngineActivity
 from yrnode.programs.vllm.spec.rank_packages import read_rank_file, write_rank_file
-from yrnode.relay.rank.stalls import LIMITS_FILE, REPORT_PREFIX, Obstacle, StalledRequest
 
 ATTEMPTS = 2
 WORK_FACTOR = 4

@@ -16,6 +16,7 @@ from typing import Any
 
 import aiohttp
 
+from yrnode.injected.middleware.handoffs import Interruption
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.policy.routing.ladder import TRANSFER_DETAIL
 from yrnode.programs.vllm.client import completion, handshake
@@ -24,7 +25,6 @@ from yrnode.programs.vllm.client.handshake import NotTested
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ServerKind
 from yrnode.programs.vllm.client.stage_calls import PrefillError, StageCall, StagePair
 from yrnode.relay.handoff import HandoffRejected
-from yrnode.relay.rank.handoffs import Interruption
 from yrnode.util.timing import run_with_timeout
 
 ATTEMPTS = 2

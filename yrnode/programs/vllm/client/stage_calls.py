@@ -11,14 +11,14 @@ from typing import Any
 
 import aiohttp
 
+from yrnode.injected.middleware.claims import AWAITED_PATH
+from yrnode.injected.middleware.handoffs import INTERRUPTION_HEADER, HandoffStage
 from yrnode.model.json_text import decode_body
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.request_ledger import LedgerEntry
 from yrnode.relay.handoff import HandoffCall, StageRank
-from yrnode.relay.rank.claims import AWAITED_PATH
-from yrnode.relay.rank.handoffs import INTERRUPTION_HEADER, HandoffStage
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, read_at_most
 from yrnode.util.timing import run_with_timeout
 

@@ -28,7 +28,7 @@ HANDOFF_NAMES = {
     ],
     "sampling_params.py": ["extra_args", "_eos_token_id", "stop_token_ids", "structured_outputs"],
 }  # fmt: skip
-"""The names that `relay/rank/` needs for each request, by the files of vLLM that have them."""
+"""The names that `injected/middleware/` needs for each request, by the files of vLLM that have them."""
 RELEASE_NAMES = {
     "v1/**/*.py": [
         "EngineCore", "_call_utility_async", "core_engines", "finished_recving_kv_req_ids", "WAITING_FOR_REMOTE_KVS",

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from yrnode.config.npu_copy import REMOTE_H2D
+from yrnode.injected.cache_plugin import bridge
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
-from yrnode.programs.vllm.cache_plugin import bridge
 from yrnode.programs.vllm.preflight import backend_source, npus
 from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN, allows_cache_plugin
 from yrnode.programs.vllm.spec.cache_use import uses_datasystem

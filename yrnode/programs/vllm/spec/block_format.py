@@ -14,11 +14,11 @@ from yrnode.config.connector_kinds import LEASE_KEY, ConnectorKind, describe_lea
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_flags
+from yrnode.injected.cache_plugin.settings import PLUGIN
 from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.layout import STORE_BACKEND, BlockFormat
 from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.programs.base.spec.environment import expand_variables
-from yrnode.programs.vllm.cache_plugin.settings import PLUGIN
 from yrnode.programs.vllm.spec import block_settings
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 

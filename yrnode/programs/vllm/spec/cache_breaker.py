@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.config.datasystem import CircuitBreaker
+from yrnode.injected import cache_plugin
+from yrnode.injected.cache_plugin.key_space import IDENTITY_FILE
+from yrnode.injected.cache_plugin.settings import PLUGIN, SETTINGS_FILE, Settings
+from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, Slot, SlotCounts, parse_slots
 from yrnode.model.cache_breaker import OPERATIONS, BreakerReport, CallCounts
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
-from yrnode.programs.vllm import cache_plugin
-from yrnode.programs.vllm.cache_plugin.key_space import IDENTITY_FILE
-from yrnode.programs.vllm.cache_plugin.settings import PLUGIN, SETTINGS_FILE, Settings
-from yrnode.programs.vllm.cache_plugin.shared_state import FILE_PREFIX, Slot, SlotCounts, parse_slots
 from yrnode.programs.vllm.spec.key_format import hash_file_settings
 from yrnode.programs.vllm.spec.rank_packages import (
     allows_plugin,

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
 
+from yrnode.injected import hooks
 from yrnode.process.paths import create_file, open_regular
-from yrnode.relay.rank import hooks
 
 _MAX_FILE_BYTES = 1 << 16
 

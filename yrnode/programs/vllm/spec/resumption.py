@@ -1,4 +1,4 @@
-"""Put `yrnode/relay/rank/` into a rank behind a relay, and keep it off after it has ended a server."""
+"""Put `yrnode/injected/middleware/` into a rank behind a relay, and keep it off after it has ended a server."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from pathlib import Path
 from signal import SIGKILL
 from typing import Any
 
+from yrnode.injected import middleware
+from yrnode.injected.middleware import marks, switch
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.limits import DAY_S
 from yrnode.model.spec import ComponentSpec
@@ -23,8 +25,6 @@ from yrnode.programs.vllm.spec.rank_packages import (
     write_package_files,
     write_rank_file,
 )
-from yrnode.relay import rank
-from yrnode.relay.rank import marks, switch
 
 PACKAGE = "yrnode_resumption"
 PROVING_FILE = "resumption.proving"
@@ -62,7 +62,7 @@ def prepare_resumption(spec: ComponentSpec, fault: Cause | None) -> tuple[str, .
     _count_deaths(directory / HANDOFF_PROVING_FILE, directory / HANDOFF_DIED_FILE, fault)
     for api in marks.APIS:
         (directory / switch.name_off_file(api)).unlink(missing_ok=True)
-    files = build_package_files(rank, PACKAGE, None if is_left_out else "plugin")
+    files = build_package_files(middleware, PACKAGE, None if is_left_out else "plugin")
     write_rank_file(directory / switch.SETTINGS_FILE, json.dumps(spec.resumption))
     with use_rights_of(spec.account):
         write_package_files(directory / _FOLDER, files, replaces_all=is_left_out)

@@ -1,0 +1,271 @@
+"""The circuit breaker around the datasystem's client, with two workers of one engine."""
+
+import threading
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from tests.support.waiting import scale, wait_until
+from yrnode.injected.cache_plugin import breaker
+from yrnode.injected.cache_plugin.batched_client import MAX_BATCH_KEYS, BatchedClient, split_batches
+from yrnode.injected.cache_plugin.copy_progress import CopyProgress, ProgressSlot
+from yrnode.injected.cache_plugin.guarded_client import PROBE_KEYS, GuardedClient
+from yrnode.injected.cache_plugin.save_gate import STAMP, SaveGate
+from yrnode.injected.cache_plugin.settings import Settings
+from yrnode.injected.cache_plugin.shared_state import FILE_PREFIX, SharedState
+from yrnode.model.cache_breaker import CallCounts
+from yrnode.programs.vllm.spec.cache_breaker import read_state_files
+
+KEYS = ["a", "b", "c", "d", "e"]
+BLOCKS = [SimpleNamespace(blob_list=[SimpleNamespace(size=5)] * 2)] * len(KEYS)
+BATCHES = [["a", "b"], ["c", "d"], ["e"]]
+UNAVAILABLE = RuntimeError("code: [RPC unavailable], msg: [the worker is gone]")
+
+
+class Client:
+    """`faults`: by operation, an exception or a function that gives the result."""
+
+    def __init__(self):
+        self.calls = {"lookup": [], "load": [], "save": []}
+        self.faults = {}
+
+    def _call(self, operation, keys, result):
+        self.calls[operation].append(keys)
+        fault = self.faults.get(operation)
+        if isinstance(fault, Exception):
+            raise fault
+        return fault(keys) if fault else result
+
+    def exist(self, keys):
+        return self._call("lookup", keys, [True] * len(keys))
+
+    def mget_h2d(self, keys, *lists):
+        assert {len(each) for each in lists} == {len(keys)}
+        return self._call("load", keys, [])
+
+    def mset_d2h(self, keys, *lists):
+        assert {len(each) for each in lists} == {len(keys)}
+        return self._call("save", keys, None)
+
+    mget_h2d_from_multi_buffers = mget_h2d
+    mset_d2h_from_multi_buffers = mset_d2h
+
+
+class Worker:
+    def __init__(self, directory, index, *, lookup_timeout_s=60, copy_timeout_s=60, hidden=False, split=False):
+        self.state = SharedState(directory / f"{FILE_PREFIX}0", 3, index)
+        self.gate = SaveGate(self.state, hides_failed_loads=hidden, suspects_all_loads=split)
+        self.client = Client()
+        settings = Settings(True, lookup_timeout_s, copy_timeout_s, batch_bytes=20, directory=str(directory))
+        self.guarded = GuardedClient(self.client, settings, self.state, self.gate, CopyProgress(ProgressSlot()))
+
+    def begin_step(self, step, processed, *, loads=False, is_saving=False):
+        request = SimpleNamespace(load_spec=SimpleNamespace(can_load=loads))
+        self.gate.begin_step(SimpleNamespace(requests=[request], **{STAMP: (step, processed)}), is_saving=is_saving)
+
+    def lookup(self):
+        return self.guarded.exist(KEYS)
+
+    def load(self):
+        return self.guarded.mget_h2d(KEYS, BLOCKS)
+
+    def save(self):
+        """Return whether it has reached the client."""
+        self.client.calls["save"].clear()
+        self.guarded.mset_d2h(KEYS, BLOCKS)
+        return bool(self.client.calls["save"])
+
+    def recover(self):
+        self.client.faults.clear()
+        wait_until(lambda: not self.state.is_open)
+
+
+@pytest.fixture(autouse=True)
+def pauses(monkeypatch):
+    """The pauses of the probe, which are recorded and shortened."""
+    recorded = []
+    monkeypatch.setattr(breaker, "time", SimpleNamespace(sleep=lambda s: (recorded.append(s), time.sleep(0.005))))
+    return recorded
+
+
+@pytest.mark.parametrize(
+    ("sizes", "lengths"),
+    [([], []), ([4, 6, 1], [2, 1]), ([30, 1, 30], [1, 1, 1]), ([0] * (MAX_BATCH_KEYS + 1), [MAX_BATCH_KEYS, 1])],
+)
+def test_batches_have_a_limit_of_bytes_and_of_keys(sizes, lengths):
+    assert [len(sizes[part]) for part in split_batches(sizes, 10)] == lengths
+
+
+def test_a_healthy_cache_gets_every_call_in_batches(tmp_path):
+    worker = Worker(tmp_path, 0)
+    buffers = [[5, 5]] * len(KEYS)
+    assert worker.guarded.batch_is_exist(["k"] * (MAX_BATCH_KEYS + 1)) == [1] * (MAX_BATCH_KEYS + 1)
+    assert worker.load() == worker.guarded.mget_h2d_from_multi_buffers(KEYS, buffers, buffers) == []
+    worker.lookup()
+    worker.save()
+    worker.guarded.mset_d2h_from_multi_buffers(KEYS, buffers, buffers)
+    assert worker.client.calls["load"] == worker.client.calls["save"] == BATCHES * 2
+    assert set(read_state_files(tmp_path).calls.values()) == {CallCounts(succeeded=2)}
+
+
+@pytest.mark.parametrize("operation", ["lookup", "load", "save"])
+def test_an_error_keeps_all_workers_from_the_cache_until_a_probe_succeeds(tmp_path, operation):
+    failing, other = Worker(tmp_path, 0), Worker(tmp_path, 1)
+
+    def die(_keys):
+        failing.client.faults["lookup"] = UNAVAILABLE
+        raise UNAVAILABLE
+
+    failing.client.faults[operation] = die
+    getattr(failing, operation)()
+    wait_until(lambda: failing.client.calls["lookup"].count(PROBE_KEYS) > 3)
+    assert (other.lookup(), other.save(), other.load()) == ([False] * len(KEYS), False, KEYS)
+    assert not any(other.client.calls.values())
+    report = read_state_files(tmp_path)
+    assert (report.is_open, report.openings, report.calls[operation]) == (True, 1, CallCounts(failed=1, skipped=1))
+    assert "the worker is gone" in report.last_error
+    failing.recover()
+    assert all(other.lookup())
+
+
+def test_no_probe_enables_a_disabled_cache_and_its_saves_are_reported_as_failed(tmp_path):
+    worker = Worker(tmp_path, 0)
+    worker.client.faults["lookup"] = UNAVAILABLE
+    worker.lookup()
+    worker.state.disable_cache("unknown release")
+    worker.client.faults.clear()
+    wait_until(lambda: not worker.state.own.is_open)
+    with pytest.raises(RuntimeError, match="not saved"):
+        worker.guarded.mset_d2h_from_multi_buffers(["a"], [[0]], [[5]])
+
+
+def test_a_load_does_not_wait_for_a_worker_that_has_died_since_its_lookup(tmp_path):
+    worker = Worker(tmp_path, 0)
+    worker.client.faults["lookup"] = UNAVAILABLE
+    assert worker.load() == KEYS
+    assert not worker.client.calls["load"]
+    worker.recover()
+
+
+def test_a_lookup_that_hangs_is_abandoned(tmp_path):
+    worker = Worker(tmp_path, 0, lookup_timeout_s=0.1)
+    released = threading.Event()
+    worker.client.faults["lookup"] = lambda _: released.wait(scale(60))
+    assert worker.lookup() == worker.lookup() == [False] * len(KEYS)
+    assert read_state_files(tmp_path).calls["lookup"] == CallCounts(failed=1, skipped=1)
+    released.set()
+    worker.recover()
+
+
+@pytest.mark.parametrize(("missing", "counts"), [([], CallCounts(succeeded=1)), (["a"], CallCounts(failed=1))])
+def test_a_slow_copy_is_awaited_and_fails_only_if_it_is_incomplete(tmp_path, missing, counts):
+    worker = Worker(tmp_path, 0, copy_timeout_s=0.05)
+    worker.client.faults["load"] = lambda _: time.sleep(0.1) or missing
+    assert bool(worker.load()) == bool(missing)
+    assert read_state_files(tmp_path).calls["load"] == counts
+    worker.recover()
+
+
+@pytest.mark.parametrize(
+    ("operation", "fault"),
+    [
+        ("load", lambda keys: keys[1:]),
+        ("load", RuntimeError("code: [Key not found], msg: [none of them]")),
+        ("save", RuntimeError("code: [Out of memory], msg: [no space]")),
+    ],
+)
+def test_a_full_cache_opens_no_breaker(tmp_path, operation, fault):
+    worker = Worker(tmp_path, 0)
+    worker.client.faults[operation] = fault
+    getattr(worker, operation)()
+    report = read_state_files(tmp_path)
+    assert (report.openings, report.calls[operation]) == (0, CallCounts(missed=1))
+
+
+def test_the_pause_grows_until_the_failed_operation_succeeds(tmp_path, pauses):
+    worker = Worker(tmp_path, 0)
+    for fault in (UNAVAILABLE, UNAVAILABLE, UNAVAILABLE, None, UNAVAILABLE):
+        worker.client.faults["load"] = fault
+        worker.lookup()
+        worker.load()
+        worker.recover()
+    assert pauses == [1, 1.5, 2.25, 1]
+
+
+def test_no_worker_saves_until_the_scheduler_has_processed_a_failed_load(tmp_path):
+    failing, other = Worker(tmp_path, 0), Worker(tmp_path, 1)
+    failing.begin_step(7, processed=5)
+    failing.client.faults["load"] = lambda keys: [key for key in keys if key == "d"]
+    assert failing.load() == ["c", "d", "e"]
+    for step, processed, is_saving in ((7, 5, False), (8, 6, False), (9, 7, True)):
+        other.begin_step(step, processed, is_saving=is_saving)
+        assert not other.save()
+    other.begin_step(10, processed=7)
+    assert other.save()
+
+
+def test_a_rank_on_several_nodes_does_not_save_while_any_load_is_in_flight(tmp_path):
+    worker = Worker(tmp_path, 0, split=True)
+    saved = []
+    for step in (6, 7, 8, 9):
+        worker.begin_step(step, processed=step - 2, loads=step == 7)
+        saved.append(worker.save())
+    assert saved == [True, False, False, True]
+
+
+def test_where_vllm_hides_failures_a_load_is_not_skipped(tmp_path):
+    worker = Worker(tmp_path, 0, hidden=True)
+    worker.client.faults["lookup"] = UNAVAILABLE
+    worker.lookup()
+    assert worker.load() == []
+    assert worker.client.calls["load"] == BATCHES
+    worker.recover()
+    assert worker.save()
+
+
+@pytest.mark.parametrize("fault", [UNAVAILABLE, list])
+def test_where_vllm_hides_failures_the_rest_of_a_failed_load_is_one_call(tmp_path, fault):
+    worker = Worker(tmp_path, 0, hidden=True)
+    worker.client.faults["load"] = fault
+    assert worker.load() == KEYS
+    assert worker.client.calls["load"] == [KEYS[:2], KEYS[2:]]
+
+
+def test_without_the_breaker_copies_are_split_and_keep_their_results():
+    client = Client()
+    batched = BatchedClient(client, 20, CopyProgress(ProgressSlot()))
+    batched.mset_d2h(KEYS, BLOCKS)
+    assert batched.mget_h2d(KEYS, BLOCKS) == []
+    assert client.calls == {"lookup": [], "load": BATCHES, "save": BATCHES}
+    for missing in (["a", "e"], ["d"], ["e"]):
+        client.faults["load"] = lambda keys, missing=missing: [key for key in keys if key in missing]
+        assert batched.mget_h2d(KEYS, BLOCKS) == missing
+    client.faults["load"] = UNAVAILABLE
+    with pytest.raises(RuntimeError, match="the worker is gone"):
+        batched.mget_h2d(KEYS, BLOCKS)
+
+
+def test_after_a_hidden_failure_the_rank_reports_it_and_saves_nothing(tmp_path):
+    failing, other = Worker(tmp_path, 0, hidden=True), Worker(tmp_path, 1, hidden=True)
+    failing.client.faults["load"] = list
+    failing.load()
+    assert not other.save()
+    report = read_state_files(tmp_path)
+    assert (report.defect, report.has_hidden_failure) == ("", True)
+
+
+@pytest.mark.parametrize("hidden", [False, True])
+def test_the_report_says_beforehand_whether_vllm_hides_failures(tmp_path, hidden):
+    Worker(tmp_path, 0, hidden=hidden).load()
+    report = read_state_files(tmp_path)
+    assert (report.hides_failed_loads, report.has_hidden_failure) == (hidden, False)
+
+
+def test_a_disabled_cache_is_reported_as_an_open_breaker_with_its_reason(tmp_path):
+    worker = Worker(tmp_path, 0)
+    worker.state.disable_cache("unknown release")
+    worker.state.record_error("a later probe has failed")
+    report = read_state_files(tmp_path)
+    assert (report.defect, report.is_open) == ("", True)
+    assert report.last_error.startswith("unknown release")

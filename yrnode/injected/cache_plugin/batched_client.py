@@ -1,0 +1,91 @@
+"""The datasystem's client with its copies split into batches, so that a long one shows progress."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from yrnode.injected.cache_plugin.copy_progress import Copy, CopyProgress
+
+MAX_BATCH_KEYS = 2000
+
+
+class BatchedClient:
+    """It has the methods of `HeteroClient`, and passes its errors on."""
+
+    def __init__(self, client: Any, batch_bytes: int, progress: CopyProgress) -> None:
+        self._client = client
+        self._batch_bytes = batch_bytes
+        self._progress = progress
+        self._is_saving = True
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    def distrust_step(self) -> None:
+        """Save nothing more, because later steps may compute on the blocks of this one."""
+        self._is_saving = False
+
+    def mget_h2d(self, keys: list[str], blocks: list[Any], *args: Any, **kwargs: Any) -> list[str]:
+        def copy(part: slice) -> Any:
+            return self._client.mget_h2d(keys[part], blocks[part], *args, **kwargs)
+
+        return self._load(keys, _measure_blocks(blocks), self._progress.watch("load", copy))
+
+    def mset_d2h(self, keys: list[str], blocks: list[Any], *args: Any, **kwargs: Any) -> None:
+        def copy(part: slice) -> None:
+            self._client.mset_d2h(keys[part], blocks[part], *args, **kwargs)
+
+        self._save(keys, _measure_blocks(blocks), self._progress.watch("save", copy))
+
+    def mget_h2d_from_multi_buffers(
+        self, keys: list[str], addresses: list[list[int]], sizes: list[list[int]], *args: Any, **kwargs: Any
+    ) -> list[str]:
+        def copy(part: slice) -> Any:
+            return self._client.mget_h2d_from_multi_buffers(keys[part], addresses[part], sizes[part], *args, **kwargs)
+
+        return self._load(keys, list(map(sum, sizes)), self._progress.watch("load", copy))
+
+    def mset_d2h_from_multi_buffers(
+        self, keys: list[str], addresses: list[list[int]], sizes: list[list[int]], *args: Any, **kwargs: Any
+    ) -> None:
+        def copy(part: slice) -> None:
+            self._client.mset_d2h_from_multi_buffers(keys[part], addresses[part], sizes[part], *args, **kwargs)
+
+        if not self._save(keys, list(map(sum, sizes)), self._progress.watch("save", copy)):
+            # Otherwise the callers would take the blocks for stored, and leave a gap in the prompt.
+            raise RuntimeError("the blocks were not saved; `yrnode cache` shows the circuit breaker")
+
+    def _load(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> list[str]:
+        """Return the keys that were not loaded."""
+        for part in split_batches(sizes, self._batch_bytes):
+            if missing := copy(part):
+                # The rest is one call, because each further batch could wait for the client's whole timeout.
+                rest = slice(part.stop, None)
+                return [*missing, *(copy(rest) or ())] if keys[rest] else missing
+        return []
+
+    def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> bool:
+        """Return whether all blocks were saved."""
+        for part in split_batches(sizes, self._batch_bytes):
+            if not self._is_saving:
+                return False
+            copy(part)
+        return True
+
+
+def split_batches(sizes: Sequence[int], max_bytes: int) -> Iterator[slice]:
+    """Yield consecutive parts of at most `max_bytes`. A larger block is a part of its own."""
+    start = total = 0
+    for index, size in enumerate(sizes):
+        is_full = total + size > max_bytes or index - start == MAX_BATCH_KEYS
+        if is_full and index > start:
+            yield slice(start, index)
+            start, total = index, 0
+        total += size
+    if sizes:
+        yield slice(start, len(sizes))
+
+
+def _measure_blocks(blocks: Sequence[Any]) -> list[int]:
+    return [sum(blob.size for blob in block.blob_list) for block in blocks]

@@ -1,0 +1,141 @@
+"""The datasystem's client behind the circuit breaker. It has the methods of `HeteroClient`."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from collections.abc import Sequence
+from concurrent import futures
+from typing import Any
+
+from yrnode.injected.cache_plugin.batched_client import MAX_BATCH_KEYS, BatchedClient, split_batches
+from yrnode.injected.cache_plugin.breaker import Breaker
+from yrnode.injected.cache_plugin.copy_progress import Copy, CopyProgress
+from yrnode.injected.cache_plugin.save_gate import SaveGate
+from yrnode.injected.cache_plugin.settings import Settings
+from yrnode.injected.cache_plugin.shared_state import Operation, SharedState
+
+PROBE_KEYS = [f"yrnode-probe-{number}" for number in range(256)]
+"""Their hashes spread over the cache workers, as those of a long prompt do."""
+_WAIT_SLICES = 10
+_FULL_CACHE_ERROR = re.compile(r"code: \[(Key not found|Out of memory)\]")
+
+
+class GuardedClient(BatchedClient):
+    def __init__(
+        self, client: Any, settings: Settings, state: SharedState, gate: SaveGate, progress: CopyProgress
+    ) -> None:
+        super().__init__(client, settings.batch_bytes, progress)
+        self._settings = settings
+        self._state = state
+        self._gate = gate
+        self._breaker = Breaker(state)
+        # With a single thread, abandoned lookups cannot pile up in a sick cache worker.
+        self._lookups = futures.ThreadPoolExecutor(1, "yrnode-lookup")
+
+    def distrust_step(self) -> None:
+        self._gate.distrust_step()
+
+    def exist(self, keys: list[str]) -> list[bool]:
+        found: list[bool] = []
+        for start in range(0, len(keys), MAX_BATCH_KEYS):
+            batch = self._look_up(keys[start : start + MAX_BATCH_KEYS])
+            if batch is None:
+                return [False] * len(keys)
+            found += batch
+        self._breaker.record_success("lookup")
+        return found
+
+    def batch_is_exist(self, keys: list[str]) -> list[int]:
+        return [int(is_found) for is_found in self.exist(keys)]
+
+    def mset_d2h_from_multi_buffers(self, keys: list[str], *args: Any, **kwargs: Any) -> None:
+        # The callers of this method save without a lookup.
+        self._check_workers(keys)
+        super().mset_d2h_from_multi_buffers(keys, *args, **kwargs)
+
+    def _check_workers(self, keys: list[str]) -> None:
+        """Open the breaker if a worker of these keys is sick, which a lookup finds much sooner than a copy."""
+        if keys and not self._state.is_open:
+            self._look_up(keys[:MAX_BATCH_KEYS])
+
+    def _look_up(self, keys: list[str]) -> list[bool] | None:
+        if self._state.is_open:
+            self._state.count("lookup", "skipped")
+            return None
+        try:
+            # A lookup touches no memory of the engine, so it can be abandoned.
+            return _wait_for(self._lookups.submit(self._client.exist, keys), self._settings.lookup_timeout_s)
+        except Exception as e:
+            self._record_failure("lookup", keys, e)
+            return None
+
+    def _load(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> list[str]:
+        """Return the keys that were not loaded."""
+        # If vLLM computes on the blocks in any case, each of them must get its chance to arrive.
+        must_try_all = self._gate.hides_failed_loads
+        if not must_try_all:
+            self._check_workers(keys)
+        for part in split_batches(sizes, self._batch_bytes):
+            if self._state.is_open and not must_try_all:
+                self._state.count("load", "skipped")
+            elif self._copy_batch("load", keys, part, copy):
+                continue
+            self._gate.record_failed_load()
+            if must_try_all and keys[part.stop :]:
+                # The rest is one call, because each further batch could wait for the client's whole timeout.
+                with contextlib.suppress(Exception):
+                    copy(slice(part.stop, None))
+            return keys[part.start :]
+        self._breaker.record_success("load")
+        return []
+
+    def _save(self, keys: list[str], sizes: Sequence[int], copy: Copy) -> bool:
+        """Return whether all blocks were saved."""
+        for part in split_batches(sizes, self._batch_bytes):
+            if self._state.is_open or not self._gate.may_save():
+                self._state.count("save", "skipped")
+                return False
+            if not self._copy_batch("save", keys, part, copy):
+                return False
+        self._breaker.record_success("save")
+        return True
+
+    def _copy_batch(self, operation: Operation, keys: list[str], part: slice, copy: Copy) -> bool:
+        """Only the client's own timeout limits a copy: an abandoned one could overwrite another request's blocks."""
+        began = time.monotonic()
+        try:
+            if not copy(part):
+                return True
+        except Exception as e:
+            if not _FULL_CACHE_ERROR.match(str(e)):
+                self._record_failure(operation, keys[part], e)
+                return False
+        took_s = time.monotonic() - began
+        # A worker that has waited for a dead peer reports its blocks as missing, shortly before the timeout.
+        if took_s > self._settings.copy_timeout_s / 2:
+            self._record_failure(operation, keys[part], TimeoutError(f"incomplete after {took_s:.1f} s"))
+        else:
+            self._state.count(operation, "missed")
+        return False
+
+    def _record_failure(self, operation: Operation, keys: list[str], error: Exception) -> None:
+        self._breaker.record_failure(operation, error, lambda: self._probe(keys[:MAX_BATCH_KEYS]))
+
+    def _probe(self, failed_keys: list[str]) -> None:
+        for keys in (PROBE_KEYS, failed_keys):
+            began = time.monotonic()
+            self._lookups.submit(self._client.exist, keys).result()
+            took_s = time.monotonic() - began
+            if took_s > self._settings.lookup_timeout_s:
+                raise TimeoutError(f"a lookup took {took_s:.1f} s")
+
+
+def _wait_for(lookup: futures.Future[list[bool]], timeout_s: float) -> list[bool]:
+    """Wait in slices, so that a pause of this process, as for garbage collection, does not count as a timeout."""
+    for _ in range(_WAIT_SLICES):
+        if futures.wait([lookup], timeout_s / _WAIT_SLICES).done:
+            return lookup.result()
+    lookup.cancel()
+    raise TimeoutError(f"no response within {timeout_s:g} s")

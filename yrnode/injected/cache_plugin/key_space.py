@@ -1,0 +1,152 @@
+"""Give the blocks of each model, with its settings, keys that no other model has.
+
+vLLM chains the hashes of a prompt's blocks from one first hash, and a store builds its keys from these hashes. So the
+engine mixes its identity into that first hash. Its workers get the hashes from it, and cannot disagree.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import importlib.metadata
+import json
+import logging
+import secrets
+from collections.abc import Callable
+from hashlib import sha256
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from yrnode.injected.cache_plugin.model_files import hash_model
+from yrnode.injected.cache_plugin.settings import Settings, read_settings
+from yrnode.injected.hooks import wrap_method
+
+log = logging.getLogger("vllm.yrnode")
+
+EXECUTOR_MODULE = "vllm.v1.executor.abstract"
+ENGINE_MODULE = "vllm.v1.engine.core"
+HASH_MODULE = "vllm.v1.core.kv_cache_utils"
+IDENTITY_FILE = "block-identity"
+"""It shows the daemon that the rank has keys of its own."""
+_UNREADABLE = "unreadable"
+_PACKAGES = ("vllm", "vllm-ascend")
+_LAYOUT_KEYS = ("enable_kv_nz", "enable_sparse_")
+"""How the keys of `additional-config` begin that are known to change the layout of a block."""
+
+
+def patch_executor(module: ModuleType) -> None:
+    """An engine creates its executor, which loads the weights, and only then chooses the first hash."""
+    wrap_method(module.Executor, "__init__", _initialize_executor)
+
+
+def _initialize_executor(
+    initialize: Callable[..., None], executor: Any, vllm_config: Any, *args: Any, **kwargs: Any
+) -> None:
+    try:
+        settings = read_settings()
+        identify = _prepare_identity(settings, vllm_config)
+        identity = _sample(identify) if settings.block_digest else ""
+    except Exception as e:
+        log.warning("yrnode: the keys of cached blocks do not identify the model: %r", e)
+        identity = ""
+    initialize(executor, vllm_config, *args, **kwargs)
+    if not identity:
+        return
+    try:
+        _install(_confirm(identity, identify), settings)
+    except Exception as e:
+        log.warning("yrnode: the keys of cached blocks may not identify the model: %r", e)
+
+
+def _prepare_identity(settings: Settings, vllm_config: Any) -> Callable[[], str]:
+    """Return a function that hashes the present files with the settings, which loading a model may change."""
+    parts = [settings.block_digest, settings.file_digest, _describe_engine(vllm_config)]
+    fixed = json.dumps(parts, sort_keys=True, default=str)
+    paths = _list_model_paths(vllm_config, settings)
+    return lambda: sha256(" ".join((fixed, *map(hash_model, paths))).encode()).hexdigest()
+
+
+def _describe_engine(vllm_config: Any) -> dict[str, Any]:
+    """Return what the cluster file may not show, as when a wrapper sets it.
+
+    Prefill and decode share blocks, so this has nothing in which they differ by design.
+    """
+    model = vllm_config.model_config
+    additional = vllm_config.additional_config or {}
+    return {
+        "releases": list(map(_find_version, _PACKAGES)),
+        "commit": getattr(model.hf_config, "_commit_hash", None),
+        "overrides": model.hf_overrides,
+        "dtype": model.dtype,
+        "quantization": model.quantization,
+        "cache dtype": vllm_config.cache_config.cache_dtype,
+        "layout": {key: value for key, value in additional.items() if key.startswith(_LAYOUT_KEYS) and value},
+        "workers": None if _has_whole_blocks(vllm_config) else vllm_config.parallel_config.tensor_parallel_size,
+        # This kind of RoPE chooses its factors by the length.
+        "length": model.max_model_len if _has_long_rope(model.hf_text_config) else None,
+    }
+
+
+def _has_whole_blocks(vllm_config: Any) -> bool:
+    """With latent attention alone, each worker has the whole block. Otherwise it has only its share of the heads."""
+    models = filter(None, (vllm_config.model_config, _get_draft_model(vllm_config)))
+    return all(model.use_mla and not model.is_hybrid for model in models)
+
+
+def _get_draft_model(vllm_config: Any) -> Any:
+    return getattr(vllm_config.speculative_config, "draft_model_config", None)
+
+
+def _find_version(package: str) -> str:
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        return ""
+
+
+def _has_long_rope(config: Any) -> bool:
+    return any("longrope" in str(getattr(config, name, "")) for name in ("rope_parameters", "rope_scaling"))
+
+
+def _list_model_paths(vllm_config: Any, settings: Settings) -> list[Path]:
+    """A block also has the layers of a draft model. Its hash has only the name of a LoRA adapter."""
+    model = vllm_config.model_config
+    draft = _get_draft_model(vllm_config)
+    names = (model.model, model.hf_config_path, draft and draft.model, *settings.adapters)
+    return list(dict.fromkeys(map(Path, filter(None, names))))
+
+
+def _sample(identify: Callable[[], str]) -> str:
+    """Return the identity of the present files, or `_UNREADABLE`."""
+    try:
+        return identify()
+    except OSError as e:
+        log.warning("yrnode: reading the model's files has failed: %s", e)
+        return _UNREADABLE
+
+
+def _confirm(identity: str, identify: Callable[[], str]) -> str:
+    """Return the identity if the files are still the same. Otherwise the engine may have a mix of two models."""
+    later = _sample(identify)
+    if _UNREADABLE in (identity, later):
+        reason = "could not be sampled"
+    elif later != identity:
+        reason = "have changed while it was loaded"
+    else:
+        return identity
+    log.warning("yrnode: the model's files %s, so this engine shares no cached blocks until it restarts", reason)
+    return secrets.token_hex()
+
+
+def _install(identity: str, settings: Settings) -> None:
+    mix = functools.partial(_mix_into_first_hash, identity)
+    wrap_method(importlib.import_module(ENGINE_MODULE), "init_none_hash", mix)
+    Path(settings.directory, IDENTITY_FILE).write_text(identity)
+    log.info("yrnode: the cached blocks of this engine have the identity %s", identity[:16])
+
+
+def _mix_into_first_hash(identity: str, choose: Callable[..., None], hash_function: Callable[[Any], bytes]) -> None:
+    choose(hash_function)
+    hashes: Any = importlib.import_module(HASH_MODULE)
+    hashes.NONE_HASH = hash_function((hashes.NONE_HASH, identity))

@@ -1,0 +1,215 @@
+"""Mark the events of one stream, and leave out those that its client has from an earlier rank.
+
+A step mark is `[CHECKSUM, STEPS, FIELD...]`: the checksum of all events so far, the tokens of each step since the
+last mark, and the JSON fields with new random values, such as IDs and times. A replay gives its Nth random value the
+Nth earlier one. The first mark is `[CHECKSUM, STEPS, ORIGIN, HEAD, FIELD...]`, where ORIGIN identifies the weights
+and the prompt. Ranks of 0.3.0 ignore the fields, and take the ID and the time of a completion from HEAD.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+from yrnode.injected.middleware import marks, switch
+from yrnode.injected.middleware.handoffs import hash_prompt
+
+_HEAD = re.compile(rb'^data: \{"id": ?"(?:[^"\\]|\\.)*",(?: ?"object": ?"[^"]*",)? ?"created": ?\d+')
+_RANDOM_FIELD = re.compile(
+    rb'("(?:(?:id|item_id|call_id|signature|system_fingerprint)": ?"[^"]*"|created(?:_at)?": ?\d+))'
+)
+_CACHE_COUNTS = re.compile(rb', ?"prompt_tokens_details": ?\{(?:[^{}]|\{[^{}]*\})*\}|"usage": ?\{"input_tokens".*')
+"""The parts of `usage` that depend on the rank's cache. Anthropic's `input_tokens` excludes the cached ones."""
+_STEP_MARK = marks.format_mark(b"[%d,[%s]%s]")
+_NOT_REPLAYED = ("logprobs", "prompt_logprobs", "echo", "use_beam_search", "prompt_embeds")
+_STORE_VARIABLE = "VLLM_ENABLE_RESPONSES_API_STORE"
+_DIFFERS = "the rank turns the same tokens into another answer"
+
+
+class RandomValues:
+    """Gives the random values of a stream the ones that its client knows, in the order of their first use."""
+
+    def __init__(self, earlier: list[list[Any]]) -> None:
+        self.unmarked: list[str] = []
+        """The fields with values that no mark has yet."""
+        text = ",".join(item for mark in earlier for item in mark if isinstance(item, str))
+        values = (field.partition(b":")[2] for field in _RANDOM_FIELD.findall(text.encode()))
+        self._earlier = iter(dict.fromkeys(values))
+        self._for_client: dict[bytes, bytes] = {}
+        self._last_span = self._last_span_for_client = self._last_span_without_values = b""
+
+    def translate(self, event: bytes) -> tuple[bytes, bytes]:
+        """Return the event with the client's random values, and without any.
+
+        Most events only repeat the span from the first to the last random field of the previous one. Replacing that
+        costs a fraction of a search for all fields. Times and fingerprints never come without an ID.
+        """
+        fixed_text = event.replace(self._last_span, self._last_span_without_values, 1)
+        if fixed_text.find(b'id":') >= 0 or fixed_text.find(b'"signature"') >= 0:
+            self._read_span(event)
+            fixed_text = event.replace(self._last_span, self._last_span_without_values, 1)
+        if self._last_span_for_client != self._last_span:
+            event = event.replace(self._last_span, self._last_span_for_client, 1)
+        return event, fixed_text
+
+    def _read_span(self, event: bytes) -> None:
+        span = b"".join(_RANDOM_FIELD.split(event)[1:-1])
+        self._last_span = span
+        self._last_span_for_client = _RANDOM_FIELD.sub(lambda found: self._translate_field(found[0]), span)
+        self._last_span_without_values = _RANDOM_FIELD.sub(b"", span)
+
+    def _translate_field(self, field: bytes) -> bytes:
+        key, _, value = field.partition(b":")
+        if value not in self._for_client:
+            earlier = next(self._earlier, None)
+            self._for_client[value] = earlier or value
+            if earlier is None:
+                self.unmarked.append(field.decode())
+        return b"%s:%s" % (key, self._for_client[value])
+
+
+class StreamJournal:
+    def __init__(self, earlier: list[list[Any]], *, is_marked: bool) -> None:
+        self.is_marked = is_marked
+        self.earlier_steps: list[list[int]] = [step for mark in earlier for step in mark[1]]
+        self.earlier_tokens = [token for step in self.earlier_steps for token in step]
+        self.is_handed_off = False
+        """Only decode ranks of `kind: relay` can continue this stream."""
+        self.refusal = ""
+        self.client_error = ""
+        """Why vLLM has rejected the request before the engine got it, in one line."""
+        self.is_aborted = False
+        self.has_generation_error = False
+        self.is_finished = False
+        """The engine gives no further step. The remaining events get the mark of the end together."""
+        self._origin: list[int] = earlier[0][2] if earlier else []
+        self._values = RandomValues(earlier)
+        self._earlier_count = len(earlier)
+        self._earlier_checksum = earlier[-1][0] if earlier else 0
+        self._count = 0
+        self._checksum = 0
+        self._steps: list[bytes] = []
+        self._has_announced_marks = False
+        self._has_prompt = False
+        self._has_failed = False
+
+    @property
+    def has_origin(self) -> bool:
+        """Whether there is an earlier prompt to compare with."""
+        return bool(self._origin)
+
+    @property
+    def mark_count(self) -> int:
+        """How many step marks it has produced or replayed."""
+        return self._count
+
+    def set_prompt(self, tokens: Sequence[int]) -> None:
+        self._has_prompt = True
+        # Ranks of earlier releases know only the second form, which is nine times slower.
+        prompt = hash_prompt(tokens) if self.is_handed_off else repr(tokens)
+        origin = [switch.read_identity()[1], zlib.crc32(prompt.encode())]
+        if self._origin not in ([], origin):
+            self.refusal = f"the model's {'template has' if origin[0] == self._origin[0] else 'weights have'} changed"
+        self._origin = origin
+
+    def add_step(self, tokens: Sequence[int], finish_reason: str | None) -> None:
+        """Call this before the events of a new step."""
+        if self._count < self._earlier_count and self.is_marked:
+            self.refusal = _DIFFERS
+        self._steps.append(b"[%d]" % tokens[0] if len(tokens) == 1 else b"%a" % list(tokens))
+        if finish_reason is not None:
+            self.is_finished = True
+            self.has_generation_error |= finish_reason == "error"
+            self.is_aborted |= finish_reason == "abort"
+
+    def begin(self) -> bytes:
+        self._has_announced_marks = self.is_marked
+        return marks.format_mark(marks.BEGIN if self.is_marked else marks.PLAIN, switch.read_identity()[0].encode())
+
+    def mark(self, event: bytes) -> bytes:
+        """Return what is sent in place of the event."""
+        if self.refusal:
+            return marks.format_mark(marks.REFUSE, self.refusal.encode())
+        if self.client_error:
+            # Earlier relays ignore the first mark, and need the event.
+            invalid = marks.format_mark(marks.INVALID, self.client_error.encode(errors="replace"))
+            return invalid + marks.format_mark(marks.END) + event
+        if self.is_aborted:
+            return b""
+        if self.has_generation_error:
+            return marks.format_mark(marks.FAIL) + event
+        if not self.is_marked:
+            # A stream of /v1/responses begins before its grammar is known.
+            return self.begin() + event if self._has_announced_marks else event
+        if self._has_failed or not event.startswith(marks.EVENTS):
+            return event
+        event, fixed_text = self._values.translate(event)
+        if event.startswith(marks.CLOSING_EVENTS):
+            return self._mark_end(event)
+        if self.is_finished:
+            return event
+        if not self._has_prompt:
+            # /v1/responses sends two events before the engine has the request. The first mark covers them.
+            return b"" if self._earlier_count else event
+        return self._mark_step(event, fixed_text)
+
+    def _mark_end(self, event: bytes) -> bytes:
+        self._has_failed = marks.is_server_error(event) or self._count < self._earlier_count
+        return event if self._has_failed else marks.format_mark(marks.END) + event
+
+    def _mark_step(self, event: bytes, fixed_text: bytes) -> bytes:
+        if fixed_text.find(b'_tokens"') >= 0:
+            fixed_text = _CACHE_COUNTS.sub(b"", fixed_text)
+        self._count += 1
+        self._checksum = zlib.crc32(fixed_text, self._checksum)
+        if self._count <= self._earlier_count:
+            if self._count == self._earlier_count and self._checksum != self._earlier_checksum:
+                self.refusal = _DIFFERS
+            return b""
+        details = self._take_details(event) if self._values.unmarked or self._count == 1 else b""
+        mark = _STEP_MARK % (self._checksum, b",".join(self._steps), details)
+        self._steps.clear()
+        return event + mark
+
+    def _take_details(self, event: bytes) -> bytes:
+        """Return the items of a mark that follow its steps, each after a comma."""
+        items: list[object] = []
+        if self._count == 1:
+            head = _HEAD.match(event)
+            items = [self._origin, head[0].decode() if head else ""]
+        items += self._values.unmarked
+        self._values.unmarked.clear()
+        return "".join(f",{json.dumps(item)}" for item in items).encode()
+
+
+def take_ticket(body: Any, api: str = marks.COMPLETIONS) -> StreamJournal | None:
+    """Remove the ticket from a request, so that vLLM never logs it. None if it has none that this rank can use."""
+    try:
+        version, *earlier = json.loads(body[marks.ARGUMENTS].pop(marks.TICKET))
+        if version != marks.VERSION or switch.is_off() or switch.is_off(api):
+            return None
+        can_replay = _can_replay_response(body) if api == marks.RESPONSES else _can_replay(body)
+        journal = StreamJournal(earlier, is_marked=can_replay and bool(body.get("stream")))
+    except (ValueError, TypeError, LookupError, AttributeError):
+        return None
+    body[marks.ARGUMENTS].pop(marks.GUARD, None)
+    return journal
+
+
+def _can_replay(body: dict[str, Any]) -> bool:
+    prompt = body.get("prompt")
+    is_batch = isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
+    is_simple = all(body.get(key) is None or body[key] is False for key in _NOT_REPLAYED)
+    return body.get("n") in (None, 1) and is_simple and not is_batch
+
+
+def _can_replay_response(body: dict[str, Any]) -> bool:
+    """The tokens give back neither a stored conversation nor the results of tools that the server has called."""
+    is_stored = int(os.environ.get(_STORE_VARIABLE, "0")) and body.get("store", True)
+    has_server_tools = any(tool.get("type") in marks.SERVER_TOOLS for tool in body.get("tools") or ())
+    has_logprobs = "message.output_text.logprobs" in (body.get("include") or ())
+    return not (is_stored or body.get("previous_response_id") or has_server_tools or has_logprobs)

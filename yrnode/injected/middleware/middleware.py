@@ -1,0 +1,104 @@
+"""The `--middleware` of vLLM's API server. It changes nothing for a request that is not a relay's."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable
+from functools import partial
+from typing import Any
+
+from yrnode.injected.middleware import asgi, marks, switch
+from yrnode.injected.middleware.asgi import Application, Message, Receive, Send
+from yrnode.injected.middleware.client_errors import describe_client_error
+from yrnode.injected.middleware.exchange_layer import ExchangeLayer
+from yrnode.injected.middleware.handoffs import STAGE_HEADER
+from yrnode.injected.middleware.journal import StreamJournal, take_ticket
+from yrnode.injected.middleware.preemption import withhold_preempted
+from yrnode.injected.middleware.prefill import PrefillExchange
+from yrnode.injected.middleware.replay import CURRENT, Replay, hook_engine
+from yrnode.injected.middleware.vllm_engine import CURRENT_EXCHANGE
+
+
+class Resumption(ExchangeLayer):
+    """Both layers. Only the inner one can be switched off."""
+
+    def __init__(self, app: Application) -> None:
+        super().__init__(_ReplayLayer(app))
+
+
+class _ReplayLayer:
+    def __init__(self, app: Application) -> None:
+        self._app = app
+        self._engine: Any = None
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        replay = None
+        if scope.get("method") == "POST" and scope["path"].endswith(marks.APIS):
+            request = await asgi.read_body(receive)
+            receive = asgi.put_back(request, receive)
+            send = withhold_preempted(send, request["body"])
+            replay = self._create_replay(scope, request)
+
+        # The next request of a connection may inherit the context of this one.
+        CURRENT.set(replay)
+        if replay is None:
+            await self._app(scope, receive, send)
+            return
+        answer = _MarkedAnswer(send, replay.journal)
+        try:
+            await self._app(scope, receive, answer.send)
+        except Exception:
+            journal = replay.journal
+            if not (answer.is_stream and (journal.refusal or journal.client_error or journal.has_generation_error)):
+                raise
+            # In these cases /v1/responses raises an exception, and sends no event that could carry the mark.
+            await answer.send({"type": "http.response.body"})
+
+    def _create_replay(self, scope: Message, message: Message) -> Replay | None:
+        """Also removes a ticket with earlier steps from the message. An empty one is not worth encoding it again."""
+        if marks.TICKET.encode() not in message.get("body", b""):
+            return None
+        has_steps = marks.GUARD.encode() in message["body"]
+        if not has_steps and isinstance(CURRENT_EXCHANGE.get(), PrefillExchange):
+            return None
+        try:
+            body = json.loads(message["body"])
+        except (ValueError, RecursionError):
+            return None
+        if self._engine is None and not switch.is_off():
+            with switch.turning_off_at_errors():
+                switch.read_identity()
+                hook_engine(scope["app"].state.engine_client)
+                self._engine = scope["app"].state.engine_client
+        journal = take_ticket(body, marks.find_api(scope["path"]))
+        if has_steps:
+            message["body"] = json.dumps(body).encode()
+        if journal is None or self._engine is None:
+            return None
+        journal.is_handed_off = bool(asgi.read_header(scope, STAGE_HEADER))
+        if exchange := CURRENT_EXCHANGE.get():
+            exchange.journal = journal
+        return Replay(self._engine, journal, partial(describe_client_error, scope["app"].state))
+
+
+class _MarkedAnswer:
+    """Passes the messages of one answer through its journal."""
+
+    def __init__(self, send: Send, journal: StreamJournal) -> None:
+        self.is_stream = False
+        self._send = send
+        self._journal = journal
+
+    def send(self, message: Message) -> Awaitable[None]:
+        if self.is_stream:
+            message["body"] = self._journal.mark(message.get("body", b""))
+        elif message["type"] == "http.response.start":
+            return self._begin(message)
+        return self._send(message)
+
+    async def _begin(self, message: Message) -> None:
+        self.is_stream = asgi.begins_event_stream(message)
+        # vLLM reports half an answer as a success when it stops.
+        await self._send({**message, "status": 503} if self._journal.is_aborted else message)
+        if self.is_stream:
+            await self._send({"type": "http.response.body", "body": self._journal.begin(), "more_body": True})

@@ -1,0 +1,79 @@
+"""The entry point that vLLM calls in each process of a rank. It also lets the API server ask the scheduler."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from concurrent.futures import Future
+from typing import Any
+
+from yrnode.injected.middleware import failed_transfers, grammar, shortened_prompts, switch
+from yrnode.injected.middleware.engine import SequencePhase
+
+DESCRIBE_METHOD = "yrnode_describe_sequences"
+_REGISTERED = threading.Event()
+
+
+def register() -> None:
+    _add_method()
+    # The API server loads plug-ins before it imports the engine, and a forked engine does not load them again.
+    os.register_at_fork(after_in_child=_add_method)
+    failed_transfers.register()
+    shortened_prompts.register()
+    _REGISTERED.set()
+    if not switch.is_off():
+        grammar.register()
+
+
+def reaches_engines(vllm_config: Any) -> bool:
+    """`VLLM_PLUGINS` may exclude the plug-in, and Ray starts engines without it."""
+    return _REGISTERED.is_set() and vllm_config.parallel_config.data_parallel_backend != "ray"
+
+
+def _add_method() -> None:
+    """An import here would change the order in which vLLM and its platform patch each other."""
+    if engine_class := getattr(sys.modules.get("vllm.v1.engine.core"), "EngineCore", None):
+        setattr(engine_class, DESCRIBE_METHOD, describe_sequences)
+
+
+def describe_sequences(core: Any, request_ids: list[str]) -> dict[str, tuple[str, int, bool]]:
+    """Return the fields of `SequenceState`. The engine calls this between two steps, and survives an exception."""
+    scheduler = core.scheduler
+    known = (scheduler.requests[request_id] for request_id in request_ids if request_id in scheduler.requests)
+    totals = _accumulate_running(scheduler)
+    return {
+        each.request_id: (
+            _find_phase(scheduler, each).value,
+            totals.get(each.request_id, each.num_computed_tokens),
+            _awaits_grammar(each),
+        )
+        for each in known
+    }
+
+
+def _accumulate_running(scheduler: Any) -> dict[str, int]:
+    totals = {}
+    total = 0
+    for request in scheduler.running:
+        total += request.num_computed_tokens
+        totals[request.request_id] = total
+    return totals
+
+
+def _awaits_grammar(request: Any) -> bool:
+    """The status does not show this, because it changes only when the request's turn comes."""
+    compilation = getattr(getattr(request, "structured_output_request", None), "_grammar", None)
+    return isinstance(compilation, Future) and not compilation.done()
+
+
+def _find_phase(scheduler: Any, request: Any) -> SequencePhase:
+    if request.is_finished():
+        return SequencePhase.ENDED
+    if request.status.name == "RUNNING":
+        is_paused = hasattr(scheduler, "pause_state") and scheduler.pause_state.name == "PAUSED_ALL"
+        return SequencePhase.QUEUED if is_paused else SequencePhase.RUNNING
+    has_received = request.request_id in scheduler.finished_recving_kv_req_ids
+    if request.status.name == "WAITING_FOR_REMOTE_KVS" and not has_received:
+        return SequencePhase.RECEIVING
+    return SequencePhase.QUEUED

@@ -1,0 +1,42 @@
+"""Keep a preempted response from a proxy, which would continue it from its text, and thus with another prompt.
+
+This reads only what the proxy would read. So it needs no hook in the engine, and also works while resumption is off.
+"""
+
+from __future__ import annotations
+
+import re
+
+from yrnode.injected.middleware import marks
+from yrnode.injected.middleware.asgi import Message, Send, begins_event_stream
+
+STOP_REASON = "recomputed"
+"""With this reason, the recompute scheduler of a full decode rank returns a request to the router."""
+_PREEMPTED = re.compile(rb'"stop_reason": ?"%s"' % STOP_REASON.encode())
+
+
+def withhold_preempted(send: Send, request_body: bytes) -> Send:
+    """Wrap `send` if the request has come from a relay and through prefill."""
+    if marks.TICKET.encode() in request_body and b'"do_remote_prefill"' in request_body:
+        return _WatchedResponse(send).send
+    return send
+
+
+class _WatchedResponse:
+    """After a preemption, a stream ends without its last events, and any other response gets status 503."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self._held_start: Message | None = None
+        self._is_preempted = False
+
+    async def send(self, message: Message) -> None:
+        if message["type"] == "http.response.start" and not begins_event_stream(message):
+            self._held_start = message
+            return
+        if _PREEMPTED.search(message.get("body", b"")):
+            self._is_preempted = True
+        if start := self._held_start:
+            self._held_start = None
+            await self._send({**start, "status": 503, "headers": []} if self._is_preempted else start)
+        await self._send({**message, "body": b""} if self._is_preempted else message)

@@ -1,0 +1,136 @@
+"""The prefill stage of a request: compute its prompts, and own their blocks until they are freed."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from yrnode.injected.middleware import claims
+from yrnode.injected.middleware.claims import ClaimState
+from yrnode.injected.middleware.engine import RankEngine
+from yrnode.injected.middleware.engine_clock import EngineClock
+from yrnode.injected.middleware.exchange import Exchange, PromptSource, SequenceChanges, SequenceOutput, pause_since
+from yrnode.injected.middleware.handoffs import Handoff
+
+USABLE_LEASE = 0.9
+"""The rest of the connector's timeout is left for an abort to reach decode's scheduler."""
+RENEWED_LEASE = 0.4
+"""A heartbeat leaves two thirds of the lease, and comes after each sixth."""
+_NO_SCORES = "decode does not compute the prompt, and so has no logprobs for it; remove prompt_logprobs and echo"
+_TOO_LARGE = "the sequences of this request do not fit into prefill's KV cache together; send them separately"
+_CLOCKS: defaultdict[tuple[object, object], EngineClock] = defaultdict(EngineClock)
+"""By the host and the ID of each engine of this server."""
+
+
+@dataclass(frozen=True)
+class _Prompt:
+    checksum: str
+    length: int
+    source: PromptSource
+    submitted_at: float
+
+    @property
+    def content(self) -> str:
+        """It is equal only for sequences that are known to have the same KV blocks."""
+        return f"{self.checksum} {self.source.index}" if self.source.has_other_inputs else self.checksum
+
+
+class PrefillExchange(Exchange):
+    """Without `decode_url`, no rank will fetch the blocks, so they are released at once."""
+
+    def __init__(self, engine: RankEngine, handoff_id: str, decode_url: str) -> None:
+        super().__init__(engine)
+        self.refusal = ""
+        """Why no prefill rank can take the request."""
+        self.may_drop_prompt_scores = False
+        """The client has not asked for the logprobs of its prompt, although vLLM may compute them."""
+        self._handoff_id = handoff_id
+        self._decode_url = decode_url
+        self._prompts: dict[str, _Prompt] = {}
+        self._handoffs: dict[str, Handoff] = {}
+        self._is_handed_over = False
+        claims.add_claim(handoff_id)
+
+    def prepare_sequence(self, request_id: str, tokens: Sequence[int], source: PromptSource) -> SequenceChanges:
+        length = max(len(tokens), source.embeddings)
+        self._prompts[request_id] = _Prompt(self._identify_prompt(tokens), length, source, time.monotonic())
+        sizes = [(prompt.content, prompt.length) for prompt in self._prompts.values()]
+        if self.refusal or (len(sizes) > 1 and not self._engine.can_hold(sizes)):
+            # The last prompts would wait for the blocks of the first ones, and block the queue.
+            self.refusal = _TOO_LARGE
+            raise ValueError(self.refusal)
+        return SequenceChanges({"do_remote_decode": True, "do_remote_prefill": False}, is_prompt_only=True)
+
+    def check_prompt_scores(self) -> None:
+        """Refuse a request whose client needs them."""
+        if not self.may_drop_prompt_scores:
+            self.refusal = _NO_SCORES
+            raise ValueError(self.refusal)
+        super().check_prompt_scores()
+
+    def record_output(self, request_id: str, output: SequenceOutput) -> None:
+        """It also comes after the end of the request, if the engine has finished just before the abort."""
+        super().record_output(request_id, output)
+        transfer = output.params or {}
+        if transfer.get("do_remote_prefill") and transfer.get("remote_block_ids"):
+            lease = self._engine.read_lease(transfer)
+            prompt = self._prompts[request_id]
+            # The connector's timeout also runs while this server is frozen, or cut off from its engine.
+            leased_at = time.monotonic()
+            if output.timestamp is not None:
+                clock = _CLOCKS[transfer.get("remote_host"), transfer.get("remote_engine_id")]
+                leased_at = min(leased_at, clock.convert_finish(output.timestamp, prompt.submitted_at))
+            self._handoffs[request_id] = Handoff(
+                prompt=prompt.checksum,
+                index=prompt.source.index,
+                params=transfer,
+                cache_counts=output.cache_counts,
+                valid_s=leased_at - self._began_at + USABLE_LEASE * lease.duration_s,
+                renewal_s=RENEWED_LEASE * lease.duration_s if lease.is_renewed else 0.0,
+            )
+
+    @property
+    def is_complete(self) -> bool:
+        return bool(self._handoffs) and len(self._handoffs) == len(self._prompts)
+
+    def hand_over(self) -> bytes:
+        """Return the answer for the relay. From now on, decode may read the blocks."""
+        self._is_handed_over = True
+        return json.dumps([self._handoffs[request_id] for request_id in self.request_ids]).encode() + b"\n"
+
+    async def settle(self) -> None:
+        try:
+            for request_id in await self._wait_for_abandoned():
+                await self._engine.release(self._handoffs[request_id]["params"])
+        finally:
+            claims.remove_claim(self._handoff_id)
+
+    async def _wait_for_abandoned(self) -> list[str]:
+        """Return the sequences whose blocks decode will not free. Usually the connector has freed all of them."""
+        began_at = time.monotonic()
+        is_abandoned = False
+        while self.request_ids:
+            await pause_since(began_at)
+            states = await self._engine.describe(self.request_ids)
+            if states is None:
+                # It is unknown whether the connector has freed them, so its timeout applies.
+                if all(self.age_s > handoff["valid_s"] for handoff in self._handoffs.values()):
+                    break
+            elif not states or is_abandoned:
+                return [request_id for request_id in states if request_id in self._handoffs]
+            else:
+                # The release waits for one more round, because decode's own may be on the way.
+                is_abandoned = not await self._may_decode_read()
+        return []
+
+    async def _may_decode_read(self) -> bool:
+        if not (self._is_handed_over and self._decode_url):
+            return False
+        claim = await claims.fetch_claim(self._decode_url, self._handoff_id)
+        if claim is ClaimState.UNREACHABLE:
+            # The workers of a dead API server may still run, and a firewall also refuses connections.
+            return not claims.has_peer_ended(self._decode_url, self._handoff_id)
+        return claim is not ClaimState.FREE
