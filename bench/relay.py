@@ -32,7 +32,7 @@ from tests.support.waiting import until
 from yrnode.injected.middleware import marks
 from yrnode.programs.relay.program import ALLOCATOR
 from yrnode.programs.router.relay_health import exchange_state
-from yrnode.relay.messages import RelaySettings
+from yrnode.relay.protocol.messages import RelaySettings
 
 LOADS = {10: 0.02, 1000: 0.5}
 """By the number of streams, the seconds between two chunks of one."""

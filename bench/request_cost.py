@@ -31,7 +31,7 @@ from tests.support.relay import accepts_connections, build_command, create_setti
 from tests.support.releases import VERSION_0_5_0
 from tests.support.waiting import until
 from yrnode.programs.router.relay_health import exchange_state
-from yrnode.relay.messages import RelaySettings
+from yrnode.relay.protocol.messages import RelaySettings
 
 ROUNDS = 7
 MAX_CPU_RATIO = 1.15

@@ -238,6 +238,13 @@ def test_the_runner_and_the_revisions_import_from_no_folder_of_a_program() -> No
     assert [(module, name) for module, name in found if f"{name}.".startswith(own)] == []
 
 
+def test_other_packages_import_only_the_protocol_of_the_relay() -> None:
+    edges = list_edges(read_sources(ROOT))
+    into_relay = [edge for edge in edges if package_of(edge[0]) != "relay" and package_of(edge[1]) == "relay"]
+    assert into_relay
+    assert [edge for edge in into_relay if not edge[1].startswith("yrnode.relay.protocol.")] == []
+
+
 def test_a_class_name_is_used_once() -> None:
     places = defaultdict(list)
     for file in FILES:

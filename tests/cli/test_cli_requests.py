@@ -12,8 +12,8 @@ from tests.cli.command_line import run_command
 from tests.cli.test_cli_other_nodes import SECRET, PeerApis
 from yrnode.cli import requests
 from yrnode.cli.request_search import RequestQuery, join_summaries, search_log
-from yrnode.relay.records.access_log import DIRECTORY, FILE
-from yrnode.relay.records.record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.access_log import DIRECTORY, FILE
+from yrnode.relay.protocol.record import COMPLETED, LOST, REFUSED, AttemptRecord, RequestRecord
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 

@@ -17,8 +17,8 @@ from yrnode.policy.routing.recent_requests import KEPT_RECORDS, RecentRequests, 
 from yrnode.policy.routing.rejecting_replicas import MIN_PROOF, MIN_SUCCESSES, QUIET_S
 from yrnode.policy.routing.rejections import ADAPTERS, RANK_ERROR
 from yrnode.policy.routing.relay_state import build_relay_state
-from yrnode.relay.records.error_kinds import ABORTED
-from yrnode.relay.records.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.error_kinds import ABORTED
+from yrnode.relay.protocol.record import COMPLETED, REJECTED, AttemptRecord, RequestRecord
 
 BLUE, GREEN = "rank/blue/0", "rank/green/0"
 TOOLS = {"groups.green.args.enable-auto-tool-choice": True, "groups.green.args.tool-call-parser": "hermes"}

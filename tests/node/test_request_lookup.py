@@ -15,7 +15,7 @@ from tests.support.cluster_file import address, cluster_file, fake_group, free_e
 from tests.support.relay import open_client
 from tests.support.revisions import apply_changes
 from yrnode.programs.etcd.certificate_authority import issue_certificates
-from yrnode.relay.records.access_log import DIRECTORY
+from yrnode.relay.protocol.access_log import DIRECTORY
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 ARGS = {"served-model-name": "demo", "fake-token-time": 0.05, "api-key": ["sk-the-first", "sk-the-second"]}

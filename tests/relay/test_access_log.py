@@ -33,11 +33,11 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.load import parse_cluster_file
 from yrnode.extras.deploy.own_files import list_data_entries
 from yrnode.relay import request_log
-from yrnode.relay.messages import NODE_HEADER
-from yrnode.relay.records import line_writer
-from yrnode.relay.records.access_log import DIRECTORY, FILE, append_lines, list_log_files
-from yrnode.relay.records.record import LOST, REFUSED, RequestRecord
-from yrnode.relay.records.request_id import ID_HEADER, MAX_NAME_LENGTH, read_traceparent
+from yrnode.relay.protocol import line_writer
+from yrnode.relay.protocol.access_log import DIRECTORY, FILE, append_lines, list_log_files
+from yrnode.relay.protocol.messages import NODE_HEADER
+from yrnode.relay.protocol.record import LOST, REFUSED, RequestRecord
+from yrnode.relay.protocol.request_id import ID_HEADER, MAX_NAME_LENGTH, read_traceparent
 
 RULES = create_rules({"blue": group("sk-key", model="tiny"), "green": group("sk-key", model="tiny")})
 KEY = bearer("sk-key")
@@ -193,7 +193,7 @@ async def test_a_flood_of_wrong_keys_hides_no_other_request(monkeypatch, tmp_pat
 def test_processes_rotate_one_log_within_its_limit_and_lose_only_the_oldest_lines(tmp_path):
     script = """
 import pathlib, sys
-from yrnode.relay.records.access_log import append_lines
+from yrnode.relay.protocol.access_log import append_lines
 input()
 for number in range(3000):
     append_lines(pathlib.Path(sys.argv[1]), 80_000, b"[%s, %d]\\n" % (sys.argv[2].encode(), number))

@@ -27,7 +27,7 @@ from yrnode.programs.router.preflight_entry import check_entry
 from yrnode.programs.specs import build_specs
 from yrnode.relay.access import Access
 from yrnode.relay.key_ring import KeyRing
-from yrnode.relay.messages import NO_KEY
+from yrnode.relay.protocol.messages import NO_KEY
 from yrnode.store import codec
 
 RELAY = {"router.relay": True}

@@ -24,7 +24,7 @@ from yrnode.node.routing.relay_link import RelayLink
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.relay.program import build_command
 from yrnode.programs.router.relay_health import RelayHealthCheck, RelayOwner, read_progress
-from yrnode.relay.saturation import RelaySaturation
+from yrnode.relay.protocol.saturation import RelaySaturation
 
 SUBJECT = CheckSubject("router", "1", 1)
 TIMEOUT_S = 0.5

@@ -5,7 +5,7 @@ import pytest
 from tests.relay.test_guard import CHAT, bearer, create_rules, entry, group  # noqa: F401
 from yrnode.relay.gateways import TrustedGateways
 from yrnode.relay.key_ring import KeyRing
-from yrnode.relay.messages import NO_KEY
+from yrnode.relay.protocol.messages import NO_KEY
 
 GATEWAY = "10.0.0.1"
 

@@ -4,7 +4,7 @@ from aiohttp import web
 
 from tests.relay.test_relay import DEAD, SERVING, format_event
 from tests.support.relay import relay_before
-from yrnode.relay.messages import NODE_HEADER
+from yrnode.relay.protocol.messages import NODE_HEADER
 
 EMBEDDINGS = "POST /v1/embeddings"
 CASES = [

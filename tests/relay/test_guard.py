@@ -12,8 +12,8 @@ from tests.support.relay import relay_before
 from tests.support.waiting import scale, until
 from yrnode.relay import guard
 from yrnode.relay.errors import RelayError
-from yrnode.relay.messages import NO_KEY, NODE_HEADER
-from yrnode.relay.paths import PathKind, classify_path
+from yrnode.relay.protocol.messages import NO_KEY, NODE_HEADER
+from yrnode.relay.protocol.paths import PathKind, classify_path
 
 CHAT = "/v1/chat/completions"
 CLIENT_PATHS = (CHAT, "/v1/messages?beta=true", "/v1/responses", "/invocations", "/tokenize")

@@ -7,7 +7,7 @@ from aiohttp import web
 
 from tests.relay.test_retries import relay_before_ranks
 from tests.support.waiting import until
-from yrnode.relay.paths import INFERENCE_PATHS, PathKind, classify_path, is_inference, may_reach_engine
+from yrnode.relay.protocol.paths import INFERENCE_PATHS, PathKind, classify_path, is_inference, may_reach_engine
 
 
 @pytest.mark.parametrize(

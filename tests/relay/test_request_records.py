@@ -16,10 +16,10 @@ from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
 from yrnode.injected.middleware import switch
 from yrnode.policy.routing.recent_requests import KEPT_RECORDS, KEPT_S, RecentRequests, SampledRequest
 from yrnode.relay.guard import EntryGuard
-from yrnode.relay.records.error_kinds import ABORTED
-from yrnode.relay.records.record import COMPLETED, LOST, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.error_kinds import ABORTED
+from yrnode.relay.protocol.record import COMPLETED, LOST, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.sample import SAMPLE_SIZE, RecordSampler
 from yrnode.relay.records.response_end import read_response_end
-from yrnode.relay.records.sample import SAMPLE_SIZE, RecordSampler
 from yrnode.relay.records.trace import is_test_request
 
 VERSIONS = {"blue": {"revision": "1-a", "generation": 3}, "green": {"revision": "2-b", "generation": 4}}

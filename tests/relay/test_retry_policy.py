@@ -8,7 +8,7 @@ import pytest
 
 from yrnode.relay.backoff import RequestBackoff, parse_retry_after
 from yrnode.relay.failure_cause import AttemptFailure, ClusterHealth, FailureCause, find_failure_cause
-from yrnode.relay.outcome import AttemptOutcome, classify_error, is_retriable
+from yrnode.relay.protocol.outcome import AttemptOutcome, classify_error, is_retriable
 from yrnode.relay.rank_answers import RankAnswers, list_possible_ranks
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_budget import MAX_BURST, RetryBudget

@@ -3,7 +3,7 @@
 import json
 
 from tests.support.waiting import until
-from yrnode.relay.records.access_log import list_log_files
+from yrnode.relay.protocol.access_log import list_log_files
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 

@@ -21,8 +21,8 @@ from yrnode.config.relay import Relay
 from yrnode.model.traffic import sum_relay_counts
 from yrnode.programs.relay import program
 from yrnode.programs.router.relay_health import exchange_state
-from yrnode.relay import messages
-from yrnode.relay.records.record import RequestRecord
+from yrnode.relay.protocol import messages
+from yrnode.relay.protocol.record import RequestRecord
 from yrnode.store.codec import load_record
 
 

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from yrnode.relay.latencies import LatencyTotals
-from yrnode.relay.records.record import COMPLETED, RequestRecord
+from yrnode.relay.protocol.latencies import LatencyTotals
+from yrnode.relay.protocol.record import COMPLETED, RequestRecord
 
 
 def create_stream(**changes):

@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from yrnode.injected.middleware import sampling
-from yrnode.relay.paths import INFERENCE_PATHS, PathKind, classify_path, may_reach_engine
+from yrnode.relay.protocol.paths import INFERENCE_PATHS, PathKind, classify_path, may_reach_engine
 
 ADMINISTRATION = (
     *("*/abort_requests", "/checkpoint/*", "/collective_rpc", "*/fault_tolerance/apply", "*_lora_adapter"),
@@ -42,7 +42,9 @@ def assert_is_known(python, env=None):
     sources = Path(file).with_name("entrypoints").rglob("*.py")
     routes = {path for source in sources for path in _POST_ROUTE.findall(source.read_text())}
     assert {"/v1/chat/completions", "/v1/embeddings", "/tokenize"} <= routes
-    assert [path for path in sorted(routes) if not _is_known_route(path)] == [], "add these to relay/paths.py"
+    assert [path for path in sorted(routes) if not _is_known_route(path)] == [], (
+        "add these to relay/protocol/paths.py"
+    )
 
 
 def _is_known_route(path):

@@ -9,7 +9,7 @@ from tests.support.releases import VERSION_0_5_0
 from tests.support.revisions import run_command
 from tests.support.routed_node import two_replicas
 from tests.upgrade.upgraded_node import start_old_cluster
-from yrnode.relay.records.access_log import DIRECTORY, FILE
+from yrnode.relay.protocol.access_log import DIRECTORY, FILE
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.usefixtures("quick_commands")]
 

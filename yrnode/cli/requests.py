@@ -24,8 +24,8 @@ from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
 from yrnode.model.request_summary import RequestSummary
 from yrnode.programs.known_secrets import list_running_secrets
-from yrnode.relay.records import access_log
-from yrnode.relay.records.request_id import clean_name
+from yrnode.relay.protocol import access_log
+from yrnode.relay.protocol.request_id import clean_name
 from yrnode.util import threads
 
 DEFAULT_LIMIT = 10

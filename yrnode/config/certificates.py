@@ -12,7 +12,7 @@ from yrnode.config.arguments import merge_rank_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_node_servers
 from yrnode.config.relay import RelayTls
-from yrnode.relay.tls import load_context
+from yrnode.relay.protocol.tls import load_context
 
 _CERTIFICATE = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 _PRIVATE_KEY = re.compile(r"-----BEGIN ([A-Z ]*PRIVATE KEY)-----.+?-----END \1-----", re.DOTALL)

@@ -13,7 +13,7 @@ from yrnode.config.router import Router
 from yrnode.config.served_models import list_request_names
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.config.yaml import KeyProblem
-from yrnode.relay.messages import ANY_MODEL
+from yrnode.relay.protocol.messages import ANY_MODEL
 
 
 def find_handoff_problem(cluster: Cluster, router: Router) -> KeyProblem | None:

@@ -12,7 +12,7 @@ from yrnode.config.relay import Relay, RelayTls, parse_switch
 from yrnode.model.revision import Effect
 from yrnode.model.units import MB
 from yrnode.model.versions import FOURTH_VERSION, SECOND_VERSION, SIXTH_VERSION, THIRD_VERSION
-from yrnode.relay.paths import PathKind, classify_path
+from yrnode.relay.protocol.paths import PathKind, classify_path
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
 

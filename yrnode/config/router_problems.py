@@ -17,7 +17,7 @@ from yrnode.config.served_models import (
 from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.config.yaml import KeyPath, KeyProblem
 from yrnode.model.layout import RELAY
-from yrnode.relay.messages import ANY_MODEL
+from yrnode.relay.protocol.messages import ANY_MODEL
 
 _WRONG_ROLES = {"prefill": "consumer", "decode": "producer"}
 _ROUTING_BY_MODEL = ("vllm-router", "relay")

@@ -11,7 +11,7 @@ from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.yaml import KeyProblem
 from yrnode.model.derived import derive_once
 from yrnode.model.grouping import group_pairs
-from yrnode.relay.messages import ANY_MODEL
+from yrnode.relay.protocol.messages import ANY_MODEL
 
 _NAME_FLAG = "served-model-name"
 

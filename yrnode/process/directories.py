@@ -11,7 +11,7 @@ from pathlib import Path
 
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import make_passable, open_fd
-from yrnode.relay.records.access_log import MARK_FILE, list_log_files
+from yrnode.relay.protocol.access_log import MARK_FILE, list_log_files
 
 _ACCESS_ACL = "system.posix_acl_access"
 _DEFAULT_ACL = "system.posix_acl_default"

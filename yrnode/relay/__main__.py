@@ -20,12 +20,12 @@ sys.path.append(str(Path(__file__).absolute().parents[2]))
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.heap import keep_spare_memory
-from yrnode.relay.messages import RelaySettings
 from yrnode.relay.progress import ProgressCounters
+from yrnode.relay.protocol.line_writer import open_output
+from yrnode.relay.protocol.messages import RelaySettings
+from yrnode.relay.protocol.tls import share_tls_buffer
 from yrnode.relay.quarantine import Quarantine
-from yrnode.relay.records.line_writer import open_output
 from yrnode.relay.server import serve
-from yrnode.relay.tls import share_tls_buffer
 
 
 class _PlacesOnly(logging.Handler):

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from yrnode.relay.key_ring import KeyRing, find_secret
-from yrnode.relay.messages import NODE_HEADER
+from yrnode.relay.protocol.messages import NODE_HEADER
 
 Headers = list[tuple[str, str]]
 

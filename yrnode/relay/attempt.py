@@ -22,8 +22,9 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.errors import InvalidRequestError, RelayError, refuse_context_error
 from yrnode.relay.event_stream import EventStreamReader
 from yrnode.relay.headers import copy_headers
-from yrnode.relay.messages import RemovedBackend
-from yrnode.relay.outcome import (
+from yrnode.relay.protocol.error_kinds import ABORTED, classify_rejection
+from yrnode.relay.protocol.messages import RemovedBackend
+from yrnode.relay.protocol.outcome import (
     COMPARED_STATUSES,
     ERRORS,
     AttemptOutcome,
@@ -34,7 +35,6 @@ from yrnode.relay.outcome import (
 )
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.error_kinds import ABORTED, classify_rejection
 from yrnode.relay.records.trace import classify_status
 from yrnode.relay.silence_watch import CHECK_PERIOD_S, SilenceWatch
 from yrnode.relay.stages import require_carried_path

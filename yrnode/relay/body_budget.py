@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from yrnode.relay.errors import RelayError
-from yrnode.relay.messages import RelaySettings
+from yrnode.relay.protocol.messages import RelaySettings
 
 MODEL_SHARE = 0.75
 """Of several models, one may fill this share of the room that the others leave."""

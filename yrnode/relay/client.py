@@ -19,9 +19,9 @@ from yrnode.relay.demand import read_demand, read_max_tokens
 from yrnode.relay.errors import RelayError, format_error_event
 from yrnode.relay.headers import copy_headers
 from yrnode.relay.json_body import encode_body, parse_body
-from yrnode.relay.messages import CorsRules
-from yrnode.relay.paths import is_inference
-from yrnode.relay.records.request_id import shorten_id
+from yrnode.relay.protocol.messages import CorsRules
+from yrnode.relay.protocol.paths import is_inference
+from yrnode.relay.protocol.request_id import shorten_id
 from yrnode.relay.records.trace import get_trace, is_test_request
 
 EVENT_STREAM = "text/event-stream"

@@ -18,7 +18,7 @@ from yrnode.relay.attempt import RankRejection
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.errors import RelayError
-from yrnode.relay.outcome import COMPARED_STATUSES
+from yrnode.relay.protocol.outcome import COMPARED_STATUSES
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.retry_budget import RetryBudget
 

@@ -19,21 +19,21 @@ from yrnode.relay.client import RelayClient
 from yrnode.relay.errors import RelayError
 from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.keep_alive import KeepAlive
-from yrnode.relay.latencies import LatencyTotals
-from yrnode.relay.messages import NO_ROUTER, NODE_HEADER, BlockedRequest, RelayReport, RelaySettings
 from yrnode.relay.permits import Permits
+from yrnode.relay.protocol.latencies import LatencyTotals
+from yrnode.relay.protocol.messages import NO_ROUTER, NODE_HEADER, BlockedRequest, RelayReport, RelaySettings
+from yrnode.relay.protocol.record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
+from yrnode.relay.protocol.sample import RecordSampler
+from yrnode.relay.protocol.saturation import LIMITS_BY_CODE, RelaySaturation
+from yrnode.relay.protocol.tls import RenewableContext
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 from yrnode.relay.rank_answers import RankAnswers
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.record import COMPLETED, LOST, REFUSED, REJECTED, RequestRecord
-from yrnode.relay.records.sample import RecordSampler
 from yrnode.relay.records.trace import RequestTrace, get_trace, is_test_request
 from yrnode.relay.request_log import RequestLog
 from yrnode.relay.retry_budget import RetryBudget
 from yrnode.relay.running_requests import describe_running
-from yrnode.relay.saturation import LIMITS_BY_CODE, RelaySaturation
 from yrnode.relay.state_updates import StateUpdates
-from yrnode.relay.tls import RenewableContext
 
 MAX_BLOCKED_REQUESTS = 16
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from aiohttp import web
 
-from yrnode.relay.messages import CorsRules
+from yrnode.relay.protocol.messages import CorsRules
 
 _ALLOW_ORIGIN = "Access-Control-Allow-Origin"
 _REQUEST_METHOD = "Access-Control-Request-Method"

@@ -28,11 +28,11 @@ from yrnode.relay.context import RelayContext
 from yrnode.relay.diagnosis import START_S, AttemptDiagnosis
 from yrnode.relay.errors import RelayError
 from yrnode.relay.failure_cause import ClusterHealth, FailureCause, find_failure_cause
-from yrnode.relay.outcome import TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
+from yrnode.relay.protocol.outcome import TIMEOUTS, AttemptOutcome
+from yrnode.relay.protocol.record import CANCELLED, LOST, REFUSED, REJECTED
 from yrnode.relay.quarantine import QuarantineState
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.record import CANCELLED, LOST, REFUSED, REJECTED
 from yrnode.relay.retry_policy import RetryDecision, RetryHistory, decide_retry, should_keep_rank
 from yrnode.relay.routes import select_groups, select_limited_model
 from yrnode.relay.waiting import RequestWait

@@ -10,7 +10,7 @@ from typing import Any
 
 from yrnode.injected.middleware import marks
 from yrnode.relay.conversation import hash_conversation, is_later_turn
-from yrnode.relay.paths import may_reach_engine
+from yrnode.relay.protocol.paths import may_reach_engine
 from yrnode.relay.rank_choice import Target
 
 _FORM_MODEL = re.compile(rb'; name="model"\r\n(?:[^\r\n]{1,256}\r\n){0,4}\r\n([^\r\n]{1,4096})\r\n--')

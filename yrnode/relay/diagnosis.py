@@ -14,9 +14,9 @@ from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.event_stream import PROOF_EVENTS
 from yrnode.relay.failure_cause import AttemptFailure, ClusterHealth
-from yrnode.relay.messages import BlockedRequest, RemovalCause, RemovedBackend
-from yrnode.relay.outcome import INTERRUPTIONS, TIMEOUTS, AttemptOutcome
 from yrnode.relay.permits import Permit
+from yrnode.relay.protocol.messages import BlockedRequest, RemovalCause, RemovedBackend
+from yrnode.relay.protocol.outcome import INTERRUPTIONS, TIMEOUTS, AttemptOutcome
 from yrnode.relay.quarantine import QuarantineState, choose_state_after_crash
 
 START_S = 2.0

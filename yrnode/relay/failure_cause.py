@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from yrnode.relay.messages import RemovalCause
-from yrnode.relay.outcome import ERRORS, TIMEOUTS, AttemptOutcome
+from yrnode.relay.protocol.messages import RemovalCause
+from yrnode.relay.protocol.outcome import ERRORS, TIMEOUTS, AttemptOutcome
 
 
 class ClusterHealth(Enum):

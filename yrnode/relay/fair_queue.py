@@ -14,7 +14,7 @@ from dataclasses import replace
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.client import RelayClient
 from yrnode.relay.demand import Demand
-from yrnode.relay.messages import RelayClusterState, RelaySettings
+from yrnode.relay.protocol.messages import RelayClusterState, RelaySettings
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.routes import read_ranks, select_groups
 from yrnode.relay.shared_turns import ClientTurn, SharedTurns

@@ -11,8 +11,8 @@ from yrnode.relay.cors import is_preflight
 from yrnode.relay.errors import RelayError
 from yrnode.relay.gateways import TrustedGateways, is_local_address
 from yrnode.relay.key_ring import KeyRing, find_secret
-from yrnode.relay.messages import NODE_HEADER, AccessRules
-from yrnode.relay.paths import PathKind, classify_path
+from yrnode.relay.protocol.messages import NODE_HEADER, AccessRules
+from yrnode.relay.protocol.paths import PathKind, classify_path
 from yrnode.relay.records.trace import get_trace
 
 RULES_TIMEOUT_S = 10.0

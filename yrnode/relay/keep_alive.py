@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from yrnode.relay.client import RelayClient
-from yrnode.relay.messages import CorsRules
+from yrnode.relay.protocol.messages import CorsRules
 
 COMMENT_PERIOD_S = 1.0
 

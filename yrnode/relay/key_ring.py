@@ -16,7 +16,7 @@ import math
 import time
 from collections.abc import Collection, Iterable, Mapping
 
-from yrnode.relay.messages import NO_KEY, AccessRules, GroupKeys
+from yrnode.relay.protocol.messages import NO_KEY, AccessRules, GroupKeys
 
 CHANGE_WINDOW_S = 10.0
 """A rank or a router with the previous key may still get requests for a moment after its rollout has begun."""

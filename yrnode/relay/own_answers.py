@@ -16,7 +16,7 @@ from yrnode.relay.access import Access
 from yrnode.relay.context import RelayContext
 from yrnode.relay.errors import RelayError
 from yrnode.relay.headers import build_request_headers
-from yrnode.relay.paths import PathKind, classify_path
+from yrnode.relay.protocol.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.routes import list_model_names
 

@@ -11,11 +11,11 @@ from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
 from yrnode.relay.cors import answer_preflight, is_preflight
 from yrnode.relay.errors import RelayError
-from yrnode.relay.messages import NO_ROUTER
-from yrnode.relay.outcome import AttemptOutcome
+from yrnode.relay.protocol.messages import NO_ROUTER
+from yrnode.relay.protocol.outcome import AttemptOutcome
+from yrnode.relay.protocol.record import LOST, REFUSED
 from yrnode.relay.rank_answers import list_possible_ranks
 from yrnode.relay.rank_choice import Target
-from yrnode.relay.records.record import LOST, REFUSED
 from yrnode.relay.records.trace import classify_status, is_test_request
 from yrnode.relay.upstream import CONNECT_ERRORS, TRANSFER_ERRORS, Upstream
 

@@ -12,7 +12,7 @@ import math
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
-from yrnode.relay.messages import RelaySettings
+from yrnode.relay.protocol.messages import RelaySettings
 from yrnode.relay.quarantine import Quarantine, QuarantineState
 
 BATCHES = 8

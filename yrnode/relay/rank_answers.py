@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from yrnode.relay.messages import RelayClusterState
+from yrnode.relay.protocol.messages import RelayClusterState
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.state_updates import list_serving_groups
 

@@ -12,7 +12,8 @@ import hashlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from yrnode.relay.messages import DEFAULT_CAPACITY
+from yrnode.relay.protocol.messages import DEFAULT_CAPACITY
+from yrnode.relay.protocol.saturation import SMALL_BATCH
 
 RESPONSE_COST = 1_000_000
 """The time of a typical response: in 30 s, a rank computes about 250,000 prompt tokens."""
@@ -25,8 +26,6 @@ NEW_CONVERSATION_WEIGHT = 2
 FULL_RANKS_MOVE_WEIGHT = 4
 """While all ranks are full, computing a prompt again also delays the kept requests."""
 LOAD_FACTOR = 1.25
-SMALL_BATCH = 5
-"""So many requests hardly slow each other down, so they may share a rank while the others are idle."""
 LARGE_BATCH = 32
 """So many long prompts may fill a rank's memory. Beside idle ranks, a larger capacity does not shorten the wait."""
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from pydantic_core import to_json
 
-from yrnode.relay.messages import AccessLogSettings, DroppedLines
-from yrnode.relay.records.access_log import append_lines
-from yrnode.relay.records.line_writer import LineWriter, open_output
-from yrnode.relay.records.record import AttemptRecord, RequestRecord
-from yrnode.relay.records.request_id import shorten_id
+from yrnode.relay.protocol.access_log import append_lines
+from yrnode.relay.protocol.line_writer import LineWriter, open_output
+from yrnode.relay.protocol.messages import AccessLogSettings, DroppedLines
+from yrnode.relay.protocol.record import AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_id import shorten_id
 
 BURST_LINES = 2048
 """An outage ends all waiting requests at once, and each of them should get its line."""

@@ -7,8 +7,15 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from yrnode.relay.demand import Demand
-from yrnode.relay.messages import ANY_MODEL, DEFAULT_CAPACITY, CorsRules, GroupVersion, RelayBackend, RelayRoutes
-from yrnode.relay.paths import PathKind, classify_path
+from yrnode.relay.protocol.messages import (
+    ANY_MODEL,
+    DEFAULT_CAPACITY,
+    CorsRules,
+    GroupVersion,
+    RelayBackend,
+    RelayRoutes,
+)
+from yrnode.relay.protocol.paths import PathKind, classify_path
 from yrnode.relay.rank_choice import Target
 
 _COMPLETIONS = ("/v1/chat/completions", "/v1/completions")

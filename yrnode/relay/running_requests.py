@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, TypedDict
 
-from yrnode.relay.outcome import AttemptOutcome
-from yrnode.relay.records.record import CANCELLED, REJECTED, RequestRecord
-from yrnode.relay.records.sample import RecordSample, RecordSampler
+from yrnode.relay.protocol.outcome import AttemptOutcome
+from yrnode.relay.protocol.record import CANCELLED, REJECTED, RequestRecord
+from yrnode.relay.protocol.sample import RecordSample, RecordSampler
 
 if TYPE_CHECKING:
     from yrnode.relay.records.trace import RequestTrace

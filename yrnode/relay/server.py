@@ -27,13 +27,13 @@ from yrnode.relay.fair_queue import FairQueue
 from yrnode.relay.guard import EntryGuard
 from yrnode.relay.headers import MAX_HEADER_BYTES
 from yrnode.relay.heap import trim_heap
-from yrnode.relay.messages import MAX_MESSAGE_BYTES, RelaySettings
 from yrnode.relay.own_answers import answer_itself
 from yrnode.relay.pass_through import pass_through
 from yrnode.relay.progress import ProgressCounters
+from yrnode.relay.protocol.messages import MAX_MESSAGE_BYTES, RelaySettings
+from yrnode.relay.protocol.record import LOST
+from yrnode.relay.protocol.request_id import ID_HEADER
 from yrnode.relay.quarantine import Quarantine
-from yrnode.relay.records.record import LOST
-from yrnode.relay.records.request_id import ID_HEADER
 from yrnode.relay.records.trace import get_trace, is_test_request
 
 if sys.version_info >= (3, 11):

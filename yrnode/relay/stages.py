@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 from yrnode.relay.demand import Demand
 from yrnode.relay.errors import RelayError
-from yrnode.relay.paths import PathKind, classify_path, may_reach_engine
+from yrnode.relay.protocol.paths import PathKind, classify_path, may_reach_engine
 from yrnode.relay.routes import RouteTable
 
 _CODE = "needs_both_stages"

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from yrnode.relay.failure_cause import ClusterHealth
-from yrnode.relay.messages import RelayClusterState, RemovedBackend
+from yrnode.relay.protocol.messages import RelayClusterState, RemovedBackend
 
 STATE_LIFE_S = 10.0
 REMOVALS_KEPT_S = 300.0

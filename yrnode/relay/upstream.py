@@ -14,11 +14,11 @@ from yrnode.injected.middleware import handoffs, sent_streams
 from yrnode.injected.middleware.stalls import NAME_HEADER
 from yrnode.relay.client import RelayClient
 from yrnode.relay.context import RelayContext
-from yrnode.relay.handoff import HandoffCall, StageRank, StageUnavailable
 from yrnode.relay.headers import build_request_headers
+from yrnode.relay.protocol.handoff import HandoffCall, StageRank, StageUnavailable
+from yrnode.relay.protocol.record import AttemptRecord
 from yrnode.relay.rank_choice import Target
 from yrnode.relay.records.prompt_work import RankInflows
-from yrnode.relay.records.record import AttemptRecord
 
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, StageUnavailable)
 """After these errors the target has not received the request. The relay's session has a timeout only to connect."""

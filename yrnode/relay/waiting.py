@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 
 from yrnode.relay.context import RelayContext
 from yrnode.relay.errors import RelayError
-from yrnode.relay.saturation import OVERLOAD_AFTER_S, OVERLOAD_LASTS_S
+from yrnode.relay.protocol.saturation import OVERLOAD_AFTER_S, OVERLOAD_LASTS_S
 
 SUBSTITUTE_WAIT_S = 60.0
 """A client waits no longer for this node's router while another one serves."""

@@ -49,7 +49,7 @@ from yrnode.policy.group import prerequisites
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.spares.automatic import find_unavailability
-from yrnode.relay.latencies import LatencyHistogram
+from yrnode.relay.protocol.latencies import LatencyHistogram
 from yrnode.telemetry.needed_actions import NeededAction, list_needed_actions
 
 MAX_PENDING_KEYS = 10

@@ -10,9 +10,9 @@ from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
 from yrnode.model.layout import RELAY
 from yrnode.model.traffic import ClientTraffic, FailedRequest, Flow, NodeTraffic, RelayErrors, select_failed_requests
 from yrnode.policy.routing.recent_requests import SampledRequest
-from yrnode.relay.latencies import LatencyHistogram, LatencyReport
-from yrnode.relay.messages import RelayReport
-from yrnode.relay.records.record import CANCELLED, COMPLETED, RequestRecord
+from yrnode.relay.protocol.latencies import LatencyHistogram, LatencyReport
+from yrnode.relay.protocol.messages import RelayReport
+from yrnode.relay.protocol.record import CANCELLED, COMPLETED, RequestRecord
 
 
 @dataclass

@@ -14,7 +14,7 @@ from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
 from yrnode.extras.deploy.connection import AgentConnection
 from yrnode.extras.deploy.on_host import undo
 from yrnode.model.layout import KEEPALIVED, name_service
-from yrnode.relay.records import access_log
+from yrnode.relay.protocol import access_log
 
 _STATE_FILES = (
     *("answers.json", "availability.json", "cluster-version.json", "etcd-data.json", "etcd-member.json"),

@@ -8,7 +8,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
-from yrnode.relay.messages import AccessLogSettings, RelayReport
+from yrnode.relay.protocol.messages import AccessLogSettings, RelayReport
 from yrnode.util.setbacks import DROPS
 
 

@@ -12,7 +12,7 @@ from yrnode.model.versions import FOURTH_VERSION
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.routing.api_keys import choose_key_sources, has_retired_keys
-from yrnode.relay.messages import NO_KEY, AccessRules, GroupKeys
+from yrnode.relay.protocol.messages import NO_KEY, AccessRules, GroupKeys
 
 
 def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | None:

@@ -20,10 +20,10 @@ from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
 from yrnode.policy.routing.recent_requests import RecentRequests, RunningRequests, SampledRequest
 from yrnode.policy.routing.relay_state import build_relay_state
-from yrnode.relay.messages import RelayClusterState, RelayLimit, RelayReport
-from yrnode.relay.records.record import RequestRecord
-from yrnode.relay.records.sample import RecordSample
-from yrnode.relay.saturation import OVERLOAD_LASTS_S
+from yrnode.relay.protocol.messages import RelayClusterState, RelayLimit, RelayReport
+from yrnode.relay.protocol.record import RequestRecord
+from yrnode.relay.protocol.sample import RecordSample
+from yrnode.relay.protocol.saturation import OVERLOAD_LASTS_S
 from yrnode.store import codec
 from yrnode.telemetry.events import EventLog
 

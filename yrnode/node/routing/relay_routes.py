@@ -15,7 +15,7 @@ from yrnode.model.routing import Backend, Role
 from yrnode.programs.vllm.spec.capacity import compute_capacity, compute_max_load
 from yrnode.programs.vllm.spec.cors import read_cors_rules
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors
-from yrnode.relay.messages import CorsRules, RelayBackend, RelayRoutes
+from yrnode.relay.protocol.messages import CorsRules, RelayBackend, RelayRoutes
 
 VLLM_ROUTER_TIMEOUT_S = 1800
 """The default of its flag `--request-timeout-secs`."""

@@ -20,8 +20,8 @@ from yrnode.policy.routing.rejections import (
     list_explanations,
     list_rejections,
 )
-from yrnode.relay.records.error_kinds import ABORTED
-from yrnode.relay.records.record import COMPLETED
+from yrnode.relay.protocol.error_kinds import ABORTED
+from yrnode.relay.protocol.record import COMPLETED
 
 MIN_PROOF = 5
 """So many different requests are proof."""

@@ -17,7 +17,7 @@ from yrnode.policy.components.routers import list_other_serving_routers, list_pr
 from yrnode.policy.routing.backends import find_fault
 from yrnode.policy.routing.route import find_route, is_ready, list_routes
 from yrnode.policy.routing.stage_pairs import pair_stages
-from yrnode.relay.messages import GroupVersion, RelayClusterState, RemovalCause, RemovedBackend
+from yrnode.relay.protocol.messages import GroupVersion, RelayClusterState, RemovalCause, RemovedBackend
 
 _MAY_BE_RAISED = (Reason.EXITED, Reason.START_FAILED, Reason.ENGINE_FAULT, Reason.HUNG)
 

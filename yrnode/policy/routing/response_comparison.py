@@ -22,8 +22,8 @@ from statistics import mean, median
 from yrnode.policy.ranks.speed import MIN_DIFFERENCE_S, SLOW_FACTOR
 from yrnode.policy.routing import like_requests
 from yrnode.policy.routing.like_requests import MARGIN, Likeness, Work, list_work, pair_requests
-from yrnode.relay.rank_choice import SMALL_BATCH
-from yrnode.relay.records.record import CANCELLED, COMPLETED, RequestRecord
+from yrnode.relay.protocol.record import CANCELLED, COMPLETED, RequestRecord
+from yrnode.relay.protocol.saturation import SMALL_BATCH
 
 CLEAR_ODDS = 100_000
 NOTABLE_ODDS = 100

@@ -12,6 +12,7 @@ import sys
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from yrnode import relay
 from yrnode.config.layout import get_inner_router_url, get_router_url
 from yrnode.config.router import Router
 from yrnode.model.check_params import RelayParams
@@ -28,8 +29,7 @@ from yrnode.programs.base.spec.account import find_account_or_default
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router.relay_health import RelayHealthCheck
 from yrnode.programs.router.router_spec import DEFAULT_USER, build_request_checks, find_node_router
-from yrnode.relay import messages
-from yrnode.relay.records import access_log
+from yrnode.relay.protocol import access_log, messages
 
 CORES_PER_PROCESS = 16
 MAX_DEFAULT_PROCESSES = 4
@@ -40,7 +40,7 @@ ALLOCATOR = {"PYTHONMALLOC": "malloc"}
 def build_command(settings: messages.RelaySettings, without: tuple[str, ...] = ()) -> tuple[str, ...]:
     """Isolated mode would ignore ALLOCATOR. The relay inherits no other variable of Python."""
     argument = json.dumps({key: value for key, value in asdict(settings).items() if key not in without})
-    return sys.executable, "-s", str(Path(messages.__file__).with_name("__main__.py")), argument
+    return sys.executable, "-s", str(Path(relay.__file__).with_name("__main__.py")), argument
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:

@@ -20,7 +20,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
 from yrnode.programs.router.relay_certificate import RelayCertificate
-from yrnode.relay.messages import MAX_REPORT_BYTES, RelayClusterState, RelayReport
+from yrnode.relay.protocol.messages import MAX_REPORT_BYTES, RelayClusterState, RelayReport
 from yrnode.util.timing import run_with_timeout
 
 SAMPLES_PER_TIMEOUT = 10

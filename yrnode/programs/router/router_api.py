@@ -11,7 +11,7 @@ from yrnode.model.json_text import decode_body
 from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import Backend
 from yrnode.programs.base.checks.http import describe_request_error, send_request
-from yrnode.relay.messages import NO_ROUTER, NODE_HEADER
+from yrnode.relay.protocol.messages import NO_ROUTER, NODE_HEADER
 
 
 class RouterError(Exception):

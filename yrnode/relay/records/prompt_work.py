@@ -9,7 +9,7 @@ import os
 import zlib
 from dataclasses import dataclass
 
-from yrnode.relay.records.record import AttemptRecord
+from yrnode.relay.protocol.record import AttemptRecord
 
 MEMORY_S = 15.0
 """A prompt delays other requests for a while, so its weight fades with this time constant."""

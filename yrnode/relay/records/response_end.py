@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from yrnode.relay.records.record import RequestRecord
+from yrnode.relay.protocol.record import RequestRecord
 
 TAIL_BYTES = 2048
 # Inside a JSON string, the closing quote of these names would be escaped.

@@ -11,8 +11,8 @@ from http import HTTPStatus
 
 from aiohttp import web
 
-from yrnode.relay.records.record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
-from yrnode.relay.records.request_id import ID_HEADER, TRACE_HEADER, clean_name, read_traceparent
+from yrnode.relay.protocol.record import CANCELLED, COMPLETED, LOST, REJECTED, AttemptRecord, RequestRecord
+from yrnode.relay.protocol.request_id import ID_HEADER, TRACE_HEADER, clean_name, read_traceparent
 from yrnode.relay.records.response_end import TAIL_BYTES, read_response_end
 
 MAX_ATTEMPTS = 16

@@ -19,7 +19,7 @@ from yrnode.extras.deploy.removal.deployment import HostDeployment
 from yrnode.extras.deploy.site import CLUSTER_FILE
 from yrnode.process.paths import parse_mounts
 from yrnode.programs.etcd.etcd_data_dir import OWNER_FILE
-from yrnode.relay.records import access_log
+from yrnode.relay.protocol import access_log
 
 _STAGE = INSTALL_DIR / "stage"
 _PACKAGE_DIRECTORIES = {INSTALL_DIR, own_files.VERSIONS.directory, CLUSTER_FILE.parent, DEFAULT_RUN_DIR}

@@ -24,7 +24,7 @@ from yrnode.programs.vllm.client.completion import ModelServer, Prompt
 from yrnode.programs.vllm.client.handshake import NotTested
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ServerKind
 from yrnode.programs.vllm.client.stage_calls import PrefillError, StageCall, StagePair
-from yrnode.relay.handoff import HandoffRejected
+from yrnode.relay.protocol.handoff import HandoffRejected
 from yrnode.util.timing import run_with_timeout
 
 ATTEMPTS = 2

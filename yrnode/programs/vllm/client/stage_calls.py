@@ -18,7 +18,7 @@ from yrnode.programs.base.checks.http import describe_request_error, send_reques
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.request_ledger import LedgerEntry
-from yrnode.relay.handoff import HandoffCall, StageRank
+from yrnode.relay.protocol.handoff import HandoffCall, StageRank
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, read_at_most
 from yrnode.util.timing import run_with_timeout
 

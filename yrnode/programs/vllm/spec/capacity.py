@@ -11,7 +11,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.layout import Server, list_group_servers
 from yrnode.config.vllm_arguments import parse_flags
-from yrnode.relay.messages import DEFAULT_CAPACITY
+from yrnode.relay.protocol.messages import DEFAULT_CAPACITY
 
 QUEUE_SHARE = 0.25
 """A rank's own queue, as a share of its capacity. It refills the batch while the next requests are on their way, and

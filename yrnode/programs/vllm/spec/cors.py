@@ -6,7 +6,7 @@ from yrnode.config.arguments import merge_rank_args
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.layout import Server
 from yrnode.config.vllm_arguments import parse_flags
-from yrnode.relay.messages import CorsRules
+from yrnode.relay.protocol.messages import CorsRules
 
 
 def read_cors_rules(server: Server, group: Group) -> CorsRules | None:

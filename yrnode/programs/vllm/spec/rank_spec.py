@@ -62,7 +62,7 @@ from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks
 from yrnode.programs.vllm.spec.relay_checks import build_relay_checks
 from yrnode.programs.vllm.spec.resumption import add_resumption
-from yrnode.relay.messages import DEFAULT_CAPACITY
+from yrnode.relay.protocol.messages import DEFAULT_CAPACITY
 
 SHUTDOWN_TIMEOUT_S = 10
 DEFAULT_MEMORY_SHARE = 0.9

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 
-from yrnode.relay.messages import RelayLimit
+from yrnode.relay.protocol.messages import RelayLimit
 
 OVERLOAD_AFTER_S = 2.0
 """A shorter wait for a busy rank or a busy process is not reported."""
+SMALL_BATCH = 5
+"""So many requests hardly slow each other down, so they may share a rank while the others are idle."""
 OVERLOAD_LASTS_S = 10.0
 MAX_LAG_S = 0.1
 """A request needs about 20 iterations of the event loop, so more lag delays it by seconds."""

@@ -11,7 +11,7 @@ import os
 from itertools import pairwise
 from pathlib import Path
 
-from yrnode.relay.records.line_writer import write_all
+from yrnode.relay.protocol.line_writer import write_all
 
 DIRECTORY = "requests"
 """Its name below `log_dir`. It belongs to the relay's user."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, TypedDict
 
-from yrnode.relay.latencies import LatencyReport
-from yrnode.relay.records.sample import RecordSample
+from yrnode.relay.protocol.latencies import LatencyReport
+from yrnode.relay.protocol.sample import RecordSample
 from yrnode.relay.running_requests import RunningReport
 
 NO_ROUTER = "router_unavailable"

@@ -1,0 +1,1 @@
+"""What the relay shares with the daemon and the commands. Other packages import nothing else of the relay."""
