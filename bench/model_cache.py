@@ -17,8 +17,8 @@ from bench.about import describe_environment
 from tests.support.chat_model import ModelCluster, add_plugin, model_cluster
 from tests.support.ports import allocate_ports
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.extras.demo.client import ChatResponse, request_chat
-from yrnode.extras.demo.model_showcase import MIN_HIT_SHARE, RESPONSE_TOKENS, create_inventory_prompt
+from yrnode.demo.client import ChatResponse, request_chat
+from yrnode.demo.model_showcase import MIN_HIT_SHARE, RESPONSE_TOKENS, create_inventory_prompt
 
 ROUNDS = 15
 MAX_HIT_RATIO = 0.25

@@ -10,7 +10,7 @@ from pathlib import Path
 from ruamel.yaml import YAML
 
 from docs.examples import READY_TIMEOUT_S, Nodes, wait_until
-from yrnode.extras.demo.stack import DemoStack
+from yrnode.demo.stack import DemoStack
 
 PAGE = Path(__file__).parent / "guides/changing.md"
 NODE = "n5"

@@ -24,7 +24,7 @@ from ruamel.yaml import YAML
 
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.main import main as run_command
-from yrnode.extras.demo.stack import DemoStack
+from yrnode.demo.stack import DemoStack
 from yrnode.model.errors import CommandFailed, UsageError
 
 PAGE = Path(__file__).parent / "reference/examples.md"

@@ -26,8 +26,8 @@ from yrnode.config.tested_combinations import TABLE
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import BreakerState, CacheUse
-from yrnode.extras.importer.proof import intended, rank_changes
-from yrnode.extras.importer.proof.compared_process import COMMAND, VLLM
+from yrnode.importer.proof import intended, rank_changes
+from yrnode.importer.proof.compared_process import COMMAND, VLLM
 from yrnode.model import blockers
 from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType

@@ -20,7 +20,7 @@ LEVELS = (
     {"__main__"},
     {"cli"},
     {"extras.deploy"},
-    {"extras.demo", "extras.host_check", "extras.collect", "node.container", "extras.importer"},
+    {"demo", "collect", "importer", "node.container"},
     {"extras.traffic_check"},
     {"api"},
     {"node"},
@@ -37,10 +37,8 @@ LEVELS = (
     {"model", "relay"},
     {"injected"},
 )
-FAKE_VLLM = "extras.fake_vllm"
+FAKE_VLLM = "fake_vllm"
 DEPRECATED = "compat.deprecated"
-# Cluster files name these modules. They only start the fake vLLM.
-STUBS = ("fake_vllm", "demo")
 POLICY_FOLDERS = ("operator", "spares", "group", "revisions", "routing", "components", "ranks", "cluster")
 """From top to bottom, below the files of policy/ itself."""
 LEVEL = {package: at for at, packages in enumerate(LEVELS) for package in packages}
@@ -55,9 +53,7 @@ FILES = sorted(ROOT.rglob("*.py"))
 
 def package_of(module: str) -> str:
     """The package of a module such as yrnode.policy.plan. The top level itself has only the version."""
-    packages = (
-        name for name in (*LEVEL, FAKE_VLLM, DEPRECATED, *STUBS) if f"{module}.".startswith(f"yrnode.{name}.")
-    )
+    packages = (name for name in (*LEVEL, FAKE_VLLM, DEPRECATED) if f"{module}.".startswith(f"yrnode.{name}."))
     return max(packages, key=len, default="")
 
 
@@ -120,7 +116,7 @@ def allowed(package: str, other: str) -> bool:
         # It adapts the edges of all layers, but decisions and the fake vLLM know no old names.
         return package not in (*PURE, FAKE_VLLM)
     if FAKE_VLLM in (package, other):
-        return package in ("extras.demo", *STUBS)
+        return package == "demo"
     return LEVEL[other] > LEVEL[package]
 
 
@@ -152,8 +148,8 @@ def test_imports_point_down() -> None:
         ("yrnode.process.exit_watcher", "from yrnode.process.cleanup import stale_files as files"),
         ("yrnode.programs.base.preflight.ports", "from yrnode.programs import specs"),
         ("yrnode.api.routes", "from yrnode import cli"),
-        ("yrnode.extras.fake_vllm.engine_core", "from yrnode.model import lifecycle as state"),
-        ("yrnode.cli.demo", "from yrnode.extras.fake_vllm import engine_core as core"),
+        ("yrnode.fake_vllm.engine_core", "from yrnode.model import lifecycle as state"),
+        ("yrnode.cli.demo", "from yrnode.fake_vllm import engine_core as core"),
         ("yrnode.cli.run", "from . import main"),
     ],
 )

@@ -16,13 +16,13 @@ NAME_THE_INTERPRETER = {
     "yrnode.extras.deploy.wheels",  # in isolated mode
     "yrnode.extras.deploy.on_host.datasystem",  # in isolated mode
     "yrnode.extras.deploy.on_host.stale_mounts",  # in isolated mode
-    "yrnode.extras.fake_vllm.faults",  # in isolated mode
+    "yrnode.fake_vllm.faults",  # in isolated mode
     "yrnode.extras.deploy.on_host.agent",
-    "yrnode.extras.demo.stack",
+    "yrnode.demo.stack",
     "yrnode.config.programs",
-    "yrnode.extras.collect.sources",
+    "yrnode.collect.sources",
     "yrnode.injected.standby.standby_template",
-    "yrnode.extras.importer.proof.intended",
+    "yrnode.importer.proof.intended",
 }
 """Only the first seven start the interpreter. The others use its path to find programs, show it or compare it."""
 
@@ -56,9 +56,9 @@ Use `process.output` to read the output of other programs."""
 SERVERS = (
     "yrnode.relay.",
     "yrnode.injected.middleware.",
-    "yrnode.extras.demo.",
+    "yrnode.demo.",
     "yrnode.api",
-    "yrnode.extras.fake_vllm",
+    "yrnode.fake_vllm",
     "yrnode.store.etcd_member",
 )
 """They read requests, whose length aiohttp or their own reader limits."""

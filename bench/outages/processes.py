@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Set
 from pathlib import Path
 
-from yrnode.extras.fake_vllm.child_processes import list_descendants
+from yrnode.fake_vllm.child_processes import list_descendants
 from yrnode.process import process_table
 
 END_TIMEOUT_S = 30.0

@@ -11,7 +11,7 @@ import asyncio
 from aiohttp import web
 
 from tests.support.ascend_proxy import Proxy
-from yrnode.extras.fake_vllm.faults import Faults
+from yrnode.fake_vllm.faults import Faults
 
 
 class FaultyProxy(Proxy):

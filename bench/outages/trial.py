@@ -79,7 +79,7 @@ class Trial:
         self._has_clients = False
 
     def write(self, place: str, text: str, component: str = "") -> Path:
-        """Inject a fault of yrnode/extras/fake_vllm/faults.py. Return its file."""
+        """Inject a fault of yrnode/fake_vllm/faults.py. Return its file."""
         component = self.blame(component)
         path = self.deployment.get_faults_dir(get_target(component))
         path /= f"{self.deployment.specs[component].rank or 0}.{place}"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from yrnode.extras.fake_vllm.external_cache import build_key
+from yrnode.fake_vllm.external_cache import build_key
 
 pytestmark = [pytest.mark.ascend, pytest.mark.foreign]
 STORE = "vllm_ascend/distributed/kv_transfer/kv_pool/ascend_store"

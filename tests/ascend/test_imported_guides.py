@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.releases("0.23.0.post1", "0.26.0rc1"),
     pytest.mark.timeout(2400),
 ]
-SCRIPTS = ROOT / "tests/extras/importer/scripts"
+SCRIPTS = ROOT / "tests/importer/scripts"
 NO_DEVICE = "No device manager available"
 """Without an NPU, the store can copy no block, and yrnode rightly reports that."""
 

@@ -32,8 +32,8 @@ LARGE_INSTALLATIONS = {
     "tests/node/test_vllm_router.py": ".versions/vllm-router-0.2.0/.done",
     "tests/ascend/test_real_agents.py": "coding-agents",
     "tests/deploy/test_real_pool.py": "mooncake",
-    "tests/extras/demo/test_faults_in_real_text.py": "chat-model",
-    "tests/extras/demo/test_real_model.py": "chat-model",
+    "tests/demo/test_faults_in_real_text.py": "chat-model",
+    "tests/demo/test_real_model.py": "chat-model",
 }
 """The target of the Makefile that the tests with a mark or of a file need."""
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.waiting import scale
 
-SCRIPTS = Path(__file__).parents[1] / "extras/importer/scripts"
+SCRIPTS = Path(__file__).parents[1] / "importer/scripts"
 ONE_NODE = sorted(map(str, (SCRIPTS / "a3").glob("*.sh")))
 
 
@@ -138,7 +138,7 @@ def test_no_note_has_a_secret(run_main, tmp_path: Path, line: str) -> None:
 
 def test_other_commands_do_not_load_the_importer() -> None:
     code = "import sys; from yrnode.cli.main import main; main(['check', '--schema'])"
-    code += "; print('yrnode.extras.importer' in sys.modules)"
+    code += "; print('yrnode.importer' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=scale(60), check=True)
     assert done.stdout.splitlines()[-1] == "False"
 

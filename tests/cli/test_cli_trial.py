@@ -12,7 +12,7 @@ from tests.support.cluster_file import node_file
 from tests.support.node import yrnode
 from tests.support.revisions import change_file
 from yrnode.cli.check import _summarize_trial
-from yrnode.extras.collect.collector import SourceUnavailable, read_both_ends
+from yrnode.collect.collector import SourceUnavailable, read_both_ends
 from yrnode.extras.deploy.findings import merge_findings
 from yrnode.extras.deploy.old_containers import ContainerComparison
 from yrnode.extras.deploy.on_host.trial import _list_driver_sources

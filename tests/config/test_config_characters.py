@@ -8,7 +8,7 @@ import pytest
 
 from yrnode.config.load import load_cluster
 from yrnode.config.local_node import identify_node
-from yrnode.extras.importer.cluster_file import ImportResult, import_scripts
+from yrnode.importer.cluster_file import ImportResult, import_scripts
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.spec.environment import source_scripts
 

@@ -27,7 +27,7 @@ SIZES = {"prefill": {"dp_size": 1, "tp_size": 8}, "decode": {"dp_size": 2, "tp_s
 
 def read_template(role):
     """The command of the guide, with $2 to $7 for the launcher."""
-    script = (ROOT / f"tests/extras/importer/scripts/pd/{role}/run_dp_template.sh").read_text()
+    script = (ROOT / f"tests/importer/scripts/pd/{role}/run_dp_template.sh").read_text()
     return re.search(r"(?s)(vllm serve .*') \\\s+2>&1", script)[1].replace("<IP_ADDRESS>", "0.0.0.0")
 
 
@@ -132,7 +132,7 @@ def test_no_flag_and_no_cache_is_guessed(init):
 
 
 def test_the_whole_templates_of_the_guide_on_stdin(init, monkeypatch):
-    blocks = [(ROOT / f"tests/extras/importer/scripts/pd/{role}/run_dp_template.sh").read_bytes() for role in "pd"]
+    blocks = [(ROOT / f"tests/importer/scripts/pd/{role}/run_dp_template.sh").read_bytes() for role in "pd"]
     stdin = io.TextIOWrapper(io.BytesIO(b"\n--\n".join(blocks)))
     monkeypatch.setattr("yrnode.cli.init.sys", SimpleNamespace(stdin=stdin))
     cluster = init("--hosts p[0-3],d[0-3] --prefill p[0-3] -- -")

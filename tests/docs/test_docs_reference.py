@@ -12,7 +12,7 @@ import reference
 
 from yrnode.config import limits
 from yrnode.config.cluster import Cluster
-from yrnode.extras.importer.shell import limits as script_limits
+from yrnode.importer.shell import limits as script_limits
 from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
 from yrnode.programs.health_checks import list_checks

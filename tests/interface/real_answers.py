@@ -28,7 +28,7 @@ from tests.support.revisions import change_file
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.waiting import scale
 
-SCRIPTS = Path(__file__).parents[1] / "extras/importer/scripts/a3"
+SCRIPTS = Path(__file__).parents[1] / "importer/scripts/a3"
 TIMEOUT_S = 300
 RANK = "rank/p/0"
 POLLED = ("/status", "/readyz", "/incidents", "/starts", "/metrics")

@@ -27,7 +27,7 @@ from tests.support.windows import add_windows
 
 WINDOWS = {"yrnode.cli.peer_client.SILENCE_TIMEOUT_S": 10.0, "yrnode.api.command_stream.HEARTBEAT_S": 1.0}
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.windows(WINDOWS)]
-SCRIPTS = ROOT / "tests/extras/importer/scripts"
+SCRIPTS = ROOT / "tests/importer/scripts"
 ADDRESSES = {"n0": "10.0.0.1", "n1": "10.0.0.2", "n2": "10.0.0.3"}
 PEER_PORT = 8471
 SECRET = "hush-of-the-script"

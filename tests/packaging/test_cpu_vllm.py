@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.extras.demo.test_model_preparation import install_vllm
-from yrnode.extras.demo.cpu_vllm import TESTED_RELEASE
+from tests.demo.test_model_preparation import install_vllm
+from yrnode.demo.cpu_vllm import TESTED_RELEASE
 from yrnode.extras.deploy.wheels import Pin, parse_pins
 from yrnode.model.errors import CommandFailed, UsageError
 

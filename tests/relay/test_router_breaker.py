@@ -10,7 +10,7 @@ from tests.support.relay import open_client, read_stream
 from tests.support.relayed_node import FAKE, relayed
 from tests.support.routed_node import VLLM_ROUTER
 from yrnode.api.config_status import build_config_status
-from yrnode.extras.fake_vllm.completions import ERROR_MARK
+from yrnode.fake_vllm.completions import ERROR_MARK
 from yrnode.model.lifecycle import ComponentState
 from yrnode.policy.revisions.report import build_revision_report
 

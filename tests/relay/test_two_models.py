@@ -15,7 +15,7 @@ from tests.support.relayed_node import STAGES, build_fake_stage, relayed
 from tests.support.revisions import apply_changes, run_command
 from tests.support.stage_ranks import running_ranks
 from tests.support.waiting import scale, until
-from yrnode.extras.fake_vllm.other_tasks import VECTOR_LENGTH
+from yrnode.fake_vllm.other_tasks import VECTOR_LENGTH
 from yrnode.relay.access import Access
 from yrnode.relay.balancer import Balancer
 from yrnode.relay.demand import Demand

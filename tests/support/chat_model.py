@@ -8,8 +8,8 @@ from tests.support import vllm
 from tests.support.waiting import scale
 from yrnode.cli import demo as demo_command
 from yrnode.cli.client import DaemonClient
-from yrnode.extras.demo.cpu_replicas import create_model_stack, list_rank_urls
-from yrnode.extras.demo.hub_model import DEFAULT_MODEL
+from yrnode.demo.cpu_replicas import create_model_stack, list_rank_urls
+from yrnode.demo.hub_model import DEFAULT_MODEL
 from yrnode.programs.vllm.spec.rank_packages import write_package_files
 
 

@@ -1,4 +1,4 @@
-"""The kinds of deployment in tests/extras/importer/deployments: a folder for each, with a folder for each node."""
+"""The kinds of deployment in tests/importer/deployments: a folder for each, with a folder for each node."""
 
 import contextlib
 import io
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from yrnode.cli.main import main
 
-DEPLOYMENTS = Path(__file__).parents[1] / "extras/importer/deployments"
+DEPLOYMENTS = Path(__file__).parents[1] / "importer/deployments"
 KINDS = sorted(path.name for path in DEPLOYMENTS.iterdir())
 
 

@@ -30,7 +30,7 @@ LIMITS = ("--ulimit=nofile=4096", "--ulimit=nproc=4096", "--ulimit=memlock=65536
 
 _PYTHON = os.path.realpath(sys.executable)
 _LIBRARY = os.path.dirname(os.__file__)
-_FAKE = ROOT / "yrnode/extras/fake_vllm"
+_FAKE = ROOT / "yrnode/fake_vllm"
 _VLLM = f"""#!{_PYTHON}
 import os, sys, fake.leader
 if os.environ.get("RELEASE") == "broken" and "YRNODE_INSTANCE" in os.environ:
@@ -66,7 +66,7 @@ ln -s {_PYTHON} usr/local/bin/python3; echo root:x:0:0::/root:/bin/sh >etc/passw
 {sys.executable} -m pip install -q --no-index --find-links {VENV}/wheels -t $packages \
     aiohttp psutil prometheus-client
 mkdir $packages/fake; cp {_FAKE}/*.py $packages/fake
-sed -i s/yrnode.extras.fake_vllm/fake/ $packages/fake/*.py
+sed -i s/yrnode.fake_vllm/fake/ $packages/fake/*.py
 {_PYTHON} -m compileall -q $packages/fake
 cat >usr/local/bin/vllm <<'END'
 {_VLLM}END

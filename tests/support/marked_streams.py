@@ -1,7 +1,7 @@
 """The streams of a rank without a server: the real journal over the events of the fake vLLM."""
 
 from tests.support.streams import CHAT, MESSAGES, RESPONSES, TEXT
-from yrnode.extras.fake_vllm import replies
+from yrnode.fake_vllm import replies
 from yrnode.injected.middleware import journal, marks
 
 FORMS = {

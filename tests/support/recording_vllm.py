@@ -2,8 +2,8 @@
 
 import sys
 
-from yrnode.extras.fake_vllm import leader, scheduler
-from yrnode.extras.fake_vllm.process_titles import write_log_record
+from yrnode.fake_vllm import leader, scheduler
+from yrnode.fake_vllm.process_titles import write_log_record
 
 RECORD = "Tokens of a new prompt: "
 

@@ -38,7 +38,7 @@ import contextlib, sys
 
 class Driver:
     def find_spec(self, name, *_):
-        if name in ("vllm.entrypoints", "yrnode.extras.fake_vllm"):
+        if name in ("vllm.entrypoints", "yrnode.fake_vllm"):
             with contextlib.suppress(PermissionError):
                 open("{NPU}").close()
 

@@ -11,7 +11,7 @@ from tests.support.revisions import run_command
 from tests.support.routed_node import VLLM_ROUTER, two_replicas
 from tests.support.steady_client import SteadyClient
 from tests.upgrade.upgraded_node import start_old_cluster
-from yrnode.extras.fake_vllm.completions import CRASH_MARK
+from yrnode.fake_vllm.completions import CRASH_MARK
 
 pytestmark = [
     pytest.mark.slow,

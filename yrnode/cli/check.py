@@ -21,9 +21,9 @@ from yrnode.config.local_node import find_interface, identify_node, list_local_n
 from yrnode.config.paths import find_file
 from yrnode.config.roles import build_roles
 from yrnode.explain.availability.single_points import find_single_points
-from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import sanitize_text
+from yrnode.node.operator.host_check import check_node, create_context
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import node_differences, secret_files
 from yrnode.programs.base.checks.address import check_address

@@ -23,9 +23,8 @@ from yrnode.cli.remote_files import Collector, add_received_files, collect_nodes
 from yrnode.cli.render import render_node
 from yrnode.cli.running_config import find_running_config, list_configured_secrets
 from yrnode.cli.table import format_bytes, print_result
-from yrnode.config.load import read_file_to_run
-from yrnode.extras.collect.archive import AddFile, create_archive
-from yrnode.extras.collect.collector import (
+from yrnode.collect.archive import AddFile, create_archive
+from yrnode.collect.collector import (
     MANIFEST,
     TIMEOUT_S,
     Entry,
@@ -35,7 +34,8 @@ from yrnode.extras.collect.collector import (
     describe_collection,
     read_command,
 )
-from yrnode.extras.collect.sources import CollectedNode, list_sources
+from yrnode.collect.sources import CollectedNode, list_sources
+from yrnode.config.load import read_file_to_run
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor, find_secret_values
 from yrnode.model.text import sanitize_text

@@ -18,12 +18,12 @@ from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
 from yrnode.cli.status import format_text
 from yrnode.cli.table import format_table, print_result
 from yrnode.cli.verify import run_verification
-from yrnode.extras.demo import cpu_replicas, model_showcase
-from yrnode.extras.demo.client import MODEL_NAME
-from yrnode.extras.demo.hub_model import validate_model_name
-from yrnode.extras.demo.progress import show_progress
-from yrnode.extras.demo.stack import MAX_NODES, DemoStack
-from yrnode.extras.demo.surviving_stream import stream_through_kill
+from yrnode.demo import cpu_replicas, model_showcase
+from yrnode.demo.client import MODEL_NAME
+from yrnode.demo.hub_model import validate_model_name
+from yrnode.demo.progress import show_progress
+from yrnode.demo.stack import MAX_NODES, DemoStack
+from yrnode.demo.surviving_stream import stream_through_kill
 from yrnode.model.errors import EXIT_USAGE, CommandFailed, UsageError
 from yrnode.model.text import shorten_names
 from yrnode.process.process_table import read_process

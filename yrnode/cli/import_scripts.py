@@ -5,10 +5,10 @@ import sys
 from dataclasses import asdict
 
 from yrnode.cli.table import print_result
-from yrnode.extras.importer.cluster_file import import_scripts
-from yrnode.extras.importer.model.import_notes import format_notes
-from yrnode.extras.importer.next_steps import list_copy_steps
-from yrnode.extras.importer.proof.comparison import prove_import
+from yrnode.importer.cluster_file import import_scripts
+from yrnode.importer.model.import_notes import format_notes
+from yrnode.importer.next_steps import list_copy_steps
+from yrnode.importer.proof.comparison import prove_import
 from yrnode.model.text import WARNING_MARK, sanitize_text
 
 

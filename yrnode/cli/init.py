@@ -37,8 +37,8 @@ from yrnode.extras.deploy.pasted_variables import describe_missing_variables
 from yrnode.extras.deploy.recommendation import Choices, name_model
 from yrnode.extras.deploy.role_lines import read_role_lines
 from yrnode.extras.deploy.serve_line import PAIR_ADVICE, ServeLine, read_serve_line, reject_unknown, split_lines
-from yrnode.extras.importer.model.partial_values import format_unknown
-from yrnode.extras.importer.shell.limits import MAX_FILE_BYTES
+from yrnode.importer.model.partial_values import format_unknown
+from yrnode.importer.shell.limits import MAX_FILE_BYTES
 from yrnode.model.errors import UsageError
 from yrnode.model.text import shorten_names
 from yrnode.util.shipped import find_shipped

@@ -10,8 +10,8 @@ from pathlib import PurePosixPath
 from queue import SimpleQueue
 
 from yrnode.cli.peer_client import PeerClient, PeerError
-from yrnode.extras.collect.archive import AddFile
-from yrnode.extras.collect.collector import MANIFEST, MAX_TOTAL_BYTES, Entry
+from yrnode.collect.archive import AddFile
+from yrnode.collect.collector import MANIFEST, MAX_TOTAL_BYTES, Entry
 
 MAX_PARALLEL_NODES = 8
 MAX_NODE_BYTES = MAX_TOTAL_BYTES + 16 * 1024**2

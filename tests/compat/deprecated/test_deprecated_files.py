@@ -9,8 +9,8 @@ from tests.node.operator.test_operator_requests import CLUSTER_FILE, RequestedNo
 from tests.support.releases import FORMAT_1, build_release
 from yrnode.compat.deprecated import fake_engine
 from yrnode.config.load import load_cluster, parse_cluster_file
-from yrnode.extras.fake_vllm import completions, leader
-from yrnode.extras.fake_vllm.options import parse_options
+from yrnode.fake_vllm import completions, leader
+from yrnode.fake_vllm.options import parse_options
 from yrnode.model.errors import UsageError
 from yrnode.node.container.contract import is_child_of_init
 from yrnode.process.process_table import InstanceMarks

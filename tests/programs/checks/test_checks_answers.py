@@ -14,7 +14,7 @@ from aiohttp import web
 from tests.programs.checks.cached_ranks import format_counts
 from tests.programs.checks.conftest import create_context
 from yrnode.explain.status.cache_stats import CacheCounts
-from yrnode.extras.fake_vllm.text_model import continue_text
+from yrnode.fake_vllm.text_model import continue_text
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks.calibration import REQUIRED_RIGHT, Calibration, Outcome

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from tests.programs.checks.conftest import Clock, Serve, create_context
 from yrnode.explain.status.cache_stats import CacheCounts
-from yrnode.extras.fake_vllm.metrics_page import EngineMetrics, MetricsPage
+from yrnode.fake_vllm.metrics_page import EngineMetrics, MetricsPage
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckSubject

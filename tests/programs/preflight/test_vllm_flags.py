@@ -16,7 +16,7 @@ from tests.programs.preflight.test_ascend_versions import A2, IDLE, USERS, tool
 from tests.support.guides import DEPLOYMENTS
 from tests.support.vllm import LAB, lab_env
 from tests.support.waiting import scale, wait_until
-from yrnode.extras.fake_vllm.options import parse_options
+from yrnode.fake_vllm.options import parse_options
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, Account, ComponentSpec

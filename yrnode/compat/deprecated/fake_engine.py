@@ -1,7 +1,7 @@
 """Run the fake vLLM with the old names of its options."""
 
 from yrnode.compat.deprecated import names
-from yrnode.extras.fake_vllm import completions, leader
+from yrnode.fake_vllm import completions, leader
 
 
 def run_fake_vllm(argv: list[str]) -> int:

@@ -16,7 +16,7 @@ from yrnode.extras.deploy.on_host.survey import Survey
 from yrnode.extras.deploy.pasted_variables import list_env_sources
 from yrnode.extras.deploy.recommendation import Choices, build_notify, format_value
 from yrnode.extras.deploy.serve_line import ServeLine
-from yrnode.extras.importer.yaml_writer import NUMBER, write_yaml
+from yrnode.importer.yaml_writer import NUMBER, write_yaml
 from yrnode.model.errors import UsageError
 
 

@@ -12,10 +12,10 @@ from yrnode.config.kv_pools import find_master_pool, find_provider_pool
 from yrnode.extras.deploy.pasted_command import QUOTED_COMMAND, read_other_programs
 from yrnode.extras.deploy.pasted_text import needs_value, repair_words
 from yrnode.extras.deploy.pasted_variables import format_variables, list_placement_variables, select_commands
-from yrnode.extras.importer.model.import_notes import ImportNotes
-from yrnode.extras.importer.model.partial_values import MARKS, format_unknown, is_known
-from yrnode.extras.importer.model.started_process import StartedProcess, locate_serve_command
-from yrnode.extras.importer.service_entries import format_command
+from yrnode.importer.model.import_notes import ImportNotes
+from yrnode.importer.model.partial_values import MARKS, format_unknown, is_known
+from yrnode.importer.model.started_process import StartedProcess, locate_serve_command
+from yrnode.importer.service_entries import format_command
 from yrnode.model.errors import UsageError
 
 _POOL_PROGRAM = re.compile(r"mooncake_(master|client)|MetaService|mmc_meta_service|MMC_LOCAL_CONFIG_PATH")

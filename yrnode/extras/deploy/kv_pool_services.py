@@ -18,10 +18,10 @@ from yrnode.config.text_edits import set_value
 from yrnode.extras.deploy.kv_pool_blocks import PoolProgram
 from yrnode.extras.deploy.mounts import CONFIG_DIR
 from yrnode.extras.deploy.recommendation import Choices, format_value
-from yrnode.extras.importer.model.started_process import StartedProcess, is_address
-from yrnode.extras.importer.service_entries import choose_check, hide_address
-from yrnode.extras.importer.services import name_service
-from yrnode.extras.importer.yaml_writer import write_yaml
+from yrnode.importer.model.started_process import StartedProcess, is_address
+from yrnode.importer.service_entries import choose_check, hide_address
+from yrnode.importer.services import name_service
+from yrnode.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import WARNING_MARK, shorten_names

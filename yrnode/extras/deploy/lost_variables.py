@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from yrnode.extras.deploy.on_host.inspection import RankProcess
 from yrnode.extras.deploy.run_options import DEVICES_VARIABLE
-from yrnode.extras.importer.model.started_process import find_serve_arguments, is_python
+from yrnode.importer.model.started_process import find_serve_arguments, is_python
 from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import REDACTED, pair_with_flags
 from yrnode.programs.base.preflight.finding import Finding

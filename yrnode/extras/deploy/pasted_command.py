@@ -11,17 +11,17 @@ from typing import NamedTuple, NoReturn
 from yrnode.extras.deploy.pasted_launcher import LAUNCHER_CALL, read_launch, split_launcher
 from yrnode.extras.deploy.pasted_text import describe_odd_characters, repair_script, repair_words, split_plain_command
 from yrnode.extras.deploy.pasted_variables import list_optional_paths
-from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
-from yrnode.extras.importer.model.partial_values import MARKS
-from yrnode.extras.importer.model.started_process import StartedProcess, locate_serve_command
-from yrnode.extras.importer.shell.context import FoundProcess, RunContext
-from yrnode.extras.importer.shell.launch_online_dp import LAUNCHER, build_rank_shells, find_launcher
-from yrnode.extras.importer.shell.limits import StepBudget
-from yrnode.extras.importer.shell.script_files import GivenScripts
-from yrnode.extras.importer.shell.script_run import NO_KEY, list_unused_variables, run_script
-from yrnode.extras.importer.shell.state import Doubt, ShellState
-from yrnode.extras.importer.shell.variables import is_about_sourced_script
-from yrnode.extras.importer.shell.wrappers import ASSIGNMENT, unwrap_command
+from yrnode.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
+from yrnode.importer.model.partial_values import MARKS
+from yrnode.importer.model.started_process import StartedProcess, locate_serve_command
+from yrnode.importer.shell.context import FoundProcess, RunContext
+from yrnode.importer.shell.launch_online_dp import LAUNCHER, build_rank_shells, find_launcher
+from yrnode.importer.shell.limits import StepBudget
+from yrnode.importer.shell.script_files import GivenScripts
+from yrnode.importer.shell.script_run import NO_KEY, list_unused_variables, run_script
+from yrnode.importer.shell.state import Doubt, ShellState
+from yrnode.importer.shell.variables import is_about_sourced_script
+from yrnode.importer.shell.wrappers import ASSIGNMENT, unwrap_command
 from yrnode.model.errors import UsageError
 
 QUOTED_COMMAND = re.compile(r"""vllm['"]?[\s\\]+serve(\s|$)|\s-m[\s\\]+vllm\.""")

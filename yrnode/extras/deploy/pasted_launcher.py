@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.config.decoding import clean_text
-from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
-from yrnode.extras.importer.model.started_process import RankLaunch, StartedProcess
-from yrnode.extras.importer.shell.launch_online_dp import LAUNCHER, parse_rank_launch
+from yrnode.importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.importer.model.started_process import RankLaunch, StartedProcess
+from yrnode.importer.shell.launch_online_dp import LAUNCHER, parse_rank_launch
 from yrnode.model.errors import UsageError
 
 LAUNCHER_CALL = re.compile(rf"(?m)^(?!.*\b(echo|printf) )[^#\n]*{re.escape(LAUNCHER)}['\"]?\s+[-\u2010-\u2015\\$]")

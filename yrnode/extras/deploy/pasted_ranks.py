@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.extras.deploy.pasted_variables import format_variables, is_helper_variable
-from yrnode.extras.importer.flags import parse_number
-from yrnode.extras.importer.kv_connectors import list_connectors, parse_json_mapping
-from yrnode.extras.importer.model.import_notes import ImportNotes
-from yrnode.extras.importer.model.started_process import StartedProcess
-from yrnode.extras.importer.vllm import DEVICES, parse_devices
-from yrnode.extras.importer.vllm_flags import parse_serve_flags
+from yrnode.importer.flags import parse_number
+from yrnode.importer.kv_connectors import list_connectors, parse_json_mapping
+from yrnode.importer.model.import_notes import ImportNotes
+from yrnode.importer.model.started_process import StartedProcess
+from yrnode.importer.vllm import DEVICES, parse_devices
+from yrnode.importer.vllm_flags import parse_serve_flags
 from yrnode.model.errors import UsageError
 
 RANK_FLAG = "data-parallel-rank"

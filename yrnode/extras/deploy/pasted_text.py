@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from yrnode.config.characters import INVISIBLE, describe_character
 from yrnode.config.decoding import clean_text, replace_spaces
 from yrnode.config.vllm_switches import is_switch
-from yrnode.extras.importer.model.partial_values import PLACEHOLDER, mark_unknown
-from yrnode.extras.importer.model.started_process import locate_serve_command
-from yrnode.extras.importer.shell.wrappers import ASSIGNMENT
+from yrnode.importer.model.partial_values import PLACEHOLDER, mark_unknown
+from yrnode.importer.model.started_process import locate_serve_command
+from yrnode.importer.shell.wrappers import ASSIGNMENT
 from yrnode.model.errors import UsageError
 
 LAUNCHERS = ("env", "exec", "nohup")

@@ -7,14 +7,14 @@ from collections.abc import Collection, Iterable, Mapping
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.references import REFERENCE
-from yrnode.extras.importer.addresses import NIC_VARIABLES
-from yrnode.extras.importer.model.import_notes import ImportNotes, format_notes
-from yrnode.extras.importer.model.partial_values import is_known, order_assignments, replace_outputs
-from yrnode.extras.importer.model.started_process import StartedProcess
-from yrnode.extras.importer.rank_settings import format_env
-from yrnode.extras.importer.shell.context import RunContext
-from yrnode.extras.importer.shell.state import SEARCH_PATHS, Doubt
-from yrnode.extras.importer.vllm import DEVICES
+from yrnode.importer.addresses import NIC_VARIABLES
+from yrnode.importer.model.import_notes import ImportNotes, format_notes
+from yrnode.importer.model.partial_values import is_known, order_assignments, replace_outputs
+from yrnode.importer.model.started_process import StartedProcess
+from yrnode.importer.rank_settings import format_env
+from yrnode.importer.shell.context import RunContext
+from yrnode.importer.shell.state import SEARCH_PATHS, Doubt
+from yrnode.importer.vllm import DEVICES
 from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.errors import UsageError
 from yrnode.model.secrets import is_secret_name

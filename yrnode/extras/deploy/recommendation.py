@@ -21,7 +21,7 @@ from yrnode.extras.deploy.pasted_variables import list_env_sources
 from yrnode.extras.deploy.pools import Pool
 from yrnode.extras.deploy.serve_line import ServeLine
 from yrnode.extras.deploy.shape import Shape
-from yrnode.extras.importer.yaml_writer import write_yaml
+from yrnode.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
 
 CACHE_SHARE = 1 / 8

@@ -18,7 +18,7 @@ from yrnode.extras.deploy.serve_line import (
     read_serve_line,
     split_lines,
 )
-from yrnode.extras.importer.kv_connectors import convert_connectors
+from yrnode.importer.kv_connectors import convert_connectors
 from yrnode.model.errors import UsageError
 
 _DERIVED_SIZES = {"dp_size", "tp_size"}

@@ -21,7 +21,7 @@ from yrnode.extras.deploy.pasted_launcher import LAUNCHER_CALL
 from yrnode.extras.deploy.pasted_ranks import RANK_FLAG, fold_ranks
 from yrnode.extras.deploy.pasted_text import LAUNCHERS, needs_value
 from yrnode.extras.deploy.pasted_variables import format_variables, list_placement_variables, select_commands
-from yrnode.extras.importer.flags import (
+from yrnode.importer.flags import (
     ParsedFlags,
     format_flag,
     format_flag_value,
@@ -29,14 +29,14 @@ from yrnode.extras.importer.flags import (
     parse_number,
     reject_disguised_flags,
 )
-from yrnode.extras.importer.kv_connectors import find_role, parse_json_mapping, pop_removed_module
-from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
-from yrnode.extras.importer.model.partial_values import PARAMETER, format_unknown, is_known, mark_unknown
-from yrnode.extras.importer.model.started_process import StartedProcess, find_serve_arguments
-from yrnode.extras.importer.shell.launch_online_dp import LAUNCHER
-from yrnode.extras.importer.shell.wrappers import ASSIGNMENT
-from yrnode.extras.importer.vllm import DEVICES
-from yrnode.extras.importer.vllm_flags import parse_serve_flags
+from yrnode.importer.kv_connectors import find_role, parse_json_mapping, pop_removed_module
+from yrnode.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
+from yrnode.importer.model.partial_values import PARAMETER, format_unknown, is_known, mark_unknown
+from yrnode.importer.model.started_process import StartedProcess, find_serve_arguments
+from yrnode.importer.shell.launch_online_dp import LAUNCHER
+from yrnode.importer.shell.wrappers import ASSIGNMENT
+from yrnode.importer.vllm import DEVICES
+from yrnode.importer.vllm_flags import parse_serve_flags
 from yrnode.model.errors import UsageError
 
 DECODE_CONTEXT_FLAG = "decode-context-parallel-size"

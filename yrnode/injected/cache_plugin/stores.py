@@ -15,7 +15,7 @@ BACKEND_MODULE = f"{_ASCEND_PACKAGE}.backend.yuanrong_backend"
 CONNECTOR_MODULE = f"{_ASCEND_PACKAGE}.ascend_store_connector"
 TRANSFER_MODULE = f"{_ASCEND_PACKAGE}.kv_transfer"
 CPU_STORE_MODULE = "yrnode_cpu_store"
-"""Only the ranks of the demo have it (`extras/demo/cpu_store.py`)."""
+"""Only the ranks of the demo have it (`demo/cpu_store.py`)."""
 
 
 @dataclass(frozen=True)

@@ -23,10 +23,10 @@ from yrnode.extras.deploy.on_host.agent import find_daemon
 from yrnode.extras.deploy.on_host.environment import find_daemon_process, read_environment
 from yrnode.extras.deploy.on_host.rank_paths import find_missing_paths
 from yrnode.extras.deploy.on_host.reversals import Reversal, find_reversal
-from yrnode.extras.host_check import check_node, create_context
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
 from yrnode.model.spec import ComponentSpec, RequiredPort
+from yrnode.node.operator.host_check import check_node, create_context
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.process.lock import LOCK_FILE, is_node_locked

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from pydantic_core import to_json
 
+from yrnode.collect.collector import TIMEOUT_S, Source, collect_sources, describe_collection
+from yrnode.collect.sources import CollectedNode, list_sources
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories, list_router_urls
 from yrnode.config.paths import DEFAULT_FILE
-from yrnode.extras.collect.collector import TIMEOUT_S, Source, collect_sources, describe_collection
-from yrnode.extras.collect.sources import CollectedNode, list_sources
 from yrnode.extras.deploy.on_host.environment import read_environment
 from yrnode.extras.deploy.on_host.inspection import InspectionRequest, inspect_node, parse_for_host, reject_other_host
 from yrnode.model.errors import UsageError

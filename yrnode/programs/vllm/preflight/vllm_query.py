@@ -28,7 +28,7 @@ ACCEPTED = "accepted"
 REJECTED = "rejected"
 NOT_CHECKED = "not-checked"
 SERVE_MODULE = "vllm.entrypoints.cli.serve"
-FAKE_PACKAGE = "yrnode.extras.fake_vllm"
+FAKE_PACKAGE = "yrnode.fake_vllm"
 HOST_PACKAGES = {"torch_npu", "torchair", "acl", "triton", "huggingface_hub", "modelscope", "ray"}
 """They need a device or the network, so their errors say nothing about a real start."""
 STORE = "AscendStoreConnector"

@@ -1,0 +1,1 @@
+"""`yrnode collect`: the support archive."""

@@ -1,0 +1,1 @@
+"""`yrnode demo`: a small cluster on this machine."""

@@ -1,0 +1,1 @@
+"""`yrnode import`: turn start scripts into a cluster file."""
