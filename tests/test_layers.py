@@ -17,11 +17,10 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1] / "yrnode"
 # From top to bottom. Packages of one layer must not import each other. A named folder is a package of its own.
 LEVELS = (
-    {"__main__"},
+    {"__main__", "extras"},
     {"cli"},
-    {"extras.deploy"},
+    {"deploy"},
     {"demo", "collect", "importer", "node.container"},
-    {"extras.traffic_check"},
     {"api"},
     {"node"},
     {"compat.migration"},

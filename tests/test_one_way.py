@@ -12,12 +12,12 @@ from tests.test_layers import FILES, module_of
 NAME_THE_INTERPRETER = {
     "yrnode.process.python_command",
     "yrnode.programs.relay.program",  # with a filtered environment
-    "yrnode.extras.deploy.machine",  # in isolated mode
-    "yrnode.extras.deploy.wheels",  # in isolated mode
-    "yrnode.extras.deploy.on_host.datasystem",  # in isolated mode
-    "yrnode.extras.deploy.on_host.stale_mounts",  # in isolated mode
+    "yrnode.deploy.machine",  # in isolated mode
+    "yrnode.deploy.wheels",  # in isolated mode
+    "yrnode.deploy.on_host.datasystem",  # in isolated mode
+    "yrnode.deploy.on_host.stale_mounts",  # in isolated mode
     "yrnode.fake_vllm.faults",  # in isolated mode
-    "yrnode.extras.deploy.on_host.agent",
+    "yrnode.deploy.on_host.agent",
     "yrnode.demo.stack",
     "yrnode.config.programs",
     "yrnode.collect.sources",
@@ -46,10 +46,10 @@ READ_ANSWERS = {
     "yrnode.programs.datasystem.worker_kv",
     "yrnode.process.systemd_job",
     "yrnode.programs.etcd.certificate_authority",
-    "yrnode.extras.deploy.wheels",
-    "yrnode.extras.deploy.on_host.agent",
-    "yrnode.extras.deploy.on_host.host_facts",
-    "yrnode.extras.deploy.on_host.stale_mounts",
+    "yrnode.deploy.wheels",
+    "yrnode.deploy.on_host.agent",
+    "yrnode.deploy.on_host.host_facts",
+    "yrnode.deploy.on_host.stale_mounts",
 }
 """These modules limit their reads, except for the last six, which run the system's own tools.
 Use `process.output` to read the output of other programs."""

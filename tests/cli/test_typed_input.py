@@ -6,8 +6,8 @@ import pytest
 
 from yrnode.cli.main import create_parser
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.extras.deploy.host_names import expand_hosts
-from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.host_names import expand_hosts
+from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.model.errors import UsageError
 from yrnode.model.versions import THIRD_VERSION
 

@@ -9,23 +9,16 @@ import pytest
 
 from tests.programs.preflight.contexts import create_context
 from tests.support.npu_tables import format_npu_table
-from yrnode.extras.deploy import host_driver
-from yrnode.extras.deploy.container import Container
-from yrnode.extras.deploy.container_state import (
-    ContainerRequest,
-    ContainerSpec,
-    FoundContainer,
-    Goal,
-    HostContainers,
-    fits,
-)
-from yrnode.extras.deploy.forwarding.into_container import _warn_of_stale_mounts
-from yrnode.extras.deploy.mounts import HostPath, MountChoice, NodePaths
-from yrnode.extras.deploy.on_host import agent
-from yrnode.extras.deploy.on_host.host_facts import describe_paths
-from yrnode.extras.deploy.on_host.rank_paths import find_mentioned_paths
-from yrnode.extras.deploy.run_options import remove_npus
-from yrnode.extras.deploy.runtime import Runtime
+from yrnode.deploy import host_driver
+from yrnode.deploy.container import Container
+from yrnode.deploy.container_state import ContainerRequest, ContainerSpec, FoundContainer, Goal, HostContainers, fits
+from yrnode.deploy.forwarding.into_container import _warn_of_stale_mounts
+from yrnode.deploy.mounts import HostPath, MountChoice, NodePaths
+from yrnode.deploy.on_host import agent
+from yrnode.deploy.on_host.host_facts import describe_paths
+from yrnode.deploy.on_host.rank_paths import find_mentioned_paths
+from yrnode.deploy.run_options import remove_npus
+from yrnode.deploy.runtime import Runtime
 from yrnode.programs.vllm.preflight import npus
 
 KEY = "/srv/tls/key"

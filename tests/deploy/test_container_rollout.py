@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from yrnode.extras.deploy import replacement
-from yrnode.extras.deploy.replacement_plan import NO_QUORUM, NO_ROUTER, NodeChange, RoleHealth, plan_rounds
-from yrnode.extras.deploy.replacement_scope import ReplacementScope
+from yrnode.deploy import replacement
+from yrnode.deploy.replacement_plan import NO_QUORUM, NO_ROUTER, NodeChange, RoleHealth, plan_rounds
+from yrnode.deploy.replacement_scope import ReplacementScope
 from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.errors import CommandFailed
 

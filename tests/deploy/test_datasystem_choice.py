@@ -13,13 +13,13 @@ import pytest
 from tests.programs.preflight.contexts import CLUSTER, create_context, write_files
 from tests.support.cluster_file import ClusterFile
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.extras.deploy.bundles import Bundles
-from yrnode.extras.deploy.datasystem import stage_datasystem
-from yrnode.extras.deploy.findings import merge_findings
-from yrnode.extras.deploy.machine import StagedMachine, Supplies
-from yrnode.extras.deploy.on_host.datasystem import FoundDatasystems, RankPython
-from yrnode.extras.deploy.on_host.inspection import parse_for_host
-from yrnode.extras.deploy.wheels import Platform
+from yrnode.deploy.bundles import Bundles
+from yrnode.deploy.datasystem import stage_datasystem
+from yrnode.deploy.findings import merge_findings
+from yrnode.deploy.machine import StagedMachine, Supplies
+from yrnode.deploy.on_host.datasystem import FoundDatasystems, RankPython
+from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.wheels import Platform
 from yrnode.model.check_params import WorkerParams
 from yrnode.model.errors import CommandFailed
 from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION

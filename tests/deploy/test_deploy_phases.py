@@ -13,11 +13,11 @@ from tests.node.revisions.test_revision_status import read_status, report, retur
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.commands import call_yrnode
 from yrnode.config.layout import get_startup_settings
-from yrnode.extras.deploy import phases, planning, steps
-from yrnode.extras.deploy.deploy_run import DeployRun
-from yrnode.extras.deploy.shell import ProgramFailed
-from yrnode.extras.deploy.traffic import choose_observer, run_checked_rollout
-from yrnode.extras.traffic_check import STOPPED_AT_WARNING
+from yrnode.deploy import phases, planning, steps
+from yrnode.deploy.deploy_run import DeployRun
+from yrnode.deploy.shell import ProgramFailed
+from yrnode.deploy.traffic import choose_observer, run_checked_rollout
+from yrnode.deploy.traffic_watch import STOPPED_AT_WARNING
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.preflight.finding import Finding
 

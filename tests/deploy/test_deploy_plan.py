@@ -12,7 +12,7 @@ from tests.node.revisions.two_revisions import TwoRevisions, load
 from yrnode import __version__
 from yrnode.config.declarations import walk_keys
 from yrnode.config.layout import get_startup_settings
-from yrnode.extras.deploy.on_host.inspection import (
+from yrnode.deploy.on_host.inspection import (
     InspectionRequest,
     UsedRevision,
     _check_unused_copies,
@@ -20,8 +20,8 @@ from yrnode.extras.deploy.on_host.inspection import (
     compare_with_history,
     parse_for_host,
 )
-from yrnode.extras.deploy.plan import build_plan
-from yrnode.extras.deploy.plan_facts import ObservedContainer, ObservedNode, ObservedSite
+from yrnode.deploy.plan import build_plan
+from yrnode.deploy.plan_facts import ObservedContainer, ObservedNode, ObservedSite
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Effect, Revision
 

@@ -14,10 +14,10 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.waiting import repeat_for, wait_until
-from yrnode.extras.deploy.connection import AgentConnection, get_last_line
-from yrnode.extras.deploy.node import DeployedNode
-from yrnode.extras.deploy.on_host import agent
-from yrnode.extras.deploy.shell import ProgramFailed, Shell
+from yrnode.deploy.connection import AgentConnection, get_last_line
+from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.on_host import agent
+from yrnode.deploy.shell import ProgramFailed, Shell
 from yrnode.model.errors import CommandFailed
 
 LEASE_S = 2.0

@@ -14,16 +14,16 @@ from tests.support.pages import ROOT
 from tests.support.ssh_site import VENV
 from yrnode.config.layout import list_node_devices
 from yrnode.config.load import load_cluster
+from yrnode.deploy.draft import advise_flags, name_nodes
+from yrnode.deploy.example_file import fill_example
+from yrnode.deploy.host_names import expand_hosts
+from yrnode.deploy.node_paths import list_node_paths
+from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.on_host.survey import Survey
+from yrnode.deploy.pools import form_pools
+from yrnode.deploy.recommendation import Choices, choose_addresses, name_model, write_recommendation
+from yrnode.deploy.serve_line import read_serve_line
 from yrnode.explain.status.node_differences import find_odd_nodes
-from yrnode.extras.deploy.draft import advise_flags, name_nodes
-from yrnode.extras.deploy.example_file import fill_example
-from yrnode.extras.deploy.host_names import expand_hosts
-from yrnode.extras.deploy.node_paths import list_node_paths
-from yrnode.extras.deploy.on_host.inspection import parse_for_host
-from yrnode.extras.deploy.on_host.survey import Survey
-from yrnode.extras.deploy.pools import form_pools
-from yrnode.extras.deploy.recommendation import Choices, choose_addresses, name_model, write_recommendation
-from yrnode.extras.deploy.serve_line import read_serve_line
 from yrnode.model.errors import UsageError
 from yrnode.util.shipped import SHIPPED
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.deploy.test_init_roles import call_init  # noqa: F401  a fixture
 from yrnode.config.kv_pools import parse_pool_file
-from yrnode.extras.deploy import draft
-from yrnode.extras.deploy.node_paths import list_node_paths
-from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy import draft
+from yrnode.deploy.node_paths import list_node_paths
+from yrnode.deploy.on_host.inspection import parse_for_host
 
 MASTER = "mooncake_master --port 51234"
 META = "export MMC_META_CONFIG_PATH=/srv/meta.conf\npython3 -c 'import pool; pool.MetaService.main()'"

@@ -18,8 +18,8 @@ from tests.support.pages import ROOT
 from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
 from yrnode.config.load import load_cluster
 from yrnode.config.vllm_arguments import parse_flags
-from yrnode.extras.deploy import draft
-from yrnode.extras.deploy.on_host.inspection import Inspection, parse_for_host
+from yrnode.deploy import draft
+from yrnode.deploy.on_host.inspection import Inspection, parse_for_host
 
 EXAMPLE = "glm5-w8a8-a2-pd-8node"
 SIZES = {"prefill": {"dp_size": 1, "tp_size": 8}, "decode": {"dp_size": 2, "tp_size": 4}}

@@ -12,12 +12,12 @@ from tests.support.commands import call_yrnode
 from tests.support.images import LIMITS, add_podman, build_image, needs_podman
 from tests.support.waiting import scale
 from yrnode.config.deploy import normalize_options
-from yrnode.extras.deploy import deploy_section
-from yrnode.extras.deploy.container_state import ContainerRequest, ContainerSpec
-from yrnode.extras.deploy.deploy_section import OldContainer
-from yrnode.extras.deploy.image_environment import read_image_environment
-from yrnode.extras.deploy.lost_variables import compare_variables
-from yrnode.extras.deploy.on_host.inspection import RankProcess, parse_for_host
+from yrnode.deploy import deploy_section
+from yrnode.deploy.container_state import ContainerRequest, ContainerSpec
+from yrnode.deploy.deploy_section import OldContainer
+from yrnode.deploy.image_environment import read_image_environment
+from yrnode.deploy.lost_variables import compare_variables
+from yrnode.deploy.on_host.inspection import RankProcess, parse_for_host
 
 DOCKER = {"Runtime": "runc", "IpcMode": "private", "ShmSize": 64 << 20, "LogConfig": {"Type": "json-file"}}
 PODMAN = {

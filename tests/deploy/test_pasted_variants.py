@@ -8,7 +8,7 @@ import pytest
 
 from tests.deploy.test_init_roles import call_init, write_line  # noqa: F401  a fixture
 from yrnode.cli.main import main
-from yrnode.extras.deploy.serve_line import read_serve_line
+from yrnode.deploy.serve_line import read_serve_line
 
 FLAGS = "--port $2 --data-parallel-size $3 \\\n    --data-parallel-rank $4 --tensor-parallel-size $7"
 BLOCKS = [

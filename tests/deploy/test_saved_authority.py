@@ -4,8 +4,8 @@ import stat
 
 from tests.support.cluster_file import REMOTE_CLUSTER
 from tests.support.synced_disk import SyncedDisk
-from yrnode.extras.deploy.files import Certificates
-from yrnode.extras.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.files import Certificates
+from yrnode.deploy.on_host.inspection import parse_for_host
 
 
 def test_the_authority_survives_a_power_cut(tmp_path):

@@ -7,10 +7,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from yrnode.extras.deploy.lengths import format_lengths
-from yrnode.extras.deploy.on_host.context_lengths import LengthRequest, read_context_lengths
-from yrnode.extras.deploy.on_host.inspection import parse_for_host
-from yrnode.extras.deploy.on_host.survey import SurveyRequest, survey_host
+from yrnode.deploy.lengths import format_lengths
+from yrnode.deploy.on_host.context_lengths import LengthRequest, read_context_lengths
+from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.on_host.survey import SurveyRequest, survey_host
 from yrnode.model.errors import UsageError
 from yrnode.programs.specs import create_host
 from yrnode.programs.vllm.spec.rank_spec import build_rank_specs
@@ -94,7 +94,7 @@ def test_a_vllm_that_only_a_login_finds_is_named(survey, tmp_path, monkeypatch):
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/bash").symlink_to("/bin/bash")
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr("yrnode.extras.deploy.on_host.environment.SERVICE_PATH", str(tmp_path / "bin"))
+    monkeypatch.setattr("yrnode.deploy.on_host.environment.SERVICE_PATH", str(tmp_path / "bin"))
     found = survey_host(SurveyRequest(tmp_path, getpass.getuser(), is_in_image=False))
     assert found.programs == {"vllm": str(tmp_path / "conda/vllm")}
 

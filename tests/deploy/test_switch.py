@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from yrnode.extras.deploy import phases, steps, switch
-from yrnode.extras.deploy.deploy_run import DeployRun
+from yrnode.deploy import phases, steps, switch
+from yrnode.deploy.deploy_run import DeployRun
 from yrnode.model.errors import SeveralFailures
 from yrnode.model.spec import RequiredPort
 

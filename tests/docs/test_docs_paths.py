@@ -10,7 +10,7 @@ import pytest
 from tests.support.pages import ROOT, list_code_lines, list_pages
 
 PAGES = list_pages()
-TOPS = (ROOT, ROOT / "yrnode", ROOT / "tests", ROOT / "yrnode/extras/deploy")
+TOPS = (ROOT, ROOT / "yrnode", ROOT / "tests", ROOT / "yrnode/deploy")
 """A path with several parts begins in one of these."""
 NAMES = {path.name for top in ("yrnode", "tests", "bench", "docs") for path in (ROOT / top).rglob("*")}
 NOT_SOURCE = (

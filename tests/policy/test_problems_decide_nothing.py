@@ -11,9 +11,9 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from tests.policy.incident_snapshots import get_status
 from tests.policy.snapshots import FAILING, RANKS, snapshot, view
 from tests.test_layers import FILES, module_of
+from yrnode.deploy import health as deploy_health
+from yrnode.deploy import replacement_status
 from yrnode.explain.incidents.node_health import build_health
-from yrnode.extras.deploy import health as deploy_health
-from yrnode.extras.deploy import replacement_status
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.incident import NodeFaults, NodeHealth, RankFault
@@ -28,7 +28,7 @@ from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.routing.route import has_failed, list_tested_routes
 from yrnode.store import codec
 
-DECIDING = ("yrnode.policy.", "yrnode.cli.", "yrnode.extras.deploy.", "yrnode.node.", "yrnode.programs.")
+DECIDING = ("yrnode.policy.", "yrnode.cli.", "yrnode.deploy.", "yrnode.node.", "yrnode.programs.")
 READERS = {
     # They publish or translate them.
     "yrnode.node.problems",

@@ -13,6 +13,8 @@ from yrnode.config.load import read_cluster_file
 from yrnode.model import check_params
 from yrnode.programs import health_checks, specs
 
+NOT_DAEMON = {"deploy", "importer", "collect", "demo", "fake_vllm"}
+
 
 def list_example_checks():
     examples = [read_cluster_file(path).cluster for path in sorted((ROOT / "config").rglob("*.yaml"))]
@@ -36,6 +38,6 @@ async def test_each_check_of_the_examples_gets_the_params_that_it_declares():
 
 def test_optional_keys_that_are_read_are_declared():
     declared = {key for kind in vars(check_params).values() if is_typeddict(kind) for key in kind.__annotations__}
-    source = "".join(path.read_text() for path in (ROOT / "yrnode").rglob("*.py") if "extras" not in path.parts)
+    source = "".join(path.read_text() for path in (ROOT / "yrnode").rglob("*.py") if not NOT_DAEMON & set(path.parts))
     read = re.findall(r'(?:params|Params\))\.get\("(\w+)"|"(\w+)" in self\.params', source)
     assert set() < {by_get or by_in for by_get, by_in in read} <= declared

@@ -12,7 +12,7 @@ from tests.support.revisions import run_command
 from tests.support.waiting import wait_until
 from yrnode.config import programs
 from yrnode.config.load import load_cluster
-from yrnode.extras.deploy.on_host.inspection import use_copies
+from yrnode.deploy.on_host.inspection import use_copies
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.etcd.etcd_database import DATABASE, read_data_version
 from yrnode.programs.etcd.etcd_spec import build_spec

@@ -23,7 +23,7 @@ from tests.support.cluster_file import ClusterFile
 from tests.support.etcd import ETCD
 from tests.support.node import BIN, RunningNode, open_url
 from tests.support.waiting import scale
-from yrnode.extras.deploy.on_host.environment import SERVICE_PATH
+from yrnode.deploy.on_host.environment import SERVICE_PATH
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "tests/tools/systemd_boot.sh"

@@ -50,7 +50,7 @@ from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.leftovers import list_leftovers
 
 if TYPE_CHECKING:
-    from yrnode.extras.deploy.node import DeployedNode
+    from yrnode.deploy.node import DeployedNode
     from yrnode.interface.commands import ArchiveJson
 
 CHECK_TIMEOUT_S = 60.0
@@ -113,7 +113,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _collect_over_ssh(args: argparse.Namespace, max_log_bytes: int) -> int:
-    from yrnode.extras.deploy.trial import collect_host
+    from yrnode.deploy.trial import collect_host
 
     def collect(node: DeployedNode, add_file: AddFile) -> list[Entry]:
         try:

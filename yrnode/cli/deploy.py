@@ -18,14 +18,14 @@ from yrnode.cli.removal import add_removal_options, run_removal
 from yrnode.cli.table import print_json
 from yrnode.cli.traffic_check import add_traffic_options, read_traffic_options
 from yrnode.config.load import read_file_to_run
-from yrnode.extras.deploy import phases
-from yrnode.extras.deploy.container_notes import format_rounds
-from yrnode.extras.deploy.deploy_run import CheckOptions, DeployRun
-from yrnode.extras.deploy.findings import reject_blockers
-from yrnode.extras.deploy.fleet import format_by_node
-from yrnode.extras.deploy.plan import Plan
-from yrnode.extras.deploy.planning import plan_deployment
-from yrnode.extras.deploy.site import Site, open_site
+from yrnode.deploy import phases
+from yrnode.deploy.container_notes import format_rounds
+from yrnode.deploy.deploy_run import CheckOptions, DeployRun
+from yrnode.deploy.findings import reject_blockers
+from yrnode.deploy.fleet import format_by_node
+from yrnode.deploy.plan import Plan
+from yrnode.deploy.planning import plan_deployment
+from yrnode.deploy.site import Site, open_site
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight import ports
 from yrnode.programs.base.preflight.finding import Severity

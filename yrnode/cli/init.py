@@ -23,20 +23,20 @@ from yrnode.cli.table import print_json
 from yrnode.config.decoding import read_clean_text
 from yrnode.config.fields import NAME_PATTERN
 from yrnode.config.notify import Receiver
-from yrnode.extras.deploy.draft import Draft, draft_file, name_nodes
-from yrnode.extras.deploy.example_file import reject_misfits
-from yrnode.extras.deploy.fleet import connect_all, run_on_all
-from yrnode.extras.deploy.host_names import expand_hosts
-from yrnode.extras.deploy.kv_pool_blocks import take_pool_programs
-from yrnode.extras.deploy.kv_pool_services import list_files
-from yrnode.extras.deploy.machine import StagedMachine
-from yrnode.extras.deploy.mounts import NodePaths
-from yrnode.extras.deploy.node_paths import select_host_paths
-from yrnode.extras.deploy.on_host.inspection import parse_for_host
-from yrnode.extras.deploy.pasted_variables import describe_missing_variables
-from yrnode.extras.deploy.recommendation import Choices, name_model
-from yrnode.extras.deploy.role_lines import read_role_lines
-from yrnode.extras.deploy.serve_line import PAIR_ADVICE, ServeLine, read_serve_line, reject_unknown, split_lines
+from yrnode.deploy.draft import Draft, draft_file, name_nodes
+from yrnode.deploy.example_file import reject_misfits
+from yrnode.deploy.fleet import connect_all, run_on_all
+from yrnode.deploy.host_names import expand_hosts
+from yrnode.deploy.kv_pool_blocks import take_pool_programs
+from yrnode.deploy.kv_pool_services import list_files
+from yrnode.deploy.machine import StagedMachine
+from yrnode.deploy.mounts import NodePaths
+from yrnode.deploy.node_paths import select_host_paths
+from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.pasted_variables import describe_missing_variables
+from yrnode.deploy.recommendation import Choices, name_model
+from yrnode.deploy.role_lines import read_role_lines
+from yrnode.deploy.serve_line import PAIR_ADVICE, ServeLine, read_serve_line, reject_unknown, split_lines
 from yrnode.importer.model.partial_values import format_unknown
 from yrnode.importer.shell.limits import MAX_FILE_BYTES
 from yrnode.model.errors import UsageError

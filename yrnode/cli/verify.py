@@ -60,7 +60,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Return 0 if the router and all ranks serve, and the external cache, if configured, had hits."""
     if is_trial_over_ssh(args):
-        from yrnode.extras.deploy.trial import verify_hosts
+        from yrnode.deploy.trial import verify_hosts
 
         with open_hosts(read_file_to_run(args.config), args) as site:
             report = verify_hosts(site)

@@ -14,11 +14,11 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode import __version__
 from yrnode.cli.status import format_text
 from yrnode.config import own_image
+from yrnode.deploy import lease
+from yrnode.deploy.container_state import ContainerSpec, FoundContainer, HostContainers
 from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.situation import read_situation
-from yrnode.extras.deploy import lease
-from yrnode.extras.deploy.container_state import ContainerSpec, FoundContainer, HostContainers
 from yrnode.model.action import AcceptRequest
 from yrnode.model.cluster import REQUEST_MARK, Fence, OperatorCommand, OperatorRequest
 from yrnode.model.layout import RouterLayout

@@ -1,0 +1,50 @@
+"""The options and results that the phases of one deployment share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from yrnode.model.traffic_check import TrafficCheckOptions
+
+if TYPE_CHECKING:
+    from yrnode.deploy.node import DeployedNode
+    from yrnode.deploy.plan import Plan
+    from yrnode.deploy.site import Site
+    from yrnode.interface.status import StatusJson
+
+
+@dataclass(frozen=True)
+class CheckOptions:
+    """The options of the read-only phases."""
+
+    is_trial: bool = False
+    """The old deployment still runs, so busy ports and NPUs are expected."""
+    is_quick: bool = False
+    allows_differences: bool = False
+
+
+@dataclass
+class DeployRun:
+    """A confirmed plan while it is carried out."""
+
+    site: Site
+    plan: Plan
+    timeout_s: float
+    confirm: Callable[[str], None] | None
+    """Asks a question, and raises CommandFailed if the answer is no. None with --yes."""
+    warnings: list[str] = field(default_factory=list)
+    """Those that the phases have reported, for the JSON result."""
+    failures: list[str] = field(default_factory=list)
+    """They stop no phase. The command prints them after its result, and exits with 1."""
+    is_switch: bool = False
+    """The old deployment serves until the files are installed."""
+    traffic: TrafficCheckOptions = field(default_factory=TrafficCheckOptions)
+    status: StatusJson = field(init=False)
+    """That of the serving cluster, from `wait_until_serving` on."""
+    max_model_len: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def members(self) -> list[DeployedNode]:
+        return self.site.select(self.plan.members)

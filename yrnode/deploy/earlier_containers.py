@@ -1,0 +1,130 @@
+"""Find out from `inspect` what a container was created from: one of yrnode 0.3.0, or of the operator. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from fnmatch import fnmatch
+from typing import Any
+
+from yrnode.config.deploy import normalize_options
+from yrnode.config.paths import INSTALL_DIR
+from yrnode.deploy.container_state import ContainerSpec
+from yrnode.deploy.run_options import CAPABILITIES, DEFAULTS, DEVICES
+
+Json = Mapping[str, Any]
+_SETTINGS = {
+    "CapAdd": "cap-add",
+    "CapDrop": "cap-drop",
+    "CgroupParent": "cgroup-parent",
+    "CpuPeriod": "cpu-period",
+    "CpuQuota": "cpu-quota",
+    "CpuShares": "cpu-shares",
+    "CpusetCpus": "cpuset-cpus",
+    "CpusetMems": "cpuset-mems",
+    "DeviceCgroupRules": "device-cgroup-rule",
+    "Dns": "dns",
+    "DnsOptions": "dns-option",
+    "DnsSearch": "dns-search",
+    "ExtraHosts": "add-host",
+    "GroupAdd": "group-add",
+    "Init": "init",
+    "IpcMode": "ipc",
+    "Memory": "memory",
+    "MemorySwap": "memory-swap",
+    "OomKillDisable": "oom-kill-disable",
+    "OomScoreAdj": "oom-score-adj",
+    "PidMode": "pid",
+    "PidsLimit": "pids-limit",
+    "Privileged": "privileged",
+    "ReadonlyRootfs": "read-only",
+    "Runtime": "runtime",
+    "SecurityOpt": "security-opt",
+    "ShmSize": "shm-size",
+    "UsernsMode": "userns",
+    "UTSMode": "uts",
+    "VolumesFrom": "volumes-from",
+}
+"""By key of Docker's `HostConfig`, the option that sets it."""
+_USUAL = {
+    *DEFAULTS,
+    *(f"--cap-add={prefix}{name}" for name in CAPABILITIES for prefix in ("", "CAP_")),
+    f"--shm-size={16 << 30}",
+    "--ipc=private",
+    "--ipc=shareable",
+    "--runtime=runc",
+    "--log-driver=json-file",
+}
+_RUN_DIR_FLAGS = "exec,mode=711"
+
+
+def recover_spec(name: str, container: Json, image: Json, directories: Collection[str]) -> ContainerSpec:
+    """`name`: of the image. `container`, `image`: from `inspect`. `directories`: those to which the node writes."""
+    # The label of 0.3.0 has only the name of the image, and only podman records the command.
+    command = container["Config"].get("CreateCommand")
+    if command:
+        end = next(at for at, word in enumerate(command) if word.startswith("--entrypoint="))
+        # The operator's options follow yrnode's own, which end with the writable directories.
+        split = command.index(f"--volume={INSTALL_DIR}:{INSTALL_DIR}:rw")
+        own, others = command[:split], normalize_options(command[split:end])
+    else:
+        own = others = derive_options(container, image)
+    files = {word: found[1] for word in own if (found := re.fullmatch(r"--volume=(.+):\1:ro", word))}
+    written = {f"--volume={path}:{path}:rw": path for path in (str(INSTALL_DIR), *directories)}
+    options = tuple(word for word in others if word not in files and word not in written)
+    return ContainerSpec(
+        name,
+        image["Id"].removeprefix("sha256:"),
+        options,
+        flag_options=options,
+        files=tuple(files.values()),
+        directories=tuple(path for word, path in written.items() if word in others),
+        has_exact_options=bool(command),
+    )
+
+
+def derive_options(container: Json, image: Json) -> tuple[str, ...]:
+    """Return the options for a container's settings, except those that each container of yrnode has."""
+    return tuple(dict.fromkeys(each for each in _derive_all_options(container, image) if each not in _USUAL))
+
+
+def _derive_all_options(container: Json, image: Json) -> Iterator[str]:
+    yield from _derive_host_options(container.get("HostConfig") or {})
+    for mount in container.get("Mounts") or ():
+        if mount["Type"] in ("bind", "volume"):
+            modes = ["rw" if mount["RW"] else "ro", mount.get("Propagation")]
+            mode = ",".join(each for each in modes if each and each != "rprivate")
+            yield f"--volume={mount.get('Name') or mount['Source']}:{mount['Destination']}:{mode}"
+    config, inherited = container["Config"], image.get("Config") or {}
+    yield from (f"--env={each}" for each in config.get("Env") or () if each not in (inherited.get("Env") or ()))
+    for key, option in (("User", "user"), ("WorkingDir", "workdir")):
+        if config.get(key) and config[key] != inherited.get(key):
+            yield f"--{option}={config[key]}"
+    for label, value in (config.get("Labels") or {}).items():
+        if label not in (inherited.get("Labels") or ()) and not label.startswith(
+            ("yrnode.", "nerdctl/", "containerd.")
+        ):
+            yield f"--label={label}={value}"
+
+
+def _derive_host_options(settings: Json) -> Iterator[str]:
+    for key, option in _SETTINGS.items():
+        values = settings.get(key)
+        for value in filter(None, values if isinstance(values, list) else [values]):
+            yield f"--{option}" if value is True else f"--{option}={value}"
+    if nanos := settings.get("NanoCpus"):
+        yield f"--cpus={nanos / 1e9:g}"
+    for limit in settings.get("Ulimits") or ():
+        hard = "" if limit["Hard"] == limit["Soft"] else f":{limit['Hard']}"
+        yield f"--ulimit={limit['Name']}={limit['Soft']}{hard}"
+    for device in settings.get("Devices") or ():
+        if not any(fnmatch(device["PathOnHost"], pattern) for pattern in DEVICES):
+            yield f"--device={device['PathOnHost']}:{device['PathInContainer']}:{device['CgroupPermissions']}"
+    for path, flags in (settings.get("Tmpfs") or {}).items():
+        if flags != _RUN_DIR_FLAGS:
+            yield f"--tmpfs={path}:{flags}".removesuffix(":")
+    yield from (f"--sysctl={name}={value}" for name, value in (settings.get("Sysctls") or {}).items())
+    log = settings.get("LogConfig") or {}
+    if log.get("Type"):
+        yield f"--log-driver={log['Type']}"
+        yield from (f"--log-opt={name}={value}" for name, value in (log.get("Config") or {}).items())

@@ -1,0 +1,84 @@
+"""Let the agents test the connections between their hosts. Nothing changes there."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.ports import list_node_ports
+from yrnode.deploy.deploy_run import CheckOptions
+from yrnode.deploy.fleet import format_by_node, run_on_all
+from yrnode.deploy.health import find_dispensable_nodes
+from yrnode.deploy.machine import StagedMachine
+from yrnode.deploy.network_needs import NeededConnection, choose_connections
+from yrnode.deploy.network_results import NAME, Reachability, classify_attempt, evaluate_connections
+from yrnode.deploy.on_host import packets
+from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.site import Site
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.grouping import group_pairs
+from yrnode.programs.base.preflight.finding import Finding
+
+CONNECT_TIMEOUT_S = 4.0
+"""Linux sends at least three connection requests in this time, so one lost packet does not count."""
+
+
+def check_connections(site: Site, _options: CheckOptions) -> list[Finding]:
+    """The hosts must have been inspected."""
+    results, failures = probe_connections(site.cluster, [node.machine for node in site.nodes])
+    dispensable = {name for node in site.nodes if node.status for name in find_dispensable_nodes(node.status)}
+    findings = evaluate_connections(site.cluster, results, _find_serving_revision(site), dispensable)
+    untested = format_by_node((name, f"its connections were not tested: {why}") for name, why in failures.items())
+    return [*findings, *(Finding.warning(NAME, line).as_unchecked() for line in untested)]
+
+
+def _find_serving_revision(site: Site) -> Cluster | None:
+    for node in site.nodes:
+        if node.status and node.status["service"]["state"] in ("serving", "reduced") and node.inspection.revision:
+            with contextlib.suppress(UsageError):
+                return parse_for_host(node.inspection.revision.text, is_stored=True)
+    return None
+
+
+def probe_connections(
+    cluster: Cluster, machines: Sequence[StagedMachine]
+) -> tuple[dict[NeededConnection, Reachability], dict[str, str]]:
+    """Return the results, and by node why it could not take part."""
+    failures: dict[str, str] = {}
+
+    def call_agents(function: Callable[..., object], arguments: Mapping[str, Sequence[object]]) -> dict[str, Any]:
+        replies = {}
+
+        def call(machine: StagedMachine) -> None:
+            try:
+                replies[machine.name] = machine.connection.call(function, *arguments[machine.name])
+            except CommandFailed as e:
+                failures.setdefault(machine.name, str(e))
+
+        run_on_all([machine for machine in machines if machine.name in arguments], call)
+        return replies
+
+    needed = choose_connections(cluster, [machine.name for machine in machines])
+    ports = group_pairs((connection.target, connection.port) for connection in needed)
+    free = call_agents(packets.start_capture, {name: [ports[name]] for name in ports})
+    outgoing = group_pairs((c.source, c) for c in needed if c.port in free.get(c.target, ()))
+    requests = {name: _build_send_arguments(cluster, name, outgoing[name]) for name in outgoing}
+    attempts = call_agents(packets.send_packets, requests)
+    captures = call_agents(packets.finish_capture, dict.fromkeys(free, ()))
+
+    arrivals = {(sender, target, port) for target in captures for sender, port in captures[target]}
+    results = {c: Reachability.OCCUPIED for c in needed if c.target in free and c.port not in free[c.target]}
+    for source in sorted(attempts):
+        for connection, (sender, error) in zip(outgoing[source], attempts[source], strict=True):
+            if connection.target in captures:
+                has_arrived = (sender, connection.target, connection.port) in arrivals
+                results[connection] = classify_attempt(connection.port, error, has_arrived=has_arrived)
+    return results, failures
+
+
+def _build_send_arguments(cluster: Cluster, node: str, outgoing: Sequence[NeededConnection]) -> Sequence[object]:
+    own_ports = [port for usage in list_node_ports(cluster, node) for port in range(usage.first, usage.last + 1)]
+    targets = [(cluster.nodes[connection.target].address, connection.port) for connection in outgoing]
+    return cluster.nodes[node].address, own_ports, targets, CONNECT_TIMEOUT_S

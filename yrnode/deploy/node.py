@@ -1,0 +1,388 @@
+"""A node of the cluster file on its machine: its files, and its daemon below systemd, a container or neither."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from yrnode import __version__
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import get_node_directories
+from yrnode.config.own_image import IMAGE_FILE, START_COMMAND_FILE
+from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALLED_COMMAND, VERSION_LINK
+from yrnode.deploy.bundles import YRNODE
+from yrnode.deploy.container import Container
+from yrnode.deploy.container_state import CURRENT, list_return_moves
+from yrnode.deploy.container_unit import has_active_unit, install_unit
+from yrnode.deploy.datasystem import stage_datasystem
+from yrnode.deploy.files import PUBLIC, File
+from yrnode.deploy.health import is_drained_by_deploy
+from yrnode.deploy.host_command import build_host_command
+from yrnode.deploy.machine import StagedMachine
+from yrnode.deploy.node_paths import list_node_paths
+from yrnode.deploy.on_host import agent
+from yrnode.deploy.on_host.inspection import (
+    Inspection,
+    InspectionRequest,
+    differ_beyond_deploy,
+    inspect_node,
+    parse_for_host,
+    read_daemon_command,
+)
+from yrnode.deploy.on_host.stale_mounts import describe_stale_mounts
+from yrnode.deploy.shell import UNIT, ProgramFailed
+from yrnode.model.errors import CommandFailed
+from yrnode.process.lock import LOCK_FILE
+from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.util.shipped import find_shipped
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import StatusJson
+
+COMMAND = Path("/usr/bin/yrnode")
+DAEMON_TIMEOUT_S = 180.0
+POLL_PERIOD_S = 1.0
+_BACKGROUND_COMMAND = [str(COMMAND), "run", "--init"]
+_REQUEST_DAEMON = r"""
+import socket, sys
+daemon = socket.socket(socket.AF_UNIX)
+daemon.settimeout(10)
+daemon.connect(sys.argv[1])
+data = sys.argv[3].encode()
+daemon.sendall(f"{sys.argv[2]} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {len(data)}\r\n\r\n".encode() + data)
+head, _, body = daemon.makefile("rb").read().partition(b"\r\n\r\n")
+sys.stdout.buffer.write(body if head.split()[1] == b"200" else b"")
+"""
+"""`yrnode status` would take a second of CPU time for each poll."""
+
+
+class DeployedNode:
+    inspection: Inspection
+
+    def __init__(self, machine: StagedMachine, cluster: Cluster) -> None:
+        self.name = machine.name
+        self.machine = machine
+        self.successor: StagedMachine | None = None
+        """The machine with its next container, while it has one that does not fit."""
+        self.is_interrupted = False
+        """An earlier run has begun to replace its container."""
+        self._has_new_daemon = False
+        self.new_files: dict[Path, File] = {}
+        self.present_files: set[Path] = set()
+        self.status: StatusJson | None = None
+        """The last one that was read."""
+        self._cluster = cluster
+        self._call = machine.connection.call
+        self._own = get_node_directories(cluster, self.name)
+        self.has_systemd = False
+        self.lacks_unit = False
+        """Its container runs without the unit, as after a deployment by 0.4.0 or after `docker start`."""
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self.inspection.daemon)
+
+    @property
+    def needs_upgrade(self) -> bool:
+        if self._has_new_daemon or not self.is_running:
+            return False
+        return self.machine.homes[YRNODE] not in Path(self.inspection.daemon[0]).parents
+
+    @property
+    def container(self) -> Container:
+        """Only for a node that has one."""
+        return cast("Container", self.machine.container)
+
+    def prepare(self, text: str) -> None:
+        """`text`: of the cluster file."""
+        machine = self.machine
+        machine.prepare(list_node_paths(self._cluster, self.name, self.new_files))
+        stage_datasystem(machine, self._cluster, text)
+        self.has_systemd = machine.host.has_systemd()
+        if machine.container:
+            self._prepare_container()
+        elif self.has_systemd:
+            self._reject_foreign_unit()
+        if machine.host.list_existing(COMMAND) and not self._call(agent.read_link, COMMAND):
+            raise CommandFailed(f"its {COMMAND} is a file, which a link would replace; rename it")
+
+    def _reject_foreign_unit(self) -> None:
+        unit = self.machine.host.run("systemctl", "show", "-p", "ExecStart", "-p", "KillMode", UNIT)
+        if "path=" in unit and not (f"path={COMMAND} " in unit and "KillMode=process" in unit):
+            raise CommandFailed(f"its {UNIT} needs ExecStart={COMMAND} and KillMode=process; correct or remove it")
+
+    def _prepare_container(self) -> None:
+        found = self.container.found
+        self.is_interrupted = bool(found.replaced)
+        self.lacks_unit = self.has_systemd and bool(found.active) and not has_active_unit(self.container.runtime)
+        if not (found.active or found.replaced) and self._call(agent.is_locked, self._own.state_dir / LOCK_FILE):
+            raise CommandFailed(
+                "yrnode runs there without a container; stop and disable it, or deploy without an image"
+            )
+        if self.container.is_outdated:
+            self.successor = self.machine
+            if found.active:
+                self.machine = self.machine.prepare_other(self.container.enter_running())
+        if found.active and found.replaced:
+            # The interrupted run may have started it a moment ago.
+            self._wait_for_container()
+
+    def read_files(self, *paths: Path) -> dict[Path, bytes]:
+        contents = zip(paths, self._call(agent.read, *paths), strict=True)
+        return {path: bytes.fromhex(content) for path, content in contents if content is not None}
+
+    def prepare_inspection(self, text: str, *, is_quick: bool, is_trial: bool) -> InspectionRequest:
+        """Put the new files on the stage."""
+        machine = self.machine
+        staged = {path: machine.put(f"files{path}", new.content, new.mode) for path, new in self.new_files.items()}
+        is_in_image = bool(machine.container)
+        return InspectionRequest(
+            text,
+            self.name,
+            staged,
+            machine.checked_programs,
+            is_in_image,
+            is_quick,
+            is_trial=is_trial,
+            driver=machine.read_driver(),
+        )
+
+    def inspect(self, text: str, *, is_quick: bool, is_trial: bool) -> None:
+        request = self.prepare_inspection(text, is_quick=is_quick, is_trial=is_trial)
+        machine = self.successor or self.machine
+        if machine.container and machine.container.moves:
+            is_beside = bool(self.container.found.active or self.container.found.replaced)
+            request = replace(
+                request, programs=machine.checked_programs, is_beside_daemon=is_beside, driver=machine.read_driver()
+            )
+        self.inspection = machine.call(inspect_node, request)
+        self.inspection.findings.extend(self._check_mounts())
+        if machine is not self.machine:
+            daemon = self.machine.call(read_daemon_command, self._own.state_dir)
+            self.inspection = replace(self.inspection, daemon=daemon)
+        if self.is_running:
+            status = self.wait_for_daemon()
+            self.is_interrupted |= bool(machine.container) and is_drained_by_deploy(status)
+            revision = self.inspection.revision
+            if self.successor and revision and not any(target["pending"] for target in status["config"]["targets"]):
+                self.container.drop_unused_models([revision.text, text])
+                clusters = (parse_for_host(revision.text, is_stored=True), self._cluster)
+                paths = [list_node_paths(cluster, self.name) for cluster in clusters if self.name in cluster.nodes]
+                self.container.drop_unused_parents(paths)
+            if self.successor and status["ready"]:
+                self.inspection.findings.extend(self._check_stored_revision(self.successor, request))
+
+    def _check_mounts(self) -> Iterator[Finding]:
+        missing = self.inspection.missing_paths
+        for path in self.machine.host.list_existing(*missing):
+            message = f"{missing[path]} refers to {path}, which exists on the host but not in the container"
+            yield Finding.warning("mounts", message, "", "add it or its directory to deploy.mounts")
+        if self.machine.container and not self.container.moves and (stale := self.describe_stale_mounts()):
+            yield Finding.warning("mounts", stale)
+
+    def describe_stale_mounts(self, *, must_be_used: bool = False) -> str:
+        """Empty if the container has the host's present files. `must_be_used`: by the current revision."""
+        runtime = self.container.runtime.name
+        stale, is_used, _ = self._call(describe_stale_mounts, runtime, CURRENT, self.machine.python)
+        return stale if is_used or not must_be_used else ""
+
+    def _check_stored_revision(self, successor: StagedMachine, request: InspectionRequest) -> list[Finding]:
+        """A new container starts with it, because the file is applied only after the last replacement."""
+        revision = self.inspection.revision
+        if revision is None or not differ_beyond_deploy(revision.text, request.text):
+            return []
+        try:
+            found = successor.call(inspect_node, replace(request, text=revision.text)).findings
+            known = {finding.message for finding in self.inspection.findings}
+            problems = [f.message for f in found if f.severity is Severity.BLOCKER and f.message not in known]
+        except ProgramFailed as e:
+            problems = [str(e)]
+        subject = f"it starts with the running revision {revision.number}, which fails there"
+        advice = "first deploy a file that works in both containers, or stop the containers of all hosts"
+        return [Finding.blocker("new container", f"{subject}: {problem}", "", advice) for problem in problems]
+
+    def inspect_unchanged(self) -> Inspection | None:
+        """Check the host with the revision, the files and the container that it has now."""
+        if (revision := self.inspection.revision) is None:
+            return None
+        request = InspectionRequest(revision.text, self.name, {}, {}, bool(self.machine.container), is_quick=True)
+        return self.machine.call(inspect_node, request)
+
+    def read_version(self) -> str:
+        """Of the daemon, or else of the installed command. Empty if there is none."""
+        if self.status:
+            return self.status["version"]
+        command = INSTALLED_COMMAND if self.machine.container else COMMAND
+        return (self.machine.shell.query("env", command, "--version") or "").removeprefix("yrnode ")
+
+    def read_status(self, query: str = "") -> StatusJson | None:
+        self.status = self.request_daemon(f"GET /status{query}")
+        return self.status
+
+    def request_daemon(self, request: str, body: str = "") -> Any:
+        """Return the JSON of the response, or None after an error. `request`: the method and the path."""
+        socket = self._own.run_dir / CONTROL_SOCKET
+        text = self.machine.shell.query(self.machine.python, "-ISc", _REQUEST_DAEMON, socket, request, body)
+        return json.loads(text) if text else None
+
+    def wait_for_status(
+        self, condition: Callable[[StatusJson], object], timeout_s: float, explain: Callable[[], str]
+    ) -> StatusJson:
+        deadline = time.monotonic() + timeout_s
+        while not ((status := self.read_status()) and condition(status)):
+            if time.monotonic() > deadline:
+                raise CommandFailed(explain() if status else self._describe_silence())
+            time.sleep(POLL_PERIOD_S)
+        return status
+
+    def wait_for_daemon(self) -> StatusJson:
+        return self.wait_for_status(bool, DAEMON_TIMEOUT_S, self._describe_silence)
+
+    def run_yrnode(self, *arguments: object, on_line: Callable[[str], None] | None = None) -> str:
+        """The commands have their own time limits, and end with the lease."""
+        command = ("yrnode.cli.leased_command", self.machine.connection.lease_path)
+        argv = (self.machine.python, "-I", "-m", *command, *arguments, "--node", self.name)
+        try:
+            return self.machine.shell.run(*argv, timeout_s=float("inf"), on_line=on_line)
+        except CommandFailed as e:
+            raise type(e)(str(e).replace(f"{self.machine.stage}/", "")) from None
+
+    def write_files(self, *paths: Path) -> None:
+        for path in paths:
+            if new := self.new_files.pop(path, None):
+                is_mounted = self.machine.container and self.container.has_mount_at(path)
+                self._call(agent.overwrite if is_mounted else agent.write, path, new.mode, data=new.content)
+
+    def add_missing_unit(self) -> None:
+        """The unit adopts the running container."""
+        if self.lacks_unit:
+            install_unit(self.container.runtime)
+            self.machine.host.run("systemctl", "start", UNIT)
+
+    def create_users(self) -> bool:
+        """Return whether there are new ones. A node that has run keeps the users of its components."""
+        if self.machine.container or self.inspection.revision:
+            return False
+        return bool(self.machine.host.run_setup("id yrnode-router >/dev/null || { create_users; echo created; }"))
+
+    def start(self) -> None:
+        try:
+            self._launch()
+        except CommandFailed:
+            # It would try for ever. A node that has run may have components, which a stop would end.
+            if self.has_systemd and not self.inspection.revision:
+                self.machine.host.query("systemctl", "disable", "--now", UNIT)
+            if self.machine.container and not self.inspection.revision:
+                self.machine.host.query(self.container.runtime.name, "stop", CURRENT)
+            raise
+
+    def _launch(self) -> None:
+        if self.machine.container:
+            self.start_container()
+            self.container.keep_replaced()
+            return
+        self._activate()
+        if self.has_systemd:
+            self.machine.host.run("systemctl", "enable", "--now", UNIT)
+        else:
+            self._replace_daemon(_BACKGROUND_COMMAND, by_systemd=False)
+        self.wait_for_daemon()
+
+    def start_container(self) -> None:
+        """Run the container that the node should have. One that does not fit is stopped and set aside."""
+        self.machine = machine = self.successor or self.machine
+        machine.shell = self.container.enter_running()
+        machine.keep_staged()
+        self._install_command()
+        links = [*machine.list_link_commands(), machine.format_activation()]
+        self.container.carry_out(self.container.moves, self._own.run_dir, before_start=links)
+        self._wait_for_container()
+        self._has_new_daemon = True
+
+    def return_to_old_container(self) -> None:
+        self.container.carry_out(list_return_moves(self.container.read_containers()), self._own.run_dir)
+        self.machine = self.machine.prepare_other(self.container.enter_running())
+        self._wait_for_container()
+
+    def _wait_for_container(self) -> None:
+        deadline = time.monotonic() + DAEMON_TIMEOUT_S
+        while not self.read_status():
+            self.container.reject_exit()
+            if time.monotonic() > deadline:
+                raise CommandFailed(self._describe_silence())
+            time.sleep(POLL_PERIOD_S)
+
+    def upgrade(self) -> None:
+        """Replace only the daemon. If the new one does not start, the previous one runs again."""
+        by_systemd = self._is_unit_active()
+        links = {path: self._call(agent.read_link, path) for path in (VERSION_LINK, COMMAND)}
+        self._activate()
+        try:
+            self.restart_daemon()
+        except CommandFailed as e:
+            for path in filter(links.get, links):
+                self._call(agent.link, path, links[path])
+            self._replace_daemon(self.inspection.daemon, by_systemd=by_systemd)
+            raise CommandFailed(f"{e}; the previous version was started again") from None
+
+    def restart_daemon(self) -> StatusJson:
+        """Restart it with the installed version. The components keep running."""
+        before = self.wait_for_daemon()["started_at"]
+        command = self.inspection.daemon or _BACKGROUND_COMMAND
+        self._replace_daemon([str(COMMAND), *command[command.index("run") :]], by_systemd=self._is_unit_active())
+        return self.wait_for_status(
+            lambda status: status["started_at"] != before and status["version"] == __version__,
+            DAEMON_TIMEOUT_S,
+            lambda: "the previous daemon still runs, or another program has started it again",
+        )
+
+    def _is_unit_active(self) -> bool:
+        return self.has_systemd and self.machine.host.query("systemctl", "is-active", UNIT) is not None
+
+    def _activate(self) -> None:
+        self.machine.host.run("sh", "-ec", self.machine.format_activation())
+        self._install_command()
+
+    def _install_command(self) -> None:
+        machine = self.machine
+        if machine.container:
+            script = build_host_command(self.container.runtime.name, CURRENT, self._call(agent.get_python))
+            self._call(agent.write, COMMAND_SCRIPT, 0o755, data=script)
+            manager = "systemctl" if self.has_systemd else self.container.runtime.name
+            self._call(agent.write, START_COMMAND_FILE, PUBLIC, data=f"{manager} start {CURRENT}".encode())
+            if (found := self.container.found.latest) and not found.spec.number:
+                self._call(agent.write, IMAGE_FILE, PUBLIC, data=found.spec.image.encode())
+        self._call(agent.link, COMMAND, COMMAND_SCRIPT if machine.container else INSTALLED_COMMAND)
+        if self.has_systemd and not machine.container:
+            self._call(
+                agent.write,
+                f"/usr/lib/systemd/system/{UNIT}",
+                PUBLIC,
+                data=(find_shipped("systemd") / UNIT).read_bytes(),
+            )
+            machine.host.run("systemctl", "daemon-reload")
+
+    def _replace_daemon(self, argv: list[str], *, by_systemd: bool) -> None:
+        machine = self.machine
+        if machine.container:
+            # After `docker kill`, Docker would no longer restart the container.
+            machine.shell.run("sh", "-c", "kill -USR1 1")
+        elif by_systemd:
+            machine.host.run("systemctl", "restart", UNIT)
+        else:
+            lock = self._own.state_dir / LOCK_FILE
+            self._call(agent.start_daemon, argv, self.inspection.env, self.inspection.working_dir, self._log, lock)
+
+    @property
+    def _log(self) -> Path:
+        return self._own.log_dir / "yrnode.log"
+
+    def _describe_silence(self) -> str:
+        log = "journalctl -u yrnode" if self.has_systemd else str(self._log)
+        if found := self.machine.container:
+            log = f"{found.runtime.name} logs {CURRENT}"
+        return f"yrnode does not respond; see {log} there"

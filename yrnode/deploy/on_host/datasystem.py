@@ -1,0 +1,100 @@
+"""Find the Python of this host's ranks, and the datasystems that it has already."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from yrnode.config.deploy import DSCLI
+from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.layout import get_node_directories
+from yrnode.config.paths import PROGRAMS_DIR
+from yrnode.deploy.on_host.environment import find_daemon_process, read_environment
+from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.model.errors import UsageError
+from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.base.spec.copied_datasystem import read_copy
+from yrnode.programs.base.spec.environment import find_program
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.python_programs import find_interpreter
+from yrnode.programs.specs import create_host
+
+TIMEOUT_S = 60.0
+_DESCRIBE_PYTHON = """
+import json, os, site, sys
+paths = [*sys.path, site.getusersitepackages(), *os.environ.get("PYTHONPATH", "").split(":")]
+print(json.dumps({
+    "path": os.path.realpath(sys.executable),
+    "version": "%d.%d" % sys.version_info[:2],
+    "glibc": int(os.confstr("CS_GNU_LIBC_VERSION").split(".")[1]),
+    "has_sdk": any(os.path.isfile(f"{directory}/yr/datasystem/__init__.py") for directory in paths),
+}))
+"""
+"""Root runs it in isolated mode, so it names the further directories of a rank itself."""
+
+
+@dataclass(frozen=True)
+class DatasystemRequest:
+    text: str
+    node: str
+    is_in_image: bool
+
+
+@dataclass(frozen=True)
+class RankPython:
+    """The interpreter of the ranks. `glibc`: the minor version, such as 35."""
+
+    path: str
+    version: str
+    glibc: int
+    has_sdk: bool
+
+
+@dataclass(frozen=True)
+class FoundDatasystems:
+    own_dscli: Path | None
+    """The program of the host or the image."""
+    python: RankPython | None
+    problem: str = ""
+    """Why the ranks' Python is not known."""
+    has_usable_copy: bool = False
+    """An earlier deployment has copied a datasystem for this version of Python."""
+
+
+def find_datasystems(request: DatasystemRequest) -> FoundDatasystems:
+    cluster = parse_for_host(request.text)
+    daemon = find_daemon_process(get_node_directories(cluster, request.node).state_dir, may_be_hidden=True)
+    env = read_environment(daemon, request.is_in_image)
+    program = shutil.which(DSCLI, path=env.get("PATH", os.defpath))
+    own_dscli = Path(program) if program and not read_copy(program) else None
+    try:
+        python = _describe_python(create_host(cluster, request.node, env, cluster.env_scripts))
+    except UsageError as e:
+        return FoundDatasystems(own_dscli, None, e.lines[0])
+    return FoundDatasystems(own_dscli, python, has_usable_copy=_has_usable_copy(python))
+
+
+def _describe_python(host: Host) -> RankPython:
+    vllm = find_program(host.cluster.bin.vllm, host.engine_env)
+    # A node without vLLM still runs a worker.
+    python = find_interpreter(vllm, host.engine_env) if shutil.which(vllm[0]) else sys.executable
+    if not python:
+        raise UsageError("the Python of bin.vllm is not known")
+    if problems := find_world_writable_files(Path(vllm[0]), Path(python)):
+        raise UsageError(*problems)
+    result = run_command([python, "-I", "-B", "-c", _DESCRIBE_PYTHON], host.engine_env, TIMEOUT_S)
+    try:
+        return RankPython(**json.loads(result.output.splitlines()[-1]))
+    except (IndexError, ValueError):
+        raise UsageError(f"the Python of bin.vllm fails: {result.describe_failure()}") from None
+
+
+def _has_usable_copy(python: RankPython) -> bool:
+    copy = read_copy(PROGRAMS_DIR / DSCLI)
+    if copy is None:
+        return False
+    return copy.packages.parent.name == f"python{python.version}" and copy.dscli.with_name("python").exists()

@@ -1,0 +1,74 @@
+"""Find the mounts in which a running container still has what its host has replaced since.
+
+The command `yrnode` of a host uses this, and it extends the agent. So it runs with Python 3.7 or later.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+from typing import Any
+
+_COMPARISON_TIMEOUT_S = 20.0
+_USED_PATHS_MODULE = "yrnode.deploy.used_paths"
+_IDENTIFY_PATHS = """
+import hashlib, json, os, sys
+
+def identify(path):
+    try:
+        found = os.stat(path)
+        inode = f"{found.st_dev}:{found.st_ino}"
+        if os.path.isfile(path) and found.st_size < 1 << 24:
+            with open(path, "rb") as file:
+                return [inode, hashlib.sha256(file.read()).hexdigest()]
+        return [inode] if os.path.isfile(path) or os.listdir(path) else []
+    except PermissionError:
+        return None
+    except OSError:
+        return []
+
+print(json.dumps([identify(path) for path in sys.argv[1:]]))
+"""
+"""Prints the inode and the hash of each path: an empty list without content, and null if that is unknown."""
+_NOT_COMPARED = ("/etc/localtime", "/dev/", "/proc/", "/sys/")
+"""Updates of the system replace the first, and the kernel's files change by themselves."""
+
+
+def describe_stale_mounts(runtime: str, container: str, python: str) -> tuple[str, bool, str]:
+    """Return the problem with its fix, whether the cluster file names such a path, and the node's name.
+
+    The text is empty if no problem was observed. `python`: that of yrnode in the container.
+    """
+    stale: dict[str, str] = {}
+    node = "this node"
+    used = []
+    with contextlib.suppress(OSError, ValueError, LookupError, subprocess.SubprocessError):
+        stale = _find_stale_mounts(runtime, container, python)
+        if stale:
+            node, used = _read_json_output(runtime, "exec", container, python, "-Im", _USED_PATHS_MODULE)
+    if not stale:
+        return "", False, node
+    is_used = any(f"{path}/".startswith(f"{target}/") for path in used for target in stale)
+    problem = f"the container still has the old {', '.join(sorted(stale.values()))}, which the host has replaced"
+    return f"{problem}; run {runtime} restart {container} there, which also restarts its ranks", is_used, node
+
+
+def _find_stale_mounts(runtime: str, container: str, python: str) -> dict[str, str]:
+    """Return their paths on the host, by those in the container."""
+    mounts = _read_json_output(runtime, "container", "inspect", container)[0]["Mounts"]
+    bound = [m for m in mounts if m["Type"] == "bind" and not f"{m['Destination']}/".startswith(_NOT_COMPARED)]
+    sources = [mount["Source"] for mount in bound]
+    targets = [mount["Destination"] for mount in bound]
+    # Another process reads the host's files too, because a network file system may hang.
+    outside = _read_json_output(sys.executable, "-ISc", _IDENTIFY_PATHS, *sources)
+    inside = _read_json_output(runtime, "exec", container, python, "-ISc", _IDENTIFY_PATHS, *targets)
+    # The manual advises to leave an empty directory in the place of deleted weights.
+    compared = (at for at in range(len(bound)) if outside[at] and inside[at] is not None)
+    return {targets[at]: sources[at] for at in compared if set(outside[at]).isdisjoint(inside[at])}
+
+
+def _read_json_output(*argv: str) -> Any:
+    done = subprocess.run(argv, input=b"", capture_output=True, timeout=_COMPARISON_TIMEOUT_S, check=True)
+    return json.loads(done.stdout)

@@ -1,0 +1,97 @@
+"""Which entries of a host's directories are yrnode's. Any other name belongs to the user, and is never removed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.deploy import PROGRAMS
+from yrnode.config.layout import get_node_directories
+from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
+from yrnode.deploy.connection import AgentConnection
+from yrnode.deploy.on_host import undo
+from yrnode.model.layout import KEEPALIVED, name_service
+from yrnode.relay.protocol import access_log
+
+_STATE_FILES = (
+    *("answers.json", "availability.json", "cluster-version.json", "etcd-data.json", "etcd-member.json"),
+    *("events.jsonl", "format-1", "format.json", "node-name", "notifications.json", "operator-requests.json"),
+    *("ownership.key", "rank-starts.json", "remedies.json", "revisions.json", "router-backends.json"),
+    *("downtimes.json", "events.seq", "good-starts.json", "start-times.json", "yrnode.lock"),
+)
+_DIGEST = "[0-9a-f]{12}"
+_COMPILED = r"uid-\d+"
+
+
+@dataclass(frozen=True)
+class OwnEntries:
+    """The entries of `directory` that match `pattern`. `is_own_directory`: it is removed too once it is empty."""
+
+    directory: Path
+    pattern: str
+    is_own_directory: bool = False
+
+    def matches(self, name: str) -> bool:
+        """Also for a rotated, damaged or half written copy."""
+        copies = rf"(\.[1-3]|\.corrupt|\.unreadable-\d+|\.yrnode-new)?|\.({self.pattern})\.new"
+        return bool(re.fullmatch(f"({self.pattern}){copies}", name))
+
+
+VERSIONS = OwnEntries(INSTALL_DIR / "venvs", rf"\d.*-{_DIGEST}", is_own_directory=True)
+"""Those of the .deb and the .rpm have a shorter suffix."""
+PROGRAM_LINKS = OwnEntries(PROGRAMS_DIR, "|".join(PROGRAMS), is_own_directory=True)
+INSTALLATION = (
+    PROGRAM_LINKS,
+    OwnEntries(PROGRAMS_DIR.parent, f"({'|'.join(PROGRAMS)})-{_DIGEST}|replaced", is_own_directory=True),
+    OwnEntries(INSTALL_DIR, r"in-container|image|next-image|start-command|\.venv\.new", is_own_directory=True),
+    VERSIONS,
+)
+
+
+def list_run_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
+    """The records and sockets of running components."""
+    pattern = rf"({_match_components(cluster)})(\.json|\.sock)?|etcd\.json|yrnode\.sock|leftover-memory\.json"
+    return [OwnEntries(get_node_directories(cluster, node).run_dir, pattern)]
+
+
+def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
+    """Logs and stored data."""
+    own = get_node_directories(cluster, node)
+    components = _match_components(cluster)
+    access_files = "|".join(map(re.escape, (access_log.FILE, access_log.MARK_FILE)))
+    return [
+        OwnEntries(own.log_dir / access_log.DIRECTORY, access_files, is_own_directory=True),
+        OwnEntries(own.log_dir, rf"({components}|etcd|yrnode|datasystem-probe)\.log|datasystem-probe"),
+        OwnEntries(own.state_dir / "compiled", _COMPILED, is_own_directory=True),
+        OwnEntries(own.etcd_data_dir, r"member(\.aside-\d+)?|yrnode\.json"),
+        OwnEntries(own.etcd_data_dir.parent, rf"{re.escape(own.etcd_data_dir.name)}\.drill-\d+"),
+        OwnEntries(own.get_working_dir("etcd"), r"yrnode\.json", is_own_directory=True),
+        OwnEntries(own.state_dir, "|".join([components, *map(re.escape, _STATE_FILES)])),
+        OwnEntries(own.state_dir / "groups", r".+\.json", is_own_directory=True),
+        OwnEntries(own.state_dir / "revisions", r"\d+-[0-9a-f]+\.json", is_own_directory=True),
+    ]
+
+
+def list_shared_entries(clusters: Iterable[Cluster]) -> list[OwnEntries]:
+    """The compiled files in a directory that the user has named. Other hosts and clusters may use them."""
+    named = (cluster.restarts.compile_dir for cluster in clusters)
+    return [OwnEntries(directory, _COMPILED) for directory in named if directory]
+
+
+def _match_components(cluster: Cluster) -> str:
+    """Return a pattern for their names in paths. It lacks etcd, whose directory may have the user's backups."""
+    services = [KEEPALIVED, *(name_service(key, service.part_of) for key, service in cluster.services.items())]
+    names = (re.escape(name.replace("/", "-")) for name in services)
+    ranks = (rf"rank-{re.escape(group)}-\d+(\.\d\d?)?(\.standby)?" for group in cluster.groups)
+    return "|".join(["worker", "router", "relay", *ranks, *names])
+
+
+def find_own_paths(connection: AgentConnection, wanted: Iterable[OwnEntries]) -> list[Path]:
+    """Return those that the host has, in the given order."""
+    distinct = list(dict.fromkeys(wanted))
+    names = connection.call(undo.list_directories, *{entries.directory for entries in distinct})
+    found = (e.directory / name for e in distinct for name in names.get(str(e.directory), ()) if e.matches(name))
+    return list(dict.fromkeys(found))

@@ -1,0 +1,210 @@
+"""What a deployment will do on checked hosts, and why it must not. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from yrnode import __version__
+from yrnode.config.cluster import Cluster
+from yrnode.config.deploy import DSCLI
+from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.config.layout import get_startup_settings
+from yrnode.config.newer_settings import find_newer_settings
+from yrnode.deploy.fleet import HostsFailed, format_by_node
+from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy, parse_for_host
+from yrnode.deploy.plan_facts import ObservedNode, ObservedSite
+from yrnode.deploy.replacement_scope import ReplacementScope, plan_replacement
+from yrnode.model.errors import CommandFailed
+from yrnode.model.text import shorten_names
+from yrnode.model.versions import FIRST_VERSION, is_before
+from yrnode.node.operator.apply import reject_fixed_changes
+from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
+from yrnode.programs.health_checks import list_check_versions
+
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import ChangeEffectJson
+    from yrnode.interface.status import StatusJson
+
+
+@dataclass(frozen=True)
+class Plan:
+    steps: dict[str, list[str]]
+    """By node, its lines in the plan."""
+    members: list[str]
+    """The nodes of the running revision. The others start after `apply`."""
+    is_stopped: bool
+    """No node runs."""
+    replaced: int | None
+    """The number of the running revision, if the file differs from it."""
+    changes: list[ChangeEffectJson]
+    reversals: list[str]
+    """The warnings that the file undoes later revisions."""
+    warnings: list[str]
+    pending: list[str]
+    """The targets that an earlier `apply` has left for a rollout."""
+    replacement: ReplacementScope
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self.replaced or self.pending or self.replacement.rounds) or any(self.steps.values())
+
+
+def build_plan(site: ObservedSite, *, is_unattended: bool) -> Plan:
+    """Raises CommandFailed or UsageError."""
+    if problems := list(_find_problems(site)):
+        raise HostsFailed(problems)
+    pending = list_pending_targets(site.status)
+    has_other_changes = bool(pending)
+    running = site.cluster
+    reversals = []
+    if replaced := _find_replaced_revision(site):
+        reversals = _describe_reversal(site, replaced, is_unattended=is_unattended)
+        running = parse_for_host(replaced.text, f"revision {replaced.number}", is_stored=True)
+        reject_fixed_changes(running, site.cluster, str(site.path), is_stopped=site.is_stopped)
+        if site.left_out:
+            _reject_newer_settings(site, running, replaced.text)
+        has_other_changes |= differ_beyond_deploy(replaced.text, site.text)
+    replacement = plan_replacement(site, running, has_other_changes=has_other_changes)
+    warnings = list(_list_warnings(site))
+    if replacement.rounds and has_other_changes:
+        warnings.append(
+            "the new containers start with the running revision; the other changes are rolled out after that"
+        )
+    return Plan(
+        steps={node.name: list(_list_steps(node, _predict_restart_keys(site, node, running))) for node in site.nodes},
+        members=[node.name for node in site.nodes if node.name in running.nodes],
+        is_stopped=site.is_stopped,
+        replaced=(replaced.number or 1) if replaced else None,
+        changes=[{**format_config_change(change), "effect": ""} for change in diff_clusters(running, site.cluster)],
+        reversals=reversals,
+        warnings=warnings,
+        pending=pending,
+        replacement=replacement,
+    )
+
+
+def _find_replaced_revision(site: ObservedSite) -> UsedRevision | None:
+    """Return the latest revision of the hosts, unless it has the file's text."""
+
+    def get_priority(revision: UsedRevision) -> tuple[int, int, int]:
+        """A node that has joined late may lack the earlier revisions."""
+        return revision.number, revision.reversal.equal_revision, len(revision.reversal.undone_keys)
+
+    latest = max((node.revision for node in site.nodes if node.revision), key=get_priority, default=None)
+    return latest if latest and latest.text != site.text else None
+
+
+def _describe_reversal(site: ObservedSite, current: UsedRevision, *, is_unattended: bool) -> list[str]:
+    """Raises CommandFailed for an unattended deployment of an earlier revision."""
+    fetch = "get the current file with yrnode config show, and restore its redacted secrets"
+    undone = sorted(current.reversal.undone_keys.items())
+    lines = [f"{site.path} undoes revision {number} in {shorten_names(keys)}" for number, keys in undone]
+    if equal := current.reversal.equal_revision:
+        stale = f"{site.path} is stale: it is revision {equal}, and the cluster has revision {current.number}"
+        if is_unattended:
+            raise CommandFailed(f"{stale}; {fetch}; to roll back, run without --yes")
+        return [stale, *lines]
+    if lines:
+        lines.append(f"if you have edited an outdated copy, {fetch}")
+    return lines
+
+
+def list_restart_keys(started_with: Mapping[str, str], cluster: Cluster, node: str) -> list[str]:
+    """Return the keys of `cluster` that take effect only when the node's daemon restarts."""
+    return [key for key, value in get_startup_settings(cluster, node).items() if started_with.get(key) != value]
+
+
+def _predict_restart_keys(site: ObservedSite, node: ObservedNode, running: Cluster) -> list[str]:
+    if node.status and not (node.needs_upgrade or node.has_outdated_container):
+        return list_restart_keys(node.status["startup_settings"], site.cluster, node.name)
+    if site.is_stopped or node.name not in running.nodes:
+        return []
+    # Its new daemon starts before the file is applied.
+    return list_restart_keys(get_startup_settings(running, node.name), site.cluster, node.name)
+
+
+def list_pending_targets(status: StatusJson | None) -> list[str]:
+    """Return the targets that a rollout would change now. It leaves out those that need a fenced node."""
+    targets = status["config"]["targets"] if status else ()
+    return list(dict.fromkeys(t["name"] for t in targets if t["pending"] and not t.get("fenced_nodes")))
+
+
+def _reject_newer_settings(site: ObservedSite, running: Cluster, running_text: str) -> None:
+    """Raise CommandFailed if `apply` would wait for the upgrade of a node that is left out."""
+    status = site.status
+    reached = status["versions"]["reached"] if status and "versions" in status else FIRST_VERSION
+    checks = list_check_versions()
+    applied = find_newer_settings(running, running_text, reached, checks)
+    for setting, version in find_newer_settings(site.cluster, site.text, reached, checks).items():
+        if setting not in applied:
+            problem = f"{setting} needs yrnode {version} on all nodes, also on {shorten_names(list(site.left_out))}"
+            flags = ", and pass flags such as --image" if setting.startswith("deploy") else ""
+            raise CommandFailed(f"{site.path}: {problem}; until then, remove it from the file{flags}")
+
+
+def _find_problems(site: ObservedSite) -> Iterator[tuple[str, str]]:
+    for node in site.nodes:
+        if is_before(__version__, node.version):
+            problem = f"it has yrnode {node.version}, and this is the older {__version__}"
+            yield node.name, f"{problem}; deploy with {node.version} or later"
+    revisions = {node.name: node.revision for node in site.nodes if node.revision}
+    first: dict[int, str] = {}
+    for name, revision in revisions.items():
+        other = first.setdefault(revision.number, name)
+        if revision.number and revisions[other].text != revision.text:
+            yield (
+                name,
+                f"its revision {revision.number} differs from that of {other}, so they belong to different clusters",
+            )
+
+
+def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
+    if node.new_programs:
+        yield f"copy {', '.join('the datasystem' if name == DSCLI else name for name in node.new_programs)}"
+    if node.own_dscli:
+        yield f"use the datasystem of {node.own_dscli} instead of the copy"
+    if node.new_files:
+        yield f"write {', '.join(path.name for path in node.new_files)}"
+    if node.needs_upgrade:
+        yield f"upgrade yrnode {node.version} to {'another build' if node.version == __version__ else __version__}"
+    if node.container and node.container.lacks_unit:
+        yield "let the systemd unit yrnode manage the running container"
+    if node.container and node.container.change:
+        yield node.container.change
+    elif not node.is_running:
+        way = "with systemd" if node.has_systemd else "in the background"
+        yield f"install yrnode {__version__}"
+        yield f"start it in {node.container.image}" if node.container else f"start it {way}"
+    if restart_keys:
+        yield f"restart only the daemon for {', '.join(restart_keys)}"
+
+
+def _list_warnings(site: ObservedSite) -> Iterator[str]:
+    yield from (f"{name} is skipped because {reason}" for name, reason in site.left_out.items())
+    if site.new_ca_dir:
+        yield f"the deployment creates a CA in {site.new_ca_dir}; keep a backup for new hosts and renewals"
+    if site.unused_ca_dir:
+        yield f"the hosts keep their certificates, which were signed by a different CA than {site.unused_ca_dir}"
+    if site.absent_packages:
+        yield f"deploy.packages: {site.absent_packages} is not on this machine, so the default wheels are used"
+    for name, path in site.kept_programs.items():
+        yield f"deploy.programs.{name}: {path} is not on this machine, so the hosts keep their copies"
+    if bare := [node.name for node in site.nodes if not (node.is_running or node.has_systemd or node.container)]:
+        yield f"{shorten_names(bare)}: without systemd, yrnode does not start after a reboot; then deploy again"
+    if old := [node.version for node in site.nodes if node.version and is_before(node.version, __version__)]:
+        yield (
+            "the upgrade does not restart ranks, but after the last node is upgraded you cannot downgrade to "
+            f"{old[-1]}"
+        )
+    yield from site.container_warnings
+    yield from format_by_node((n.name, line) for n in site.nodes if n.is_running for line in _warn_of_running_node(n))
+
+
+def _warn_of_running_node(node: ObservedNode) -> Iterator[str]:
+    for path in node.overwritten_files:
+        yield f"{path} is in use, and is replaced by a file that differs"
+    has_worker = node.status and WORKER_COMPONENT in node.status["components"]
+    if has_worker and not node.has_outdated_container and DSCLI in node.new_programs:
+        yield "its worker and ranks keep their datasystem for now; to switch all at once, stop and start all nodes"

@@ -1,0 +1,84 @@
+"""The observed facts from which a deployment is planned."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from yrnode.config.cluster import Cluster
+    from yrnode.deploy.on_host.inspection import UsedRevision
+    from yrnode.interface.status import StatusJson
+
+
+@dataclass(frozen=True)
+class ObservedContainer:
+    """How a host's container differs from the one that it should have."""
+
+    image: str
+    change: str = ""
+    """The plan's line, if the container is outdated or its replacement was interrupted."""
+    is_outdated: bool = False
+    changes_image: bool = False
+    has_moves: bool = False
+    lacks_unit: bool = False
+    image_id: str = ""
+    keeps_image: bool = False
+    """See `Container`."""
+
+
+@dataclass(frozen=True)
+class ObservedNode:
+    name: str
+    version: str = ""
+    """That of the daemon, or else of the installed command."""
+    status: StatusJson | None = None
+    revision: UsedRevision | None = None
+    container: ObservedContainer | None = None
+    is_running: bool = False
+    is_interrupted: bool = False
+    """An earlier run has begun to replace its container."""
+    needs_upgrade: bool = False
+    has_systemd: bool = True
+    new_programs: Sequence[str] = ()
+    own_dscli: Path | None = None
+    """The datasystem of the host or image, if it replaces an earlier copy."""
+    new_files: Sequence[Path] = ()
+    overwritten_files: Sequence[Path] = ()
+    """Those of the new files that exist with another content, except for the cluster file."""
+
+    @property
+    def has_outdated_container(self) -> bool:
+        return self.container is not None and self.container.is_outdated
+
+    @property
+    def is_undisturbed(self) -> bool:
+        return self.is_running and not self.is_interrupted
+
+
+@dataclass(frozen=True)
+class ObservedSite:
+    """The cluster file and its checked hosts."""
+
+    path: Path
+    text: str
+    cluster: Cluster
+    nodes: Sequence[ObservedNode]
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    new_ca_dir: Path | None = None
+    """Where the deployment creates a CA."""
+    unused_ca_dir: Path | None = None
+    """The operator's directory `ca`, if the hosts have another CA."""
+    kept_programs: Mapping[str, Path] = field(default_factory=dict)
+    absent_packages: Path | None = None
+    container_warnings: Sequence[str] = ()
+
+    @property
+    def is_stopped(self) -> bool:
+        return not any(node.is_running or node.is_interrupted for node in self.nodes)
+
+    @property
+    def status(self) -> StatusJson | None:
+        return next((node.status for node in self.nodes if node.status), None)

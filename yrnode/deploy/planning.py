@@ -1,0 +1,83 @@
+"""Read the facts for a plan from checked hosts. Nothing here changes them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+from yrnode.config.deploy import DSCLI
+from yrnode.deploy.container_notes import describe_container_change, list_container_warnings
+from yrnode.deploy.container_state import shorten_id
+from yrnode.deploy.fleet import format_by_node, run_on_all
+from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.plan import Plan, build_plan
+from yrnode.deploy.plan_facts import ObservedContainer, ObservedNode, ObservedSite
+from yrnode.deploy.site import CLUSTER_FILE, Site
+from yrnode.model.text import WARNING_MARK
+
+
+def plan_deployment(site: Site, *, is_unattended: bool) -> Plan:
+    """Raises CommandFailed or UsageError."""
+    plan = build_plan(_observe_site(site), is_unattended=is_unattended)
+    return _add_effects(site, plan) if plan.replaced else plan
+
+
+def _observe_site(site: Site) -> ObservedSite:
+    containers = {node.name: node.container for node in site.nodes if node.machine.container}
+    supplies = site.nodes[0].machine.supplies
+    return ObservedSite(
+        path=site.file.path,
+        text=site.file.text,
+        cluster=site.cluster,
+        nodes=list(run_on_all(site.nodes, _observe_node).values()),
+        left_out=site.left_out,
+        new_ca_dir=site.certificates.ca_dir if site.certificates.creates_authority else None,
+        unused_ca_dir=site.certificates.ca_dir if site.certificates.has_other_authority else None,
+        kept_programs=supplies.kept_programs,
+        absent_packages=supplies.absent_packages,
+        container_warnings=format_by_node(list_container_warnings(containers, site.cluster.deploy)),
+    )
+
+
+def _observe_node(node: DeployedNode) -> ObservedNode:
+    machine = node.successor or node.machine
+    return ObservedNode(
+        name=node.name,
+        version=node.read_version(),
+        status=node.status,
+        revision=node.inspection.revision,
+        container=_observe_container(node) if machine.container else None,
+        is_running=node.is_running,
+        is_interrupted=node.is_interrupted,
+        needs_upgrade=node.needs_upgrade,
+        has_systemd=node.has_systemd,
+        new_programs=machine.list_new_programs(),
+        own_dscli=machine.own_programs.get(DSCLI),
+        new_files=list(node.new_files),
+        overwritten_files=sorted(node.present_files & node.new_files.keys() - {CLUSTER_FILE}),
+    )
+
+
+def _observe_container(node: DeployedNode) -> ObservedContainer:
+    container = node.container
+    return ObservedContainer(
+        image=container.spec.image,
+        change=describe_container_change(container) if node.successor or node.is_interrupted else "",
+        is_outdated=node.successor is not None,
+        changes_image=container.changes_image,
+        has_moves=bool(container.moves),
+        lacks_unit=node.lacks_unit,
+        image_id=shorten_id(container.spec.image_id),
+        keeps_image=container.keeps_image,
+    )
+
+
+def _add_effects(site: Site, plan: Plan) -> Plan:
+    """Only a daemon can preview the effect of each change, and it rejects new keys until all nodes are upgraded."""
+    ready = [node for node in site.select(plan.members) if node.status and not node.status["config"]["blocker"]]
+    if not ready or any(node.needs_upgrade for node in site.nodes):
+        return plan
+    file = ready[0].machine.put(site.file.path.name, site.file.text.encode())
+    compared = json.loads(ready[0].run_yrnode("apply", file, "--dry-run", "-o", "json"))
+    warnings = [line.removeprefix(WARNING_MARK) for line in compared["warnings"] + compared["replacements"]]
+    return replace(plan, changes=compared["changes"], warnings=[*plan.warnings, *warnings])

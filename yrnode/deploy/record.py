@@ -1,0 +1,162 @@
+"""The record on each host of what deployments have changed there. Only a removal decides by it."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel, ValidationError
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.etcd import CA, CERT, KEY
+from yrnode.config.layout import get_node_directories
+from yrnode.config.load import ClusterFile
+from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_RUN_DIR, INSTALL_DIR, VERSION_LINK
+from yrnode.deploy import own_files
+from yrnode.deploy.container_unit import UNIT_PATHS
+from yrnode.deploy.files import SECRET, read_named_files
+from yrnode.deploy.machine import StagedMachine
+from yrnode.deploy.node import COMMAND, DeployedNode
+from yrnode.deploy.on_host import agent, undo
+from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.runtime import RUNTIMES
+from yrnode.deploy.shell import UNIT, Shell
+from yrnode.deploy.site import CLUSTER_FILE, Site
+from yrnode.model.errors import UsageError
+from yrnode.process.lock import LOCK_FILE
+
+RECORD_FILE = Path("/var/lib/yrnode-deploy.json")
+"""It is outside the installation, because it lasts as long as the stored data."""
+PACKAGE_SETUP = INSTALL_DIR / "setup"
+UNIT_FILE = Path("/usr/lib/systemd/system") / UNIT
+PODMAN_UNIT = "podman-restart.service"
+"""Deployments before 0.5.0 have enabled it."""
+USERS = ("yrnode-etcd", "yrnode-router")
+_USER_COMMENT = "Runs a component of yrnode"
+_UNIT_DIRECTORIES = (DEFAULT_RUN_DIR, Path("/var/lib/yrnode"), Path("/var/log/yrnode"))
+"""systemd creates them, whichever the cluster file names."""
+
+
+class HostRecord(BaseModel, extra="allow"):
+    text: str = ""
+    """The cluster file of the last deployment."""
+    files: dict[Path, dict[str, Any] | None] = {}
+    """For each written file or link, the one that it has replaced, or None."""
+    directories: set[Path] = set()
+    """Those that did not exist."""
+    foreign: set[Path] = set()
+    """Entries that have one of yrnode's names, but existed before it first ran."""
+    users: set[str] = set()
+    units: set[str] = set()
+    runtimes: set[str] = set()
+    package: str = ""
+    """Identifies the .deb or .rpm that was installed at the first deployment."""
+
+
+def record_changes(site: Site, node: DeployedNode) -> None:
+    """Call this before the changes, so that an interrupted deployment can be removed too."""
+    machine = node.machine
+    host = machine.host
+    record = load_record(machine, site.file) or HostRecord()
+    if not record.files:
+        record.package = identify_package(host)
+    if not record.text and not host.list_existing(
+        get_node_directories(site.cluster, node.name).state_dir / LOCK_FILE
+    ):
+        entries = own_files.list_data_entries(site.cluster, node.name)
+        entries += own_files.list_run_entries(site.cluster, node.name)
+        record.foreign = set(own_files.find_own_paths(machine.connection, entries))
+    record.text = site.file.text
+    files = [*node.new_files, COMMAND, VERSION_LINK]
+    directories = list_node_directories(site.cluster, node.name)
+    if node.has_systemd:
+        record.units.add(UNIT)
+        if machine.container:
+            files += UNIT_PATHS
+        else:
+            files.append(UNIT_FILE)
+            directories += _UNIT_DIRECTORIES
+    if machine.container:
+        record.runtimes.add(machine.container.runtime.name)
+    else:
+        record.users.update(user for user in USERS if host.query("id", user) is None)
+    record.files |= {
+        path: machine.connection.call(undo.save_file, path) for path in files if path not in record.files
+    }
+    needed = {*directories, *(parent for path in (*files, *directories) for parent in path.parents)}
+    record.directories |= needed - set(map(Path, host.list_existing(*needed)))
+    save_record(host, record)
+
+
+def save_record(host: Shell, record: HostRecord) -> None:
+    host.connection.call(agent.write, RECORD_FILE, SECRET, data=record.model_dump_json().encode())
+
+
+def load_record(machine: StagedMachine, file: ClusterFile) -> HostRecord | None:
+    """Return None if no deployment has changed the host."""
+    with contextlib.suppress(ValidationError):
+        return HostRecord.model_validate_json(read_file(machine.host, RECORD_FILE))
+    is_deployed = own_files.find_own_paths(machine.connection, [own_files.VERSIONS])
+    return _infer_record(machine, file) if is_deployed else None
+
+
+def _infer_record(machine: StagedMachine, file: ClusterFile) -> HostRecord:
+    """0.3.0 has kept no record. What may be the user's is left out."""
+    host = machine.host
+    text = read_file(host, CLUSTER_FILE).decode(errors="replace")
+    cluster = parse_stored_text(text)
+    if cluster is None or machine.name not in cluster.nodes:
+        text = file.text
+        cluster = parse_for_host(text)
+    files = [CLUSTER_FILE, *_find_copies(host, file)]
+    directories = [
+        *list_node_directories(cluster, machine.name),
+        *_UNIT_DIRECTORIES,
+        *(path.parent for path in files),
+    ]
+    script = read_file(host, COMMAND_SCRIPT).decode(errors="replace")
+    record = HostRecord(
+        text=text,
+        files=dict.fromkeys([*files, COMMAND, VERSION_LINK]),
+        directories={directory for directory in directories if "yrnode" in directory.parts},
+        runtimes={runtime for runtime in RUNTIMES if runtime in script},
+        users={user for user in USERS if _USER_COMMENT in (host.query("env", "getent", "passwd", user) or "")},
+    )
+    if not script and host.has_systemd():
+        record.files[UNIT_FILE] = None
+        record.units.add(UNIT)
+    return record
+
+
+def _find_copies(host: Shell, file: ClusterFile) -> list[Path]:
+    """Return the files in /etc/yrnode that the operator's machine has too, or can issue again."""
+    cluster = parse_for_host(file.text)
+    found = [path for path, own in read_named_files(file, cluster).items() if read_file(host, path) == own.content]
+    authority = file.path.absolute().parent / "ca" / CA
+    directory = cluster.etcd.tls.directory if cluster.etcd.tls and not cluster.etcd.external else None
+    if directory and authority.is_file() and read_file(host, directory / CA) == authority.read_bytes():
+        found += (directory / name for name in (CA, CERT, KEY))
+    return [path for path in found if CLUSTER_FILE.parent in path.parents]
+
+
+def list_node_directories(cluster: Cluster, node: str) -> list[Path]:
+    own = get_node_directories(cluster, node)
+    written = (own.state_dir, own.run_dir, own.log_dir, own.etcd_data_dir, cluster.restarts.compile_dir)
+    return list(filter(None, written))
+
+
+def identify_package(host: Shell) -> str:
+    """Return a text that differs for each version of the .deb or .rpm. It is empty if none is installed."""
+    return host.run("sha256sum", PACKAGE_SETUP) if host.list_existing(PACKAGE_SETUP) else ""
+
+
+def read_file(host: Shell, path: Path) -> bytes:
+    """A missing file is empty."""
+    return bytes.fromhex(host.connection.call(agent.read, path)[0] or "")
+
+
+def parse_stored_text(text: str) -> Cluster | None:
+    with contextlib.suppress(UsageError):
+        return parse_for_host(text, is_stored=True)
+    return None

@@ -1,0 +1,80 @@
+"""Stop a node for good: below systemd, in a container, or with neither."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from yrnode.deploy.container_state import NAMES
+from yrnode.deploy.node import COMMAND, POLL_PERIOD_S
+from yrnode.deploy.on_host import agent, undo
+from yrnode.deploy.on_host.environment import SERVICE_PATH
+from yrnode.deploy.removal.deployment import HostDeployment
+from yrnode.deploy.runtime import LABEL, Runtime
+from yrnode.deploy.shell import UNIT
+from yrnode.model.errors import CommandFailed
+from yrnode.model.text import shorten_names
+from yrnode.model.units import format_time_span
+from yrnode.process.lock import LOCK_FILE
+
+
+def is_running(deployment: HostDeployment) -> bool:
+    return _has_daemon(deployment) or bool(_find_components(deployment))
+
+
+def list_containers(deployment: HostDeployment) -> list[tuple[Runtime, str]]:
+    """Raises CommandFailed if a runtime does not answer, because it may start its container later."""
+    host = deployment.host
+    found = []
+    for runtime in sorted(deployment.record.runtimes):
+        if host.connection.call(agent.which, runtime):
+            names = host.run(runtime, "ps", "--all", f"--filter=label={LABEL}", "--format={{.Names}}").split()
+            found += [(Runtime(host, runtime), name) for name in NAMES if name in names]
+    return found
+
+
+def stop_node(deployment: HostDeployment, timeout_s: float) -> None:
+    """The daemon stops its components in order. Raises CommandFailed if one remains."""
+    host = deployment.host
+    containers = list_containers(deployment)
+    for runtime, name in containers:
+        host.query(runtime.name, "unpause", name)
+    if UNIT in deployment.record.units and host.query("env", "systemctl", "cat", UNIT):
+        host.run("systemctl", "stop", UNIT, timeout_s=timeout_s)
+        host.query("systemctl", "reset-failed", UNIT)
+    for runtime, name in containers:
+        runtime.remove(name)
+    _stop_daemon(deployment, timeout_s)
+    if _find_components(deployment) and not deployment.record.runtimes and host.list_existing(COMMAND):
+        # Their daemon was killed, and only a daemon can prove which processes are its own.
+        # Without --init, a SIGTERM during its start would end it before it has adopted them.
+        argv = [COMMAND, "run", "--init", "--node", deployment.name]
+        log = deployment.directories.log_dir / "yrnode.log"
+        host.connection.call(agent.start_daemon, argv, {"PATH": SERVICE_PATH}, "/", log, _get_lock(deployment))
+        _stop_daemon(deployment, timeout_s)
+    if pids := _find_components(deployment):
+        raise CommandFailed(f"processes of its components still run (pid {shorten_names(pids)}); stop them")
+
+
+def _stop_daemon(deployment: HostDeployment, timeout_s: float) -> None:
+    pid = deployment.host.connection.call(agent.find_daemon, _get_lock(deployment))
+    if not pid:
+        return
+    deployment.host.query("sh", "-c", f"kill -TERM {pid}")
+    deadline = time.monotonic() + timeout_s
+    while _has_daemon(deployment):
+        if time.monotonic() > deadline:
+            raise CommandFailed(f"yrnode still runs after {format_time_span(timeout_s)}; see yrnode status there")
+        time.sleep(POLL_PERIOD_S)
+
+
+def _get_lock(deployment: HostDeployment) -> Path:
+    return deployment.directories.state_dir / LOCK_FILE
+
+
+def _has_daemon(deployment: HostDeployment) -> bool:
+    return bool(deployment.host.connection.call(agent.is_locked, _get_lock(deployment)))
+
+
+def _find_components(deployment: HostDeployment) -> list[str]:
+    return list(deployment.host.connection.call(undo.find_components, deployment.directories.state_dir))

@@ -1,0 +1,104 @@
+"""Check the hosts for a deployment, so that one sick host does not block the others.
+
+A fenced or replaced host with a blocker is left out. On a host that serves, only what the change causes blocks.
+Neither applies to `yrnode check`, whose site needs all hosts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from functools import partial
+
+from yrnode.deploy.deploy_run import CheckOptions
+from yrnode.deploy.findings import collect_facts, compare_facts, merge_findings
+from yrnode.deploy.fleet import run_on_all
+from yrnode.deploy.health import list_troubles
+from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.on_host.inspection import Inspection
+from yrnode.deploy.shell import ProgramFailed
+from yrnode.deploy.site import Site
+from yrnode.explain.status.node_differences import find_odd_nodes
+from yrnode.programs import node_differences
+from yrnode.programs.base.preflight.finding import Finding, Severity, apply_warn_only
+
+NOT_CAUSED = "only a warning, because the cluster already serves with it"
+Facts = Mapping[str, Mapping[str, str]]
+"""By node and name."""
+
+
+def check_site(site: Site, options: CheckOptions) -> list[Finding]:
+    """Return the findings of the hosts that remain in the site. Raises HostsFailed."""
+    site.run_or_leave_out(partial(site.inspect_host, is_quick=options.is_quick, is_trial=options.is_trial))
+    site.leave_out({node.name: blockers[0].line for node in site.nodes if (blockers := _list_blockers(node))})
+    if not options.allows_differences and node_differences.NAME not in site.cluster.warn_only:
+        site.leave_out(dict(find_odd_nodes(_collect_facts(site))))
+    facts = _collect_facts(site)
+    do_differ = any(find_odd_nodes(facts))
+    in_use = [] if site.needs_all else filter(_is_in_use, site.nodes)
+    suspects = [node for node in in_use if do_differ or _list_blockers(node)]
+    before = {name: found for name, found in run_on_all(suspects, _inspect_unchanged).items() if found}
+    reduced = ((node.machine, _reduce_findings(node, before.get(node.name))) for node in site.nodes)
+    findings = merge_findings(reduced, is_trial=options.is_trial)
+    if site.needs_all and not do_differ:
+        findings.append(Finding.ok(node_differences.NAME, f"{len(facts)} hosts checked and compared, no differences"))
+    old, new = _split_facts(facts, collect_facts(before))
+    findings += (found.as_warning(NOT_CAUSED) for found in compare_facts(old))
+    for found in apply_warn_only(compare_facts(new), site.cluster):
+        if found.severity is Severity.WARNING:
+            findings.append(found)
+        elif options.allows_differences:
+            findings.append(found.as_warning(""))
+        else:
+            findings.append(replace(found, advice="make them equal, or pass --allow-differences to deploy"))
+    return findings
+
+
+def _list_blockers(node: DeployedNode) -> list[Finding]:
+    return [finding for finding in node.inspection.findings if finding.severity is Severity.BLOCKER]
+
+
+def _collect_facts(site: Site) -> Facts:
+    return collect_facts({node.name: node.inspection for node in site.nodes})
+
+
+def _is_in_use(node: DeployedNode) -> bool:
+    """Whether the node is healthy, or runs in a cluster that serves."""
+    if node.status is None:
+        return False
+    return node.status["service"]["state"] in ("serving", "reduced") or not list_troubles(node.status)
+
+
+def _inspect_unchanged(node: DeployedNode) -> Inspection | None:
+    try:
+        return node.inspect_unchanged()
+    except ProgramFailed:
+        # The running revision may be one that this version no longer accepts as a file.
+        return None
+
+
+def _reduce_findings(node: DeployedNode, before: Inspection | None) -> list[Finding]:
+    """Make warnings of the blockers that the host also has without the change."""
+    known = {(finding.name, finding.message) for finding in before.findings} if before else set()
+    old = [finding for finding in _list_blockers(node) if (finding.name, finding.message) in known]
+    if node.successor:
+        # Neither the new container nor the old one could start again.
+        old = [finding for finding in old if not finding.blocks_start]
+    return [finding.as_warning(NOT_CAUSED) if finding in old else finding for finding in node.inspection.findings]
+
+
+def _split_facts(facts: Facts, before: Facts) -> tuple[Facts, Facts]:
+    """Return the facts in which the change brings no new difference, and the others.
+
+    `before`: of the serving hosts. A further host may equal any of them.
+    """
+    changed = set()
+    for node, values in facts.items():
+        compared = [before[node]] if node in before else before.values()
+        changed |= {name for name, value in values.items() if all(old.get(name) != value for old in compared)}
+    names = {name for values in facts.values() for name in values}
+    return _select_facts(facts, names - changed), _select_facts(facts, changed)
+
+
+def _select_facts(facts: Facts, names: Collection[str]) -> Facts:
+    return {node: {name: values[name] for name in values if name in names} for node, values in facts.items()}

@@ -1,0 +1,154 @@
+"""The hosts of a cluster file, connected and ready to be checked. Nothing here changes them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.load import ClusterFile
+from yrnode.config.local_node import find_interface
+from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR
+from yrnode.deploy.files import SECRET, Certificates, File, list_named_files, read_named_files
+from yrnode.deploy.fleet import HostsFailed, connect_all, run_on_all
+from yrnode.deploy.health import find_dispensable_nodes, is_absent
+from yrnode.deploy.machine import StagedMachine, Supplies
+from yrnode.deploy.node import COMMAND, DeployedNode
+from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.text import shorten_names
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import StatusJson
+
+CLUSTER_FILE = Path(DEFAULT_FILE)
+STATUS_TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True)
+class Site:
+    """`cluster`: with the paths that it has on the hosts. `report`: shows a line of progress.
+    `needs_all`: also the fenced and replaced nodes. `left_out`: by node that is no longer in `nodes`, why."""
+
+    file: ClusterFile
+    cluster: Cluster
+    nodes: list[DeployedNode]
+    certificates: Certificates
+    report: Callable[[str], None]
+    needs_all: bool = True
+    left_out: dict[str, str] = field(default_factory=dict)
+
+    def select(self, names: Collection[str]) -> list[DeployedNode]:
+        return [node for node in self.nodes if node.name in names]
+
+    def leave_out(self, problems: Mapping[str, str]) -> dict[str, str]:
+        """Go on without those of these nodes that the cluster can do without. Return the problems of the others."""
+        status = self._read_status(problems) if problems and not self.needs_all else None
+        if status is None:
+            return dict(problems)
+        dispensable = find_dispensable_nodes(status)
+        remaining = {}
+        for name, problem in problems.items():
+            if name in dispensable:
+                self.left_out[name] = f"it is {dispensable[name]}: {problem}"
+            elif is_absent(name, status):
+                remaining[name] = f"{problem}; if it stays powered off, run: yrnode fence {name} --confirm-off"
+            else:
+                remaining[name] = problem
+        self.nodes[:] = [node for node in self.nodes if node.name not in self.left_out]
+        return remaining
+
+    def _read_status(self, failed: Collection[str]) -> StatusJson | None:
+        """From the first node that reaches etcd. Its installed command works before the host is prepared."""
+        for node in (node for node in self.nodes if node.name not in failed):
+            with contextlib.suppress(CommandFailed, ValueError, KeyError):
+                # The command exits with 1 on a node that is not ready.
+                script = f"{COMMAND} status -o json || :"
+                text = node.machine.host.run("sh", "-c", script, timeout_s=STATUS_TIMEOUT_S)
+                status: StatusJson = json.loads(text)
+                if status["cluster"] == self.cluster.cluster and not status["config"]["blocker"]:
+                    return status
+        return None
+
+    def run_or_leave_out(self, work: Callable[[DeployedNode], object]) -> None:
+        """Raises HostsFailed if the work fails on a node that is needed."""
+        try:
+            run_on_all(self.nodes, work)
+        except HostsFailed as e:
+            if problems := self.leave_out(dict(e.problems)):
+                raise HostsFailed(problems.items()) from None
+
+    def inspect_host(self, node: DeployedNode, *, is_quick: bool = False, is_trial: bool = False) -> None:
+        node.inspect(self.file.text, is_quick=is_quick, is_trial=is_trial)
+        self.report(f"{node.name}: checked")
+
+
+@contextlib.contextmanager
+def open_site(
+    file: ClusterFile, supplies: Supplies, report: Callable[[str], None], *, needs_all: bool = True
+) -> Iterator[Site]:
+    """Raises HostsFailed."""
+    cluster = parse_for_host(file.text, str(file.path))
+    machines = [StagedMachine(name, target, supplies) for name, target in list_ssh_targets(cluster).items()]
+    nodes = [DeployedNode(machine, cluster) for machine in machines]
+    with tempfile.TemporaryDirectory() as scratch, connect_all(machines, needs_all=needs_all) as failures:
+        certificates = Certificates(cluster, file.path.absolute().parent / "ca", Path(scratch))
+        site = Site(file, cluster, nodes, certificates, report, needs_all)
+        if problems := site.leave_out(failures):
+            raise HostsFailed(problems.items())
+        for name, path in supplies.kept_programs.items():
+            _require_copies(site, name, path)
+        _choose_files(site)
+        report(f"checking {shorten_names([node.name for node in site.nodes])}")
+        site.run_or_leave_out(lambda node: node.prepare(file.text))
+        yield site
+
+
+def list_ssh_targets(cluster: Cluster) -> dict[str, str]:
+    """Return the name for ssh of each node. It is empty for this machine."""
+    # A machine behind a jump host may have the same private address as this one, so `ssh` counts first.
+    return {name: n.ssh or ("" if find_interface(n.address) else n.address) for name, n in cluster.nodes.items()}
+
+
+def _require_copies(site: Site, program: str, path: Path) -> None:
+    """Raise UsageError unless the hosts have their copies of a program that this machine lacks."""
+
+    def lacks_copy(node: DeployedNode) -> bool:
+        installed = node.read_files(CLUSTER_FILE).get(CLUSTER_FILE, b"").decode(errors="replace")
+        try:
+            source = parse_for_host(installed, is_stored=True).deploy.programs.get(program)
+        except UsageError:
+            return True
+        # Another path may stand for another version.
+        is_same = source == site.cluster.deploy.programs[program]
+        return not (is_same and node.machine.host.list_existing(PROGRAMS_DIR / program))
+
+    problem = f"deploy.programs.{program}: {path} is not a file or directory"
+    lacking = [name for name, lacks in run_on_all(site.nodes, lacks_copy).items() if lacks]
+    if needed := site.leave_out(dict.fromkeys(lacking, problem)):
+        raise UsageError(f"{problem}, and there is no copy of it on {shorten_names(list(needed))}")
+
+
+def _choose_files(site: Site) -> None:
+    named = dict(list_named_files(site.cluster))
+    wanted = {**read_named_files(site.file, site.cluster), CLUSTER_FILE: File(site.file.text.encode(), SECRET)}
+    present: dict[str, dict[Path, bytes]] = {}
+
+    def read_files(node: DeployedNode) -> None:
+        present[node.name] = node.read_files(CLUSTER_FILE, *named, *site.certificates.paths)
+
+    site.run_or_leave_out(read_files)
+    senders = [name for name in site.cluster.senders if name in present]
+    secrets = [path for path, mode in named.items() if mode == SECRET and path not in wanted]
+    if missing := [(name, path) for name in senders for path in secrets if path not in present[name]]:
+        raise HostsFailed((name, f"{path} is neither there nor on this machine; create it") for name, path in missing)
+    certificates = site.certificates.issue({node.name: present[node.name] for node in site.nodes})
+    for node in site.nodes:
+        changed = {path: new for path, new in wanted.items() if present[node.name].get(path) != new.content}
+        node.present_files = set(present[node.name])
+        node.new_files = certificates.get(node.name, {}) | changed

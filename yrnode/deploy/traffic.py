@@ -1,0 +1,96 @@
+"""The traffic check of a deployment: in its rollout, and after each round of new containers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from yrnode.deploy.deploy_run import DeployRun
+from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.shell import ProgramFailed
+from yrnode.deploy.traffic_watch import (
+    CONTINUE_QUESTION,
+    EVIDENCE_PATH,
+    STOPPED_AT_WARNING,
+    WARNING_PREFIX,
+    describe_missing_relay,
+    format_result,
+    watch_traffic,
+)
+from yrnode.model.errors import CommandFailed
+from yrnode.model.layout import ROUTER
+from yrnode.model.traffic_check import TrafficCheck
+from yrnode.model.versions import SIXTH_VERSION, is_before
+from yrnode.policy.revisions.traffic_check import WatchedGroup
+
+
+def choose_observer(members: Sequence[DeployedNode]) -> DeployedNode:
+    """Prefer the router's node that has the clients. Without certificates, no other one can read its records."""
+    routers = [node for node in members if node.status and ROUTER in node.status["components"]]
+    return max(routers, key=_holds_address, default=members[0])
+
+
+def _holds_address(node: DeployedNode) -> bool:
+    # An earlier version may not report it.
+    router = node.status.get("routers", {}).get(node.name) if node.status else None
+    return bool(router and router.get("holds_address"))
+
+
+def run_checked_rollout(run: DeployRun, node: DeployedNode, command: Sequence[str]) -> None:
+    """The command has no terminal. So it ends at a warning, and runs again if the operator agrees."""
+    options = ["--stop-at-warning"] if run.confirm else []
+    while True:
+        try:
+            node.run_yrnode(*command, *options, on_line=lambda line: _report(run, line))
+        except ProgramFailed as e:
+            if not (run.confirm and STOPPED_AT_WARNING in str(e)):
+                raise
+            run.confirm(CONTINUE_QUESTION)
+            options = ["--stop-at-warning", "--warning-confirmed"]
+        else:
+            return
+
+
+def _report(run: DeployRun, line: str) -> None:
+    run.site.report(line)
+    if line.startswith(WARNING_PREFIX):
+        run.warnings.append(line.removeprefix(WARNING_PREFIX))
+
+
+class ContainerTraffic:
+    """Compares the groups in new containers with those in old ones."""
+
+    def __init__(self, run: DeployRun) -> None:
+        self._run = run
+
+    def check_groups(self, groups: Sequence[WatchedGroup]) -> bool:
+        """Return whether a warning needs confirmation. Raises CommandFailed if one of the groups fails."""
+        run = self._run
+        if run.traffic.check is TrafficCheck.OFF or not groups:
+            return False
+        results = watch_traffic(groups, run.traffic, self._read_evidence, run.site.report, has_new_image=True)
+        if failed := next((result for result in results if result.failure), None):
+            raise CommandFailed(f"{failed.group.name} {failed.failure}")
+        for result in results:
+            for line in format_result(result, "deploy the previous file"):
+                _report(run, line)
+        return any(result.needs_confirmation for result in results)
+
+    def confirm_warning(self) -> None:
+        """Raises CommandFailed if the operator wants to stop."""
+        if self._run.confirm:
+            self._run.confirm(CONTINUE_QUESTION)
+
+    def _read_evidence(self, query: dict[str, Any]) -> Sequence[object]:
+        node = choose_observer(self._run.members)
+        try:
+            relays: list[object] | None = node.request_daemon(f"POST {EVIDENCE_PATH}", json.dumps(query))
+        except CommandFailed as e:
+            # The loss of another host is not evidence against the new containers.
+            return [describe_missing_relay(node.name, str(e), is_transient=True)]
+        if relays is None:
+            is_old = node.status is not None and is_before(node.status["version"], SIXTH_VERSION)
+            problem = f"its yrnode is older than {SIXTH_VERSION}" if is_old else "its yrnode does not respond"
+            return [describe_missing_relay(node.name, problem, is_transient=not is_old)]
+        return relays
