@@ -15,9 +15,9 @@ NAME_THE_INTERPRETER = {
     "yrnode.deploy.machine",  # in isolated mode
     "yrnode.deploy.wheels",  # in isolated mode
     "yrnode.deploy.on_host.datasystem",  # in isolated mode
-    "yrnode.deploy.on_host.stale_mounts",  # in isolated mode
+    "yrnode.deploy.agent.stale_mounts",  # in isolated mode
     "yrnode.fake_vllm.faults",  # in isolated mode
-    "yrnode.deploy.on_host.agent",
+    "yrnode.deploy.agent.agent",
     "yrnode.demo.stack",
     "yrnode.config.programs",
     "yrnode.collect.sources",
@@ -47,9 +47,9 @@ READ_ANSWERS = {
     "yrnode.process.systemd_job",
     "yrnode.programs.etcd.certificate_authority",
     "yrnode.deploy.wheels",
-    "yrnode.deploy.on_host.agent",
-    "yrnode.deploy.on_host.host_facts",
-    "yrnode.deploy.on_host.stale_mounts",
+    "yrnode.deploy.agent.agent",
+    "yrnode.deploy.agent.host_facts",
+    "yrnode.deploy.agent.stale_mounts",
 }
 """These modules limit their reads, except for the last six, which run the system's own tools.
 Use `process.output` to read the output of other programs."""

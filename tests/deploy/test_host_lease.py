@@ -14,9 +14,9 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.waiting import repeat_for, wait_until
+from yrnode.deploy.agent import agent
 from yrnode.deploy.connection import AgentConnection, get_last_line
 from yrnode.deploy.node import DeployedNode
-from yrnode.deploy.on_host import agent
 from yrnode.deploy.shell import ProgramFailed, Shell
 from yrnode.model.errors import CommandFailed
 

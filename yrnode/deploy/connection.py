@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any, cast
 
-from yrnode.deploy.on_host import agent
+from yrnode.deploy.agent import agent
 from yrnode.model.errors import CommandFailed
 
 _EXIT_SSH = 255

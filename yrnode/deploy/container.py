@@ -10,6 +10,8 @@ from pathlib import Path
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, IMAGE_VARIABLE
 from yrnode.config.paths import COMMAND_SCRIPT, INSTALL_DIR, INSTALLED_COMMAND
 from yrnode.deploy import container_state as states
+from yrnode.deploy.agent import agent
+from yrnode.deploy.agent.host_facts import describe_paths
 from yrnode.deploy.container_script import ContainerScript
 from yrnode.deploy.container_state import (
     CURRENT,
@@ -24,8 +26,6 @@ from yrnode.deploy.container_state import (
 from yrnode.deploy.container_unit import install_unit
 from yrnode.deploy.image_environment import ImageEnvironment, read_image_environment
 from yrnode.deploy.mounts import CONFIG_DIR, HostPath, MountChoice, NodePaths
-from yrnode.deploy.on_host import agent
-from yrnode.deploy.on_host.host_facts import describe_paths
 from yrnode.deploy.run_options import DEVICES, HOST_FILES, list_needed_devices, list_run_options, remove_npus
 from yrnode.deploy.runtime import RUNTIMES, Runtime, format_labels
 from yrnode.deploy.shell import Shell

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from yrnode.deploy.on_host import agent
+from yrnode.deploy.agent import agent
 from yrnode.deploy.runtime import Runtime
 from yrnode.deploy.shell import UNIT
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.ports import PortUsage, list_node_ports
-from yrnode.deploy.on_host.packets import VRRP
+from yrnode.deploy.agent.packets import VRRP
 from yrnode.model.grouping import group_pairs
 
 SOURCES_PER_PORT = 8

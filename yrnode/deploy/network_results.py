@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 
 from yrnode.config.cluster import Cluster
+from yrnode.deploy.agent.packets import VRRP, VRRP_PROTOCOL
 from yrnode.deploy.network_needs import NeededConnection, select_needed
-from yrnode.deploy.on_host.packets import VRRP, VRRP_PROTOCOL
 from yrnode.deploy.sick_hosts import NOT_CAUSED
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names

@@ -14,6 +14,8 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.own_image import IMAGE_FILE, START_COMMAND_FILE
 from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALLED_COMMAND, VERSION_LINK
+from yrnode.deploy.agent import agent
+from yrnode.deploy.agent.stale_mounts import describe_stale_mounts
 from yrnode.deploy.bundles import YRNODE
 from yrnode.deploy.container import Container
 from yrnode.deploy.container_state import CURRENT, list_return_moves
@@ -24,7 +26,6 @@ from yrnode.deploy.health import is_drained_by_deploy
 from yrnode.deploy.host_command import build_host_command
 from yrnode.deploy.machine import StagedMachine
 from yrnode.deploy.node_paths import list_node_paths
-from yrnode.deploy.on_host import agent
 from yrnode.deploy.on_host.inspection import (
     Inspection,
     InspectionRequest,
@@ -33,7 +34,6 @@ from yrnode.deploy.on_host.inspection import (
     parse_for_host,
     read_daemon_command,
 )
-from yrnode.deploy.on_host.stale_mounts import describe_stale_mounts
 from yrnode.deploy.shell import UNIT, ProgramFailed
 from yrnode.model.errors import CommandFailed
 from yrnode.process.lock import LOCK_FILE

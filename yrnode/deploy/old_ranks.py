@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from yrnode.deploy.agent import agent
 from yrnode.deploy.container_state import Move
 from yrnode.deploy.deploy_run import CheckOptions
 from yrnode.deploy.findings import merge_findings
@@ -11,7 +12,6 @@ from yrnode.deploy.fleet import run_on_all
 from yrnode.deploy.image_environment import parse_variables
 from yrnode.deploy.lost_variables import NAME, compare_variables
 from yrnode.deploy.node import DeployedNode
-from yrnode.deploy.on_host import agent
 from yrnode.deploy.on_host.inspection import RankProcess
 from yrnode.deploy.shell import Shell
 from yrnode.deploy.site import Site

@@ -6,8 +6,8 @@ import glob
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from yrnode.deploy.agent import agent
 from yrnode.deploy.connection import AgentConnection, get_last_line
-from yrnode.deploy.on_host import agent
 from yrnode.deploy.wheels import PYTHONS
 from yrnode.model.errors import CommandFailed
 from yrnode.util.shipped import find_shipped

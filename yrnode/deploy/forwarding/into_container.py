@@ -9,10 +9,10 @@ import sys
 from collections.abc import Sequence
 from typing import IO, cast
 
+from yrnode.deploy.agent.stale_mounts import describe_stale_mounts
 from yrnode.deploy.forwarding import runner
 from yrnode.deploy.forwarding.caller import ForwardedCommand
 from yrnode.deploy.forwarding.file_arguments import FileArguments
-from yrnode.deploy.on_host.stale_mounts import describe_stale_mounts
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 
 

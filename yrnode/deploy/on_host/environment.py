@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 
 from yrnode.config.paths import DEFAULT_FILE
-from yrnode.deploy.on_host.agent import find_daemon
+from yrnode.deploy.agent.agent import find_daemon
 from yrnode.model.errors import UsageError
 from yrnode.node.container.contract import INIT_PID_VARIABLE
 from yrnode.process.lock import LOCK_FILE

@@ -19,7 +19,7 @@ from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import parse_cluster_file, parse_leniently
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR, find_file
-from yrnode.deploy.on_host.agent import find_daemon
+from yrnode.deploy.agent.agent import find_daemon
 from yrnode.deploy.on_host.environment import find_daemon_process, read_environment
 from yrnode.deploy.on_host.rank_paths import find_missing_paths
 from yrnode.deploy.on_host.reversals import Reversal, find_reversal

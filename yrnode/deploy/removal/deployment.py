@@ -12,9 +12,9 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import NodeDirectories, get_node_directories
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import NAME_FILE, find_interface
+from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.files import list_named_files
 from yrnode.deploy.machine import StagedMachine
-from yrnode.deploy.on_host import agent, undo
 from yrnode.deploy.record import RECORD_FILE, HostRecord, identify_package, load_record, parse_stored_text, read_file
 from yrnode.deploy.shell import Shell
 from yrnode.deploy.site import CLUSTER_FILE

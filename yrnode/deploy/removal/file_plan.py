@@ -12,8 +12,8 @@ from typing import Any
 from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import DEFAULT_RUN_DIR, INSTALL_DIR, INSTALLED_COMMAND, VERSION_LINK
 from yrnode.deploy import own_files
+from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.node import COMMAND
-from yrnode.deploy.on_host import agent, undo
 from yrnode.deploy.record import UNIT_FILE, read_file
 from yrnode.deploy.removal.deployment import HostDeployment
 from yrnode.deploy.site import CLUSTER_FILE

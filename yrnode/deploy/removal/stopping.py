@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.container_state import NAMES
 from yrnode.deploy.node import COMMAND, POLL_PERIOD_S
-from yrnode.deploy.on_host import agent, undo
 from yrnode.deploy.on_host.environment import SERVICE_PATH
 from yrnode.deploy.removal.deployment import HostDeployment
 from yrnode.deploy.runtime import LABEL, Runtime
