@@ -13,7 +13,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.process.python_command",
     "yrnode.programs.relay.program",  # with a filtered environment
     "yrnode.deploy.machine",  # in isolated mode
-    "yrnode.deploy.wheels",  # in isolated mode
+    "yrnode.deploy.ssh.wheels",  # in isolated mode
     "yrnode.deploy.on_host.datasystem",  # in isolated mode
     "yrnode.deploy.agent.stale_mounts",  # in isolated mode
     "yrnode.fake_vllm.faults",  # in isolated mode
@@ -46,7 +46,7 @@ READ_ANSWERS = {
     "yrnode.programs.datasystem.worker_kv",
     "yrnode.process.systemd_job",
     "yrnode.programs.etcd.certificate_authority",
-    "yrnode.deploy.wheels",
+    "yrnode.deploy.ssh.wheels",
     "yrnode.deploy.agent.agent",
     "yrnode.deploy.agent.host_facts",
     "yrnode.deploy.agent.stale_mounts",

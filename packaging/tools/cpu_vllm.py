@@ -22,7 +22,7 @@ from yrnode.demo.cpu_vllm import TESTED_RELEASE, NoCpuBuild, find_cpu_vllm
 from yrnode.demo.host_needs import require_disk
 from yrnode.demo.hub_model import DEFAULT_MODEL, download_model, measure_directory
 from yrnode.demo.progress import run_quietly, show_progress
-from yrnode.deploy.wheels import Pin, parse_pins
+from yrnode.deploy.ssh.wheels import Pin, parse_pins
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 from yrnode.model.units import MB
 

@@ -20,7 +20,7 @@ from string import Template
 
 import wheelhouse
 
-from yrnode.deploy import wheels
+from yrnode.deploy.ssh import wheels
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOLS = ROOT / "packaging/tools"

@@ -6,7 +6,15 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.deploy.wheels import PYTHONS, Pin, Platform, download_wheels, hash_file, read_requirements, select_wheels
+from yrnode.deploy.ssh.wheels import (
+    PYTHONS,
+    Pin,
+    Platform,
+    download_wheels,
+    hash_file,
+    read_requirements,
+    select_wheels,
+)
 
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 

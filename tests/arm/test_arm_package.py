@@ -11,7 +11,7 @@ import pytest
 from tests.arm.disk import DATASYSTEM_HOME, SITE_PACKAGES, WORK, add_file, build_system, copy_disk
 from tests.arm.emulator import REBOOT_S, EmulatedMachine
 from yrnode import __version__
-from yrnode.deploy.wheels import hash_file
+from yrnode.deploy.ssh.wheels import hash_file
 
 pytestmark = [pytest.mark.arm, pytest.mark.timeout(3600)]
 CLUSTER = """cluster: arm

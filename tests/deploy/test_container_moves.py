@@ -10,11 +10,11 @@ from tests.deploy.test_image import ENTRY_POINT
 from tests.support.images import IMAGE, LIMITS, NEW_IMAGE, add_podman, build_image, needs_podman
 from tests.support.ssh_site import MODEL, SshSite
 from yrnode.config.paths import PROGRAMS_DIR
-from yrnode.deploy.connection import AgentConnection
 from yrnode.deploy.container import find_container
 from yrnode.deploy.container_state import NAMES, ContainerRequest, Move, list_return_moves
 from yrnode.deploy.mounts import NodePaths
-from yrnode.deploy.shell import Shell
+from yrnode.deploy.ssh.connection import AgentConnection
+from yrnode.deploy.ssh.shell import Shell
 from yrnode.model.errors import CommandFailed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), needs_podman]

@@ -19,7 +19,7 @@ from yrnode.deploy.findings import merge_findings
 from yrnode.deploy.machine import StagedMachine, Supplies
 from yrnode.deploy.on_host.datasystem import FoundDatasystems, RankPython
 from yrnode.deploy.on_host.inspection import parse_for_host
-from yrnode.deploy.wheels import Platform
+from yrnode.deploy.ssh.wheels import Platform
 from yrnode.model.check_params import WorkerParams
 from yrnode.model.errors import CommandFailed
 from yrnode.model.versions import FIFTH_VERSION, FOURTH_VERSION

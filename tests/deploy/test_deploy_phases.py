@@ -15,7 +15,7 @@ from tests.support.commands import call_yrnode
 from yrnode.config.layout import get_startup_settings
 from yrnode.deploy import phases, planning, steps
 from yrnode.deploy.deploy_run import DeployRun
-from yrnode.deploy.shell import ProgramFailed
+from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.deploy.traffic import choose_observer, run_checked_rollout
 from yrnode.deploy.traffic_watch import STOPPED_AT_WARNING
 from yrnode.model.errors import CommandFailed

@@ -19,9 +19,9 @@ from tests.support.ssh_site import ADDRESS, PARTS, WITH_ETCD
 from yrnode.deploy import network_check
 from yrnode.deploy.agent import agent, packets
 from yrnode.deploy.agent.packets import VRRP, VRRP_PROTOCOL
-from yrnode.deploy.connection import AgentConnection
 from yrnode.deploy.endpoint_check import check_endpoints
 from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.ssh.connection import AgentConnection
 
 pytestmark = pytest.mark.long
 

@@ -15,9 +15,9 @@ import pytest
 
 from tests.support.waiting import repeat_for, wait_until
 from yrnode.deploy.agent import agent
-from yrnode.deploy.connection import AgentConnection, get_last_line
 from yrnode.deploy.node import DeployedNode
-from yrnode.deploy.shell import ProgramFailed, Shell
+from yrnode.deploy.ssh.connection import AgentConnection, get_last_line
+from yrnode.deploy.ssh.shell import ProgramFailed, Shell
 from yrnode.model.errors import CommandFailed
 
 LEASE_S = 2.0

@@ -16,7 +16,7 @@ from tests.support.pages import FILE, ROOT, list_code_lines, list_links
 from tests.support.prometheus import load
 from tests.support.waiting import scale
 from yrnode.config.cluster import Cluster
-from yrnode.deploy.wheels import PYTHONS, Pin, Platform, hash_file, parse_pins, select_wheels
+from yrnode.deploy.ssh.wheels import PYTHONS, Pin, Platform, hash_file, parse_pins, select_wheels
 from yrnode.model.errors import CommandFailed
 
 NFPM = load(ROOT / "packaging/nfpm.yaml")

@@ -10,7 +10,7 @@ import pytest
 
 from tests.demo.test_model_preparation import install_vllm
 from yrnode.demo.cpu_vllm import TESTED_RELEASE
-from yrnode.deploy.wheels import Pin, parse_pins
+from yrnode.deploy.ssh.wheels import Pin, parse_pins
 from yrnode.model.errors import CommandFailed, UsageError
 
 _spec = importlib.util.spec_from_file_location("cpu_vllm", Path(__file__).parents[2] / "packaging/tools/cpu_vllm.py")

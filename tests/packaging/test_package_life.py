@@ -20,7 +20,7 @@ from tests.support.prometheus import PROMTOOL, needs_promtool
 from tests.support.ssh_site import VENV, SshSite
 from tests.support.waiting import scale, wait_until
 from yrnode import __version__
-from yrnode.deploy.wheels import PYTHONS, hash_file
+from yrnode.deploy.ssh.wheels import PYTHONS, hash_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -19,8 +19,8 @@ from packaging.utils import parse_wheel_filename
 from yrnode import __version__
 from yrnode.config.deploy import DSCLI
 from yrnode.config.paths import INSTALL_DIR
-from yrnode.deploy import wheels
-from yrnode.deploy.wheels import Platform
+from yrnode.deploy.ssh import wheels
+from yrnode.deploy.ssh.wheels import Platform
 from yrnode.model.errors import CommandFailed
 from yrnode.util.shipped import PACKAGE, SHIPPED, find_shipped
 

@@ -28,7 +28,7 @@ from yrnode.deploy.image_environment import ImageEnvironment, read_image_environ
 from yrnode.deploy.mounts import CONFIG_DIR, HostPath, MountChoice, NodePaths
 from yrnode.deploy.run_options import DEVICES, HOST_FILES, list_needed_devices, list_run_options, remove_npus
 from yrnode.deploy.runtime import RUNTIMES, Runtime, format_labels
-from yrnode.deploy.shell import Shell
+from yrnode.deploy.ssh.shell import Shell
 from yrnode.model.errors import CommandFailed
 
 _LIST_EXISTING = 'for path; do [ ! -e "$path" ] || printf "%s\\n" "$path"; done'

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from yrnode.config.paths import PROGRAMS_DIR, VERSION_LINK
 from yrnode.deploy.container_state import CURRENT, PREVIOUS, REPLACED, Move
 from yrnode.deploy.runtime import NO_RESTART, Runtime
-from yrnode.deploy.shell import UNIT
+from yrnode.deploy.ssh.shell import UNIT
 
 _SAVED_LINKS = PROGRAMS_DIR.with_name("replaced")
 """The links to yrnode and the programs of the replaced container. Another image may have another Python."""

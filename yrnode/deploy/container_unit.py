@@ -9,7 +9,7 @@ from pathlib import Path
 
 from yrnode.deploy.agent import agent
 from yrnode.deploy.runtime import Runtime
-from yrnode.deploy.shell import UNIT
+from yrnode.deploy.ssh.shell import UNIT
 
 _UNIT_FILE = Path("/etc/systemd/system") / UNIT
 """It takes precedence over the unit of an installed .deb or .rpm."""

@@ -7,7 +7,7 @@ from yrnode.config.deploy import DSCLI
 from yrnode.config.paths import PROGRAMS_DIR
 from yrnode.deploy.machine import StagedMachine
 from yrnode.deploy.on_host.datasystem import DatasystemRequest, FoundDatasystems, find_datasystems
-from yrnode.deploy.wheels import Platform
+from yrnode.deploy.ssh.wheels import Platform
 from yrnode.model.errors import CommandFailed
 
 

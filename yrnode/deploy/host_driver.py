@@ -6,7 +6,7 @@ import os
 
 from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.host_facts import run_tools
-from yrnode.deploy.connection import AgentConnection
+from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.programs.base.preflight.command import CommandResult, describe_exit, describe_timeout
 from yrnode.programs.base.preflight.finding import DriverReadings
 from yrnode.programs.vllm.preflight import npus

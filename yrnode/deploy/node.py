@@ -34,7 +34,7 @@ from yrnode.deploy.on_host.inspection import (
     parse_for_host,
     read_daemon_command,
 )
-from yrnode.deploy.shell import UNIT, ProgramFailed
+from yrnode.deploy.ssh.shell import UNIT, ProgramFailed
 from yrnode.model.errors import CommandFailed
 from yrnode.process.lock import LOCK_FILE
 from yrnode.programs.base.preflight.finding import Finding, Severity

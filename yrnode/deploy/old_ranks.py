@@ -13,8 +13,8 @@ from yrnode.deploy.image_environment import parse_variables
 from yrnode.deploy.lost_variables import NAME, compare_variables
 from yrnode.deploy.node import DeployedNode
 from yrnode.deploy.on_host.inspection import RankProcess
-from yrnode.deploy.shell import Shell
 from yrnode.deploy.site import Site
+from yrnode.deploy.ssh.shell import Shell
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.preflight.finding import Finding
 

@@ -12,7 +12,7 @@ from yrnode.config.deploy import PROGRAMS
 from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
 from yrnode.deploy.agent import undo
-from yrnode.deploy.connection import AgentConnection
+from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.layout import KEEPALIVED, name_service
 from yrnode.relay.protocol import access_log
 

@@ -21,8 +21,8 @@ from yrnode.deploy.machine import StagedMachine
 from yrnode.deploy.node import COMMAND, DeployedNode
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.runtime import RUNTIMES
-from yrnode.deploy.shell import UNIT, Shell
 from yrnode.deploy.site import CLUSTER_FILE, Site
+from yrnode.deploy.ssh.shell import UNIT, Shell
 from yrnode.model.errors import UsageError
 from yrnode.process.lock import LOCK_FILE
 

@@ -24,7 +24,7 @@ from yrnode.deploy.replacement_plan import (
     order_drains,
 )
 from yrnode.deploy.replacement_scope import ReplacementScope
-from yrnode.deploy.shell import ProgramFailed
+from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.deploy.traffic import ContainerTraffic
 from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.errors import CommandFailed, SeveralFailures

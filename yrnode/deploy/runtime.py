@@ -12,11 +12,11 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from yrnode.deploy.agent import agent
-from yrnode.deploy.connection import get_last_line
 from yrnode.deploy.container_state import CURRENT, NAMES, ContainerSpec, FoundContainer, HostContainers
 from yrnode.deploy.earlier_containers import recover_spec
 from yrnode.deploy.run_options import NPU_DEVICES, list_given_devices
-from yrnode.deploy.shell import UNIT, Shell
+from yrnode.deploy.ssh.connection import get_last_line
+from yrnode.deploy.ssh.shell import UNIT, Shell
 from yrnode.model.errors import CommandFailed
 
 RUNTIMES = ("docker", "podman", "nerdctl")

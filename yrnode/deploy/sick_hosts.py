@@ -16,8 +16,8 @@ from yrnode.deploy.fleet import run_on_all
 from yrnode.deploy.health import list_troubles
 from yrnode.deploy.node import DeployedNode
 from yrnode.deploy.on_host.inspection import Inspection
-from yrnode.deploy.shell import ProgramFailed
 from yrnode.deploy.site import Site
+from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.programs import node_differences
 from yrnode.programs.base.preflight.finding import Finding, Severity, apply_warn_only

@@ -8,7 +8,7 @@ from typing import Any
 
 from yrnode.deploy.deploy_run import DeployRun
 from yrnode.deploy.node import DeployedNode
-from yrnode.deploy.shell import ProgramFailed
+from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.deploy.traffic_watch import (
     CONTINUE_QUESTION,
     EVIDENCE_PATH,

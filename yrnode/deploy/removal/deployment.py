@@ -16,8 +16,8 @@ from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.files import list_named_files
 from yrnode.deploy.machine import StagedMachine
 from yrnode.deploy.record import RECORD_FILE, HostRecord, identify_package, load_record, parse_stored_text, read_file
-from yrnode.deploy.shell import Shell
 from yrnode.deploy.site import CLUSTER_FILE
+from yrnode.deploy.ssh.shell import Shell
 from yrnode.model.errors import CommandFailed
 
 

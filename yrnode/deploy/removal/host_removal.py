@@ -14,7 +14,7 @@ from yrnode.deploy.record import PACKAGE_SETUP, PODMAN_UNIT, RECORD_FILE, save_r
 from yrnode.deploy.removal import stopping
 from yrnode.deploy.removal.deployment import HostDeployment
 from yrnode.deploy.removal.file_plan import plan_files
-from yrnode.deploy.shell import UNIT
+from yrnode.deploy.ssh.shell import UNIT
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names
 from yrnode.programs.router.address_files import get_table_name

@@ -11,7 +11,7 @@ from yrnode.deploy.node import COMMAND, POLL_PERIOD_S
 from yrnode.deploy.on_host.environment import SERVICE_PATH
 from yrnode.deploy.removal.deployment import HostDeployment
 from yrnode.deploy.runtime import LABEL, Runtime
-from yrnode.deploy.shell import UNIT
+from yrnode.deploy.ssh.shell import UNIT
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from yrnode.deploy.agent import agent
-from yrnode.deploy.connection import AgentConnection, get_last_line
-from yrnode.deploy.wheels import PYTHONS
+from yrnode.deploy.ssh.connection import AgentConnection, get_last_line
+from yrnode.deploy.ssh.wheels import PYTHONS
 from yrnode.model.errors import CommandFailed
 from yrnode.util.shipped import find_shipped
 

@@ -1,0 +1,1 @@
+"""The connection to a host, and the wheels for its platform."""
