@@ -8,11 +8,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from yrnode.deploy import container_script
-from yrnode.deploy.container_script import ContainerScript
-from yrnode.deploy.container_state import ContainerSpec, Goal, Move, list_differences, list_moves
-from yrnode.deploy.container_unit import install_unit, is_runtime_disabled
-from yrnode.deploy.runtime import Runtime, format_labels
+from yrnode.deploy.containers import container_script
+from yrnode.deploy.containers.container_script import ContainerScript
+from yrnode.deploy.containers.container_state import ContainerSpec, Goal, Move, list_differences, list_moves
+from yrnode.deploy.containers.container_unit import install_unit, is_runtime_disabled
+from yrnode.deploy.containers.runtime import Runtime, format_labels
 from yrnode.util.shipped import find_shipped
 
 UNIT_COMMANDS = Path(container_script.__file__).with_name("on_host") / "container.sh"

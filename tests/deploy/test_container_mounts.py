@@ -9,16 +9,23 @@ import pytest
 
 from tests.programs.preflight.contexts import create_context
 from tests.support.npu_tables import format_npu_table
-from yrnode.deploy import host_driver
 from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.host_facts import describe_paths
-from yrnode.deploy.container import Container
-from yrnode.deploy.container_state import ContainerRequest, ContainerSpec, FoundContainer, Goal, HostContainers, fits
+from yrnode.deploy.containers import host_driver
+from yrnode.deploy.containers.container import Container
+from yrnode.deploy.containers.container_state import (
+    ContainerRequest,
+    ContainerSpec,
+    FoundContainer,
+    Goal,
+    HostContainers,
+    fits,
+)
+from yrnode.deploy.containers.mounts import HostPath, MountChoice, NodePaths
+from yrnode.deploy.containers.run_options import remove_npus
+from yrnode.deploy.containers.runtime import Runtime
 from yrnode.deploy.forwarding.into_container import _warn_of_stale_mounts
-from yrnode.deploy.mounts import HostPath, MountChoice, NodePaths
 from yrnode.deploy.on_host.rank_paths import find_mentioned_paths
-from yrnode.deploy.run_options import remove_npus
-from yrnode.deploy.runtime import Runtime
 from yrnode.programs.vllm.preflight import npus
 
 KEY = "/srv/tls/key"

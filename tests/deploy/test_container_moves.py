@@ -10,9 +10,9 @@ from tests.deploy.test_image import ENTRY_POINT
 from tests.support.images import IMAGE, LIMITS, NEW_IMAGE, add_podman, build_image, needs_podman
 from tests.support.ssh_site import MODEL, SshSite
 from yrnode.config.paths import PROGRAMS_DIR
-from yrnode.deploy.container import find_container
-from yrnode.deploy.container_state import NAMES, ContainerRequest, Move, list_return_moves
-from yrnode.deploy.mounts import NodePaths
+from yrnode.deploy.containers.container import find_container
+from yrnode.deploy.containers.container_state import NAMES, ContainerRequest, Move, list_return_moves
+from yrnode.deploy.containers.mounts import NodePaths
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.deploy.ssh.shell import Shell
 from yrnode.model.errors import CommandFailed

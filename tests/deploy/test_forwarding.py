@@ -15,8 +15,8 @@ from tests.support.pages import ROOT
 from tests.support.terminal import TerminalCommand
 from tests.support.waiting import scale, wait_until
 from yrnode.cli.main import create_parser
+from yrnode.deploy.containers.host_command import build_host_command
 from yrnode.deploy.forwarding.file_arguments import COMMANDS_WITH_PATH, SWITCHES, FileArguments
-from yrnode.deploy.host_command import build_host_command
 from yrnode.model.errors import CommandFailed, UsageError
 
 TEXT = """a b 'c' "d" $(touch x) `id` 中"""

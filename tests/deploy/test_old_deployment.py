@@ -13,9 +13,9 @@ from tests.support.images import LIMITS, add_podman, build_image, needs_podman
 from tests.support.waiting import scale
 from yrnode.config.deploy import normalize_options
 from yrnode.deploy import deploy_section
-from yrnode.deploy.container_state import ContainerRequest, ContainerSpec
+from yrnode.deploy.containers.container_state import ContainerRequest, ContainerSpec
+from yrnode.deploy.containers.image_environment import read_image_environment
 from yrnode.deploy.deploy_section import OldContainer
-from yrnode.deploy.image_environment import read_image_environment
 from yrnode.deploy.lost_variables import compare_variables
 from yrnode.deploy.on_host.inspection import RankProcess, parse_for_host
 

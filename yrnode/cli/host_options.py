@@ -60,7 +60,7 @@ def _parse_program(text: str) -> tuple[str, Path]:
 def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Supplies:
     """`keys`: of the cluster file. An option replaces its key, but `--container-option` adds to it."""
     from yrnode.deploy.bundles import Bundles
-    from yrnode.deploy.container_state import ContainerRequest
+    from yrnode.deploy.containers.container_state import ContainerRequest
     from yrnode.deploy.machine import Supplies
 
     keys = keys or Deploy()

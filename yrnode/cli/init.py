@@ -23,6 +23,7 @@ from yrnode.cli.table import print_json
 from yrnode.config.decoding import read_clean_text
 from yrnode.config.fields import NAME_PATTERN
 from yrnode.config.notify import Receiver
+from yrnode.deploy.containers.mounts import NodePaths
 from yrnode.deploy.draft import Draft, draft_file, name_nodes
 from yrnode.deploy.example_file import reject_misfits
 from yrnode.deploy.fleet import connect_all, run_on_all
@@ -30,7 +31,6 @@ from yrnode.deploy.host_names import expand_hosts
 from yrnode.deploy.kv_pool_blocks import take_pool_programs
 from yrnode.deploy.kv_pool_services import list_files
 from yrnode.deploy.machine import StagedMachine
-from yrnode.deploy.mounts import NodePaths
 from yrnode.deploy.node_paths import select_host_paths
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.pasted_variables import describe_missing_variables

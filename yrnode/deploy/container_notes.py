@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from yrnode.config.deploy import Deploy
-from yrnode.deploy.container import Container
-from yrnode.deploy.container_state import PREVIOUS, FoundContainer, Move, list_differences, shorten_id
-from yrnode.deploy.container_unit import is_runtime_disabled
+from yrnode.deploy.containers.container import Container
+from yrnode.deploy.containers.container_state import PREVIOUS, FoundContainer, Move, list_differences, shorten_id
+from yrnode.deploy.containers.container_unit import is_runtime_disabled
 from yrnode.deploy.replacement_plan import Round
 from yrnode.model.redaction import Redactor
 

@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from yrnode.deploy.container_state import ContainerRequest, format_mount, is_below
-from yrnode.deploy.earlier_containers import Json, derive_options
+from yrnode.deploy.containers.container_state import ContainerRequest, format_mount, is_below
+from yrnode.deploy.containers.earlier_containers import Json, derive_options
+from yrnode.deploy.containers.run_options import HOST_FILES
 from yrnode.deploy.lost_variables import is_setting, redact_variable
-from yrnode.deploy.run_options import HOST_FILES
 from yrnode.model.redaction import Redactor
 
 _NEEDLESS = re.compile(

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from yrnode.config.own_image import NEXT_IMAGE_FILE
 from yrnode.config.paths import INSTALL_DIR
 from yrnode.deploy.agent import agent
-from yrnode.deploy.container_state import shorten_id
+from yrnode.deploy.containers.container_state import shorten_id
 from yrnode.deploy.files import PUBLIC
 from yrnode.deploy.fleet import HostsFailed, run_on_all
 from yrnode.deploy.node import DeployedNode

@@ -6,8 +6,8 @@ import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from yrnode.deploy.containers.run_options import DEVICES_VARIABLE
 from yrnode.deploy.on_host.inspection import RankProcess
-from yrnode.deploy.run_options import DEVICES_VARIABLE
 from yrnode.importer.model.started_process import find_serve_arguments, is_python
 from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import REDACTED, pair_with_flags

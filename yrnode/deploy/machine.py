@@ -19,10 +19,10 @@ from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR, VERSION_LINK
 from yrnode.config.programs import ETCD_WHEEL
 from yrnode.deploy.agent import agent
 from yrnode.deploy.bundles import YRNODE, Bundle, Bundles
-from yrnode.deploy.container import Container, copy_with_libraries, find_container
-from yrnode.deploy.container_state import ContainerRequest
-from yrnode.deploy.host_driver import read_driver
-from yrnode.deploy.mounts import NodePaths
+from yrnode.deploy.containers.container import Container, copy_with_libraries, find_container
+from yrnode.deploy.containers.container_state import ContainerRequest
+from yrnode.deploy.containers.host_driver import read_driver
+from yrnode.deploy.containers.mounts import NodePaths
 from yrnode.deploy.ssh.connection import AgentConnection, get_last_line
 from yrnode.deploy.ssh.shell import ProgramFailed, Shell
 from yrnode.deploy.ssh.wheels import Platform

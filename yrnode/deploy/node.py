@@ -17,13 +17,13 @@ from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALLED_COMMAN
 from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.stale_mounts import describe_stale_mounts
 from yrnode.deploy.bundles import YRNODE
-from yrnode.deploy.container import Container
-from yrnode.deploy.container_state import CURRENT, list_return_moves
-from yrnode.deploy.container_unit import has_active_unit, install_unit
+from yrnode.deploy.containers.container import Container
+from yrnode.deploy.containers.container_state import CURRENT, list_return_moves
+from yrnode.deploy.containers.container_unit import has_active_unit, install_unit
+from yrnode.deploy.containers.host_command import build_host_command
 from yrnode.deploy.datasystem import stage_datasystem
 from yrnode.deploy.files import PUBLIC, File
 from yrnode.deploy.health import is_drained_by_deploy
-from yrnode.deploy.host_command import build_host_command
 from yrnode.deploy.machine import StagedMachine
 from yrnode.deploy.node_paths import list_node_paths
 from yrnode.deploy.on_host.inspection import (

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 
 from yrnode.deploy.agent import agent
-from yrnode.deploy.container_state import Move
+from yrnode.deploy.containers.container_state import Move
+from yrnode.deploy.containers.image_environment import parse_variables
 from yrnode.deploy.deploy_run import CheckOptions
 from yrnode.deploy.findings import merge_findings
 from yrnode.deploy.fleet import run_on_all
-from yrnode.deploy.image_environment import parse_variables
 from yrnode.deploy.lost_variables import NAME, compare_variables
 from yrnode.deploy.node import DeployedNode
 from yrnode.deploy.on_host.inspection import RankProcess

@@ -15,7 +15,7 @@ from yrnode import __version__
 from yrnode.cli.status import format_text
 from yrnode.config import own_image
 from yrnode.deploy import lease
-from yrnode.deploy.container_state import ContainerSpec, FoundContainer, HostContainers
+from yrnode.deploy.containers.container_state import ContainerSpec, FoundContainer, HostContainers
 from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.situation import read_situation

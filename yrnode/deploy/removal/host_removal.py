@@ -8,7 +8,7 @@ from pathlib import Path
 from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import INSTALLED_COMMAND
 from yrnode.deploy.agent import undo
-from yrnode.deploy.container_state import NAMES
+from yrnode.deploy.containers.container_state import NAMES
 from yrnode.deploy.fleet import run_on_all
 from yrnode.deploy.record import PACKAGE_SETUP, PODMAN_UNIT, RECORD_FILE, save_record
 from yrnode.deploy.removal import stopping

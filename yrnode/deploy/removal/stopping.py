@@ -6,11 +6,11 @@ import time
 from pathlib import Path
 
 from yrnode.deploy.agent import agent, undo
-from yrnode.deploy.container_state import NAMES
+from yrnode.deploy.containers.container_state import NAMES
+from yrnode.deploy.containers.runtime import LABEL, Runtime
 from yrnode.deploy.node import COMMAND, POLL_PERIOD_S
 from yrnode.deploy.on_host.environment import SERVICE_PATH
 from yrnode.deploy.removal.deployment import HostDeployment
-from yrnode.deploy.runtime import LABEL, Runtime
 from yrnode.deploy.ssh.shell import UNIT
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import PurePath
 
 from yrnode.config.paths import DEFAULT_FILE
-from yrnode.deploy.container_state import is_below
+from yrnode.deploy.containers.container_state import is_below
 
 CONFIG_DIR = os.path.dirname(DEFAULT_FILE)
 _PRIVATE_TREES = (

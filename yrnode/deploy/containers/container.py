@@ -9,11 +9,11 @@ from pathlib import Path
 
 from yrnode.config.own_image import IMAGE_ID_VARIABLE, IMAGE_VARIABLE
 from yrnode.config.paths import COMMAND_SCRIPT, INSTALL_DIR, INSTALLED_COMMAND
-from yrnode.deploy import container_state as states
 from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.host_facts import describe_paths
-from yrnode.deploy.container_script import ContainerScript
-from yrnode.deploy.container_state import (
+from yrnode.deploy.containers import container_state as states
+from yrnode.deploy.containers.container_script import ContainerScript
+from yrnode.deploy.containers.container_state import (
     CURRENT,
     PREVIOUS,
     REPLACED,
@@ -23,11 +23,17 @@ from yrnode.deploy.container_state import (
     HostContainers,
     Move,
 )
-from yrnode.deploy.container_unit import install_unit
-from yrnode.deploy.image_environment import ImageEnvironment, read_image_environment
-from yrnode.deploy.mounts import CONFIG_DIR, HostPath, MountChoice, NodePaths
-from yrnode.deploy.run_options import DEVICES, HOST_FILES, list_needed_devices, list_run_options, remove_npus
-from yrnode.deploy.runtime import RUNTIMES, Runtime, format_labels
+from yrnode.deploy.containers.container_unit import install_unit
+from yrnode.deploy.containers.image_environment import ImageEnvironment, read_image_environment
+from yrnode.deploy.containers.mounts import CONFIG_DIR, HostPath, MountChoice, NodePaths
+from yrnode.deploy.containers.run_options import (
+    DEVICES,
+    HOST_FILES,
+    list_needed_devices,
+    list_run_options,
+    remove_npus,
+)
+from yrnode.deploy.containers.runtime import RUNTIMES, Runtime, format_labels
 from yrnode.deploy.ssh.shell import Shell
 from yrnode.model.errors import CommandFailed
 

@@ -9,9 +9,9 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from yrnode.deploy.container_state import ContainerSpec
-from yrnode.deploy.run_options import NO_LABELS, list_volumes, remove_npus
-from yrnode.deploy.runtime import LABEL, Runtime
+from yrnode.deploy.containers.container_state import ContainerSpec
+from yrnode.deploy.containers.run_options import NO_LABELS, list_volumes, remove_npus
+from yrnode.deploy.containers.runtime import LABEL, Runtime
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.spec.environment import PASSED_NAMES_VARIABLE
 

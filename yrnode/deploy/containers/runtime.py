@@ -12,9 +12,9 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from yrnode.deploy.agent import agent
-from yrnode.deploy.container_state import CURRENT, NAMES, ContainerSpec, FoundContainer, HostContainers
-from yrnode.deploy.earlier_containers import recover_spec
-from yrnode.deploy.run_options import NPU_DEVICES, list_given_devices
+from yrnode.deploy.containers.container_state import CURRENT, NAMES, ContainerSpec, FoundContainer, HostContainers
+from yrnode.deploy.containers.earlier_containers import recover_spec
+from yrnode.deploy.containers.run_options import NPU_DEVICES, list_given_devices
 from yrnode.deploy.ssh.connection import get_last_line
 from yrnode.deploy.ssh.shell import UNIT, Shell
 from yrnode.model.errors import CommandFailed

@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from yrnode.deploy.agent import agent
-from yrnode.deploy.runtime import Runtime
+from yrnode.deploy.containers.runtime import Runtime
 from yrnode.deploy.ssh.shell import UNIT
 
 _UNIT_FILE = Path("/etc/systemd/system") / UNIT

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from yrnode.config.paths import PROGRAMS_DIR, VERSION_LINK
-from yrnode.deploy.container_state import CURRENT, PREVIOUS, REPLACED, Move
-from yrnode.deploy.runtime import NO_RESTART, Runtime
+from yrnode.deploy.containers.container_state import CURRENT, PREVIOUS, REPLACED, Move
+from yrnode.deploy.containers.runtime import NO_RESTART, Runtime
 from yrnode.deploy.ssh.shell import UNIT
 
 _SAVED_LINKS = PROGRAMS_DIR.with_name("replaced")

@@ -9,8 +9,8 @@ from typing import Any
 
 from yrnode.config.deploy import normalize_options
 from yrnode.config.paths import INSTALL_DIR
-from yrnode.deploy.container_state import ContainerSpec
-from yrnode.deploy.run_options import CAPABILITIES, DEFAULTS, DEVICES
+from yrnode.deploy.containers.container_state import ContainerSpec
+from yrnode.deploy.containers.run_options import CAPABILITIES, DEFAULTS, DEVICES
 
 Json = Mapping[str, Any]
 _SETTINGS = {

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from yrnode.deploy.container_state import ContainerSpec, list_mount_targets
+from yrnode.deploy.containers.container_state import ContainerSpec, list_mount_targets
 
 NPU_DEVICES = "/dev/davinci[0-9]*"
 DEVICES = (

@@ -1,0 +1,1 @@
+"""The container of a node, with docker, podman or nerdctl."""
