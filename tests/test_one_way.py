@@ -12,7 +12,7 @@ from tests.test_layers import FILES, module_of
 NAME_THE_INTERPRETER = {
     "yrnode.process.python_command",
     "yrnode.programs.relay.program",  # with a filtered environment
-    "yrnode.deploy.machine",  # in isolated mode
+    "yrnode.deploy.hosts.machine",  # in isolated mode
     "yrnode.deploy.ssh.wheels",  # in isolated mode
     "yrnode.deploy.on_host.datasystem",  # in isolated mode
     "yrnode.deploy.agent.stale_mounts",  # in isolated mode

@@ -35,7 +35,7 @@ with exit_signals.exit_on_signals():
 SIGNAL_IN_WORKER = """\
 import signal, threading, types
 from yrnode.cli.exit_signals import exit_on_signals
-from yrnode.deploy.fleet import run_on_all
+from yrnode.deploy.hosts.fleet import run_on_all
 
 closed = threading.Event()
 

@@ -13,10 +13,10 @@ import pytest
 from tests.programs.preflight.contexts import CLUSTER, create_context, write_files
 from tests.support.cluster_file import ClusterFile
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.deploy.bundles import Bundles
-from yrnode.deploy.datasystem import stage_datasystem
-from yrnode.deploy.findings import merge_findings
-from yrnode.deploy.machine import StagedMachine, Supplies
+from yrnode.deploy.hosts.bundles import Bundles
+from yrnode.deploy.hosts.datasystem import stage_datasystem
+from yrnode.deploy.hosts.findings import merge_findings
+from yrnode.deploy.hosts.machine import StagedMachine, Supplies
 from yrnode.deploy.on_host.datasystem import FoundDatasystems, RankPython
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.ssh.wheels import Platform

@@ -10,9 +10,9 @@ import pytest
 
 from tests.support.model_configs import GLM5
 from yrnode.config.arguments import merge_node_env
-from yrnode.deploy.bundles import Bundles
 from yrnode.deploy.draft import draft_file
-from yrnode.deploy.machine import Supplies
+from yrnode.deploy.hosts.bundles import Bundles
+from yrnode.deploy.hosts.machine import Supplies
 from yrnode.deploy.on_host.inspection import Inspection, parse_for_host
 from yrnode.deploy.on_host.survey import Survey, survey_host
 from yrnode.deploy.recommendation import Choices

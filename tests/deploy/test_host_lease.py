@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.waiting import repeat_for, wait_until
 from yrnode.deploy.agent import agent
-from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.hosts.node import DeployedNode
 from yrnode.deploy.ssh.connection import AgentConnection, get_last_line
 from yrnode.deploy.ssh.shell import ProgramFailed, Shell
 from yrnode.model.errors import CommandFailed

@@ -17,7 +17,7 @@ from yrnode.config.load import load_cluster
 from yrnode.deploy.draft import advise_flags, name_nodes
 from yrnode.deploy.example_file import fill_example
 from yrnode.deploy.host_names import expand_hosts
-from yrnode.deploy.node_paths import list_node_paths
+from yrnode.deploy.hosts.node_paths import list_node_paths
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.on_host.survey import Survey
 from yrnode.deploy.pools import form_pools

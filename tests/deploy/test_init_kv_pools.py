@@ -11,7 +11,7 @@ import pytest
 from tests.deploy.test_init_roles import call_init  # noqa: F401  a fixture
 from yrnode.config.kv_pools import parse_pool_file
 from yrnode.deploy import draft
-from yrnode.deploy.node_paths import list_node_paths
+from yrnode.deploy.hosts.node_paths import list_node_paths
 from yrnode.deploy.on_host.inspection import parse_for_host
 
 MASTER = "mooncake_master --port 51234"

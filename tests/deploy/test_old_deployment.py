@@ -16,7 +16,7 @@ from yrnode.deploy import deploy_section
 from yrnode.deploy.containers.container_state import ContainerRequest, ContainerSpec
 from yrnode.deploy.containers.image_environment import read_image_environment
 from yrnode.deploy.deploy_section import OldContainer
-from yrnode.deploy.lost_variables import compare_variables
+from yrnode.deploy.hosts.lost_variables import compare_variables
 from yrnode.deploy.on_host.inspection import RankProcess, parse_for_host
 
 DOCKER = {"Runtime": "runc", "IpcMode": "private", "ShmSize": 64 << 20, "LogConfig": {"Type": "json-file"}}

@@ -11,9 +11,9 @@ from tests.support.commands import call_yrnode
 from tests.support.host_inventory import list_changes, take_inventory
 from tests.support.images import IMAGE, add_podman, needs_podman
 from tests.support.pages import ROOT
+from yrnode.deploy.hosts.own_files import INSTALLATION, list_data_entries
+from yrnode.deploy.hosts.record import HostRecord
 from yrnode.deploy.on_host.inspection import parse_for_host
-from yrnode.deploy.own_files import INSTALLATION, list_data_entries
-from yrnode.deploy.record import HostRecord
 from yrnode.deploy.removal.deployment import HostDeployment, find_deployment
 from yrnode.deploy.removal.file_plan import plan_files
 from yrnode.model.errors import CommandFailed
@@ -108,7 +108,7 @@ def test_a_purge_removes_only_an_access_log_that_yrnode_has_created(tmp_path, pl
 
 @pytest.mark.parametrize("foreign", ["record.json", "cluster.yaml", "state/revisions/1-ab.json"])
 def test_a_removal_refuses_a_host_with_a_file_of_another_cluster(tmp_path, monkeypatch, foreign):
-    monkeypatch.setattr("yrnode.deploy.record.RECORD_FILE", tmp_path / "record.json")
+    monkeypatch.setattr("yrnode.deploy.hosts.record.RECORD_FILE", tmp_path / "record.json")
     monkeypatch.setattr("yrnode.deploy.removal.deployment.CLUSTER_FILE", tmp_path / "cluster.yaml")
     own = place_directories(tmp_path)
     other = own.replace("cluster: prod", "cluster: other")

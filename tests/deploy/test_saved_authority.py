@@ -4,7 +4,7 @@ import stat
 
 from tests.support.cluster_file import REMOTE_CLUSTER
 from tests.support.synced_disk import SyncedDisk
-from yrnode.deploy.files import Certificates
+from yrnode.deploy.hosts.files import Certificates
 from yrnode.deploy.on_host.inspection import parse_for_host
 
 

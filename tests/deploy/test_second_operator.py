@@ -13,11 +13,11 @@ from tests.deploy.test_deploy_plan import observe_site
 from tests.deploy.test_removal_limits import TEXT
 from tests.support.cluster_file import REMOTE_CLUSTER
 from yrnode.cli.host_options import add_host_options, read_supplies
-from yrnode.deploy.files import Certificates
-from yrnode.deploy.fleet import HostsFailed
+from yrnode.deploy.hosts.files import Certificates
+from yrnode.deploy.hosts.fleet import HostsFailed
+from yrnode.deploy.hosts.site import CLUSTER_FILE, Site, _require_copies
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.plan import build_plan
-from yrnode.deploy.site import CLUSTER_FILE, Site, _require_copies
 from yrnode.model.errors import UsageError
 
 

@@ -14,9 +14,10 @@ from tests.node.revisions.test_revision_status import FLAG, read_status, report
 from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.api.status import build_status
 from yrnode.compat.deprecated.messages import read_command
-from yrnode.deploy import health, steps
-from yrnode.deploy.findings import merge_findings
-from yrnode.deploy.health import is_drained_by_deploy
+from yrnode.deploy import steps
+from yrnode.deploy.hosts import health
+from yrnode.deploy.hosts.findings import merge_findings
+from yrnode.deploy.hosts.health import is_drained_by_deploy
 from yrnode.deploy.replacement_status import list_stopped_by_operator
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import REQUEST_MARK, OperatorCommand, OperatorRequest
@@ -109,7 +110,7 @@ def test_a_rejected_revision_is_reported_and_only_a_sick_host_is_tolerated(rejec
     ("program", "advice"), [("no-such-nft", "package nftables"), ("/no/nft", "correct its path")]
 )
 def test_the_source_of_a_missing_program_is_named_unless_the_file_has_a_path(program, advice, monkeypatch):
-    monkeypatch.setattr("yrnode.deploy.findings.format_download_command", lambda *_: "")
+    monkeypatch.setattr("yrnode.deploy.hosts.findings.format_download_command", lambda *_: "")
     (found,) = check_programs([Executable("bin.nft", (program,), {})])
     machine = SimpleNamespace(name="a", container=None, stage="/stage", platform=SimpleNamespace(machine="aarch64"))
     (merged,) = merge_findings([(machine, [replace(found, message=REWORDED)])])

@@ -31,7 +31,7 @@ from tests.support.streams import TEXT
 from tests.support.waiting import scale, until
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import parse_cluster_file
-from yrnode.deploy.own_files import list_data_entries
+from yrnode.deploy.hosts.own_files import list_data_entries
 from yrnode.relay import request_log
 from yrnode.relay.protocol import line_writer
 from yrnode.relay.protocol.access_log import DIRECTORY, FILE, append_lines, list_log_files

@@ -36,7 +36,7 @@ from yrnode.programs.vllm.preflight import rank_devices
 from yrnode.programs.vllm.spec.block_format import compute_block_format, stores_in_workers
 
 if TYPE_CHECKING:
-    from yrnode.deploy.machine import Supplies
+    from yrnode.deploy.hosts.machine import Supplies
     from yrnode.interface.commands import FileCheckJson, FindingJson, HostCheckJson
 
 STATUS_TIMEOUT_S = 3.0
@@ -189,7 +189,7 @@ def _has_daemon(args: argparse.Namespace) -> bool:
 
 def _check_over_ssh(file: ClusterFile, args: argparse.Namespace) -> tuple[list[Finding], list[str]]:
     """Return the findings, and the lines of the `deploy` section for `--container`."""
-    from yrnode.deploy.fleet import HostsFailed
+    from yrnode.deploy.hosts.fleet import HostsFailed
     from yrnode.deploy.old_containers import NAME, compare_old_containers
 
     supplies = read_supplies(args, file.cluster.deploy)
@@ -204,7 +204,7 @@ def _check_over_ssh(file: ClusterFile, args: argparse.Namespace) -> tuple[list[F
 
 def _check_all_hosts(file: ClusterFile, args: argparse.Namespace, supplies: Supplies) -> list[Finding]:
     from yrnode.deploy.deploy_run import CheckOptions
-    from yrnode.deploy.fleet import HostsFailed
+    from yrnode.deploy.hosts.fleet import HostsFailed
     from yrnode.deploy.phases import run_checks
     from yrnode.deploy.trial import check_plan
 

@@ -50,7 +50,7 @@ from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.leftovers import list_leftovers
 
 if TYPE_CHECKING:
-    from yrnode.deploy.node import DeployedNode
+    from yrnode.deploy.hosts.node import DeployedNode
     from yrnode.interface.commands import ArchiveJson
 
 CHECK_TIMEOUT_S = 60.0

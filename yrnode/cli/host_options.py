@@ -15,8 +15,8 @@ from yrnode.model.errors import UsageError
 
 if TYPE_CHECKING:
     from yrnode.config.load import ClusterFile
-    from yrnode.deploy.machine import Supplies
-    from yrnode.deploy.site import Site
+    from yrnode.deploy.hosts.machine import Supplies
+    from yrnode.deploy.hosts.site import Site
 
 
 def add_host_options(
@@ -59,9 +59,9 @@ def _parse_program(text: str) -> tuple[str, Path]:
 
 def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Supplies:
     """`keys`: of the cluster file. An option replaces its key, but `--container-option` adds to it."""
-    from yrnode.deploy.bundles import Bundles
     from yrnode.deploy.containers.container_state import ContainerRequest
-    from yrnode.deploy.machine import Supplies
+    from yrnode.deploy.hosts.bundles import Bundles
+    from yrnode.deploy.hosts.machine import Supplies
 
     keys = keys or Deploy()
     named = keys.programs | dict(args.program)
@@ -118,7 +118,7 @@ def open_hosts(
     file: ClusterFile, args: argparse.Namespace, supplies: Supplies | None = None
 ) -> AbstractContextManager[Site]:
     """Connect to all hosts of the file. Raises HostsFailed."""
-    from yrnode.deploy.site import open_site
+    from yrnode.deploy.hosts.site import open_site
 
     return open_site(file, supplies or read_supplies(args, file.cluster.deploy), partial(print_progress, args))
 

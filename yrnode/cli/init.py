@@ -26,12 +26,12 @@ from yrnode.config.notify import Receiver
 from yrnode.deploy.containers.mounts import NodePaths
 from yrnode.deploy.draft import Draft, draft_file, name_nodes
 from yrnode.deploy.example_file import reject_misfits
-from yrnode.deploy.fleet import connect_all, run_on_all
 from yrnode.deploy.host_names import expand_hosts
+from yrnode.deploy.hosts.fleet import connect_all, run_on_all
+from yrnode.deploy.hosts.machine import StagedMachine
+from yrnode.deploy.hosts.node_paths import select_host_paths
 from yrnode.deploy.kv_pool_blocks import take_pool_programs
 from yrnode.deploy.kv_pool_services import list_files
-from yrnode.deploy.machine import StagedMachine
-from yrnode.deploy.node_paths import select_host_paths
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.pasted_variables import describe_missing_variables
 from yrnode.deploy.recommendation import Choices, name_model

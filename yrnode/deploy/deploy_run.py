@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from yrnode.model.traffic_check import TrafficCheckOptions
 
 if TYPE_CHECKING:
-    from yrnode.deploy.node import DeployedNode
+    from yrnode.deploy.hosts.node import DeployedNode
+    from yrnode.deploy.hosts.site import Site
     from yrnode.deploy.plan import Plan
-    from yrnode.deploy.site import Site
     from yrnode.interface.status import StatusJson
 
 

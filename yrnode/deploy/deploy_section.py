@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from yrnode.deploy.containers.container_state import ContainerRequest, format_mount, is_below
 from yrnode.deploy.containers.earlier_containers import Json, derive_options
 from yrnode.deploy.containers.run_options import HOST_FILES
-from yrnode.deploy.lost_variables import is_setting, redact_variable
+from yrnode.deploy.hosts.lost_variables import is_setting, redact_variable
 from yrnode.model.redaction import Redactor
 
 _NEEDLESS = re.compile(

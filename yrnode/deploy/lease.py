@@ -8,9 +8,9 @@ from yrnode.config.own_image import NEXT_IMAGE_FILE
 from yrnode.config.paths import INSTALL_DIR
 from yrnode.deploy.agent import agent
 from yrnode.deploy.containers.container_state import shorten_id
-from yrnode.deploy.files import PUBLIC
-from yrnode.deploy.fleet import HostsFailed, run_on_all
-from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.hosts.files import PUBLIC
+from yrnode.deploy.hosts.fleet import HostsFailed, run_on_all
+from yrnode.deploy.hosts.node import DeployedNode
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from yrnode.config.layout import list_node_groups
-from yrnode.deploy.fleet import run_on_all
-from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.hosts.fleet import run_on_all
+from yrnode.deploy.hosts.node import DeployedNode
+from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.context_lengths import ContextLength, LengthRequest, read_context_lengths
-from yrnode.deploy.site import Site
 from yrnode.model.errors import CommandFailed
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names

@@ -10,13 +10,13 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.ports import list_node_ports
 from yrnode.deploy.agent import packets
 from yrnode.deploy.deploy_run import CheckOptions
-from yrnode.deploy.fleet import format_by_node, run_on_all
-from yrnode.deploy.health import find_dispensable_nodes
-from yrnode.deploy.machine import StagedMachine
+from yrnode.deploy.hosts.fleet import format_by_node, run_on_all
+from yrnode.deploy.hosts.health import find_dispensable_nodes
+from yrnode.deploy.hosts.machine import StagedMachine
+from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.network_needs import NeededConnection, choose_connections
 from yrnode.deploy.network_results import NAME, Reachability, classify_attempt, evaluate_connections
 from yrnode.deploy.on_host.inspection import parse_for_host
-from yrnode.deploy.site import Site
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.grouping import group_pairs
 from yrnode.programs.base.preflight.finding import Finding

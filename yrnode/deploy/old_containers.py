@@ -15,9 +15,9 @@ from yrnode.deploy.container_notes import MISSING_IMAGE
 from yrnode.deploy.containers.container_state import shorten_id
 from yrnode.deploy.containers.runtime import RUNTIMES, Runtime
 from yrnode.deploy.deploy_section import OldContainer
-from yrnode.deploy.fleet import HostsFailed, connect_all, format_by_node, run_on_all
-from yrnode.deploy.machine import StagedMachine, Supplies
-from yrnode.deploy.site import list_ssh_targets
+from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, format_by_node, run_on_all
+from yrnode.deploy.hosts.machine import StagedMachine, Supplies
+from yrnode.deploy.hosts.site import list_ssh_targets
 from yrnode.programs.base.preflight.finding import Finding
 
 NAME = "old container"

@@ -12,7 +12,7 @@ from yrnode.config.deploy import DSCLI
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.layout import get_startup_settings
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.deploy.fleet import HostsFailed, format_by_node
+from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
 from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy, parse_for_host
 from yrnode.deploy.plan_facts import ObservedNode, ObservedSite
 from yrnode.deploy.replacement_scope import ReplacementScope, plan_replacement

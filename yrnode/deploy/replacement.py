@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from yrnode.deploy import lease
 from yrnode.deploy import replacement_status as statuses
 from yrnode.deploy.containers.container_state import PREVIOUS
-from yrnode.deploy.fleet import run_on_all
-from yrnode.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
+from yrnode.deploy.hosts.fleet import run_on_all
+from yrnode.deploy.hosts.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
 from yrnode.deploy.replacement_plan import (
     Batch,
     NodeChange,

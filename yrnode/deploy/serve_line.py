@@ -15,7 +15,7 @@ from yrnode.config.layout import EXECUTOR_FLAG, PARALLEL_FLAGS
 from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.ports import LAST_PORT
 from yrnode.config.vllm_arguments import parse_flags
-from yrnode.deploy.node_paths import list_flag_paths
+from yrnode.deploy.hosts.node_paths import list_flag_paths
 from yrnode.deploy.pasted_command import QUOTED_COMMAND, read_pasted_command
 from yrnode.deploy.pasted_launcher import LAUNCHER_CALL
 from yrnode.deploy.pasted_ranks import RANK_FLAG, fold_ranks

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from yrnode.deploy.deploy_run import DeployRun
-from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.hosts.node import DeployedNode
 from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.deploy.traffic_watch import (
     CONTINUE_QUESTION,

@@ -6,10 +6,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from yrnode.config.layout import list_node_servers
-from yrnode.deploy.node import DeployedNode
+from yrnode.deploy.hosts.node import DeployedNode
+from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.trial import CollectionRequest, collect_node, verify_node
 from yrnode.deploy.planning import plan_deployment
-from yrnode.deploy.site import Site
 from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
 from yrnode.model.text import sanitize_text
 from yrnode.programs.base.preflight.finding import Finding

@@ -12,7 +12,7 @@ import sys
 from typing import Any
 
 _COMPARISON_TIMEOUT_S = 20.0
-_USED_PATHS_MODULE = "yrnode.deploy.used_paths"
+_USED_PATHS_MODULE = "yrnode.deploy.hosts.used_paths"
 _IDENTIFY_PATHS = """
 import hashlib, json, os, sys
 

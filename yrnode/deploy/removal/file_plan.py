@@ -11,12 +11,12 @@ from typing import Any
 
 from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import DEFAULT_RUN_DIR, INSTALL_DIR, INSTALLED_COMMAND, VERSION_LINK
-from yrnode.deploy import own_files
 from yrnode.deploy.agent import agent, undo
-from yrnode.deploy.node import COMMAND
-from yrnode.deploy.record import UNIT_FILE, read_file
+from yrnode.deploy.hosts import own_files
+from yrnode.deploy.hosts.node import COMMAND
+from yrnode.deploy.hosts.record import UNIT_FILE, read_file
+from yrnode.deploy.hosts.site import CLUSTER_FILE
 from yrnode.deploy.removal.deployment import HostDeployment
-from yrnode.deploy.site import CLUSTER_FILE
 from yrnode.process.paths import parse_mounts
 from yrnode.programs.etcd.etcd_data_dir import OWNER_FILE
 from yrnode.relay.protocol import access_log

@@ -9,8 +9,8 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import INSTALLED_COMMAND
 from yrnode.deploy.agent import undo
 from yrnode.deploy.containers.container_state import NAMES
-from yrnode.deploy.fleet import run_on_all
-from yrnode.deploy.record import PACKAGE_SETUP, PODMAN_UNIT, RECORD_FILE, save_record
+from yrnode.deploy.hosts.fleet import run_on_all
+from yrnode.deploy.hosts.record import PACKAGE_SETUP, PODMAN_UNIT, RECORD_FILE, save_record
 from yrnode.deploy.removal import stopping
 from yrnode.deploy.removal.deployment import HostDeployment
 from yrnode.deploy.removal.file_plan import plan_files

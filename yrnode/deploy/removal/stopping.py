@@ -8,7 +8,7 @@ from pathlib import Path
 from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.containers.container_state import NAMES
 from yrnode.deploy.containers.runtime import LABEL, Runtime
-from yrnode.deploy.node import COMMAND, POLL_PERIOD_S
+from yrnode.deploy.hosts.node import COMMAND, POLL_PERIOD_S
 from yrnode.deploy.on_host.environment import SERVICE_PATH
 from yrnode.deploy.removal.deployment import HostDeployment
 from yrnode.deploy.ssh.shell import UNIT

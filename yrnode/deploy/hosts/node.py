@@ -16,16 +16,16 @@ from yrnode.config.own_image import IMAGE_FILE, START_COMMAND_FILE
 from yrnode.config.paths import COMMAND_SCRIPT, CONTROL_SOCKET, INSTALLED_COMMAND, VERSION_LINK
 from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.stale_mounts import describe_stale_mounts
-from yrnode.deploy.bundles import YRNODE
 from yrnode.deploy.containers.container import Container
 from yrnode.deploy.containers.container_state import CURRENT, list_return_moves
 from yrnode.deploy.containers.container_unit import has_active_unit, install_unit
 from yrnode.deploy.containers.host_command import build_host_command
-from yrnode.deploy.datasystem import stage_datasystem
-from yrnode.deploy.files import PUBLIC, File
-from yrnode.deploy.health import is_drained_by_deploy
-from yrnode.deploy.machine import StagedMachine
-from yrnode.deploy.node_paths import list_node_paths
+from yrnode.deploy.hosts.bundles import YRNODE
+from yrnode.deploy.hosts.datasystem import stage_datasystem
+from yrnode.deploy.hosts.files import PUBLIC, File
+from yrnode.deploy.hosts.health import is_drained_by_deploy
+from yrnode.deploy.hosts.machine import StagedMachine
+from yrnode.deploy.hosts.node_paths import list_node_paths
 from yrnode.deploy.on_host.inspection import (
     Inspection,
     InspectionRequest,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from yrnode.deploy import lost_variables
-from yrnode.deploy.bundles import format_download_command
-from yrnode.deploy.fleet import format_by_node
-from yrnode.deploy.machine import StagedMachine
+from yrnode.deploy.hosts import lost_variables
+from yrnode.deploy.hosts.bundles import format_download_command
+from yrnode.deploy.hosts.fleet import format_by_node
+from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.on_host.inspection import Inspection
 from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.model.blockers import name_flag_check

@@ -17,12 +17,13 @@ from pydantic_core import to_json
 from yrnode import __version__
 from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR, VERSION_LINK
 from yrnode.config.programs import ETCD_WHEEL
+from yrnode.deploy import on_host
 from yrnode.deploy.agent import agent
-from yrnode.deploy.bundles import YRNODE, Bundle, Bundles
 from yrnode.deploy.containers.container import Container, copy_with_libraries, find_container
 from yrnode.deploy.containers.container_state import ContainerRequest
 from yrnode.deploy.containers.host_driver import read_driver
 from yrnode.deploy.containers.mounts import NodePaths
+from yrnode.deploy.hosts.bundles import YRNODE, Bundle, Bundles
 from yrnode.deploy.ssh.connection import AgentConnection, get_last_line
 from yrnode.deploy.ssh.shell import ProgramFailed, Shell
 from yrnode.deploy.ssh.wheels import Platform
@@ -208,7 +209,7 @@ class StagedMachine:
     def call(self, function: Callable[[Any], T], request: object) -> T:
         """Call a function of `on_host/` where yrnode runs."""
         file = self.put("request.json", to_json(request))
-        output = self.shell.run(self.python, "-I", "-m", f"{__package__}.on_host", function.__name__, file)
+        output = self.shell.run(self.python, "-I", "-m", on_host.__name__, function.__name__, file)
         result: T = TypeAdapter(get_type_hints(function)["return"]).validate_json(get_last_line(output))
         return result
 

@@ -14,11 +14,11 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import DEFAULT_FILE, PROGRAMS_DIR
-from yrnode.deploy.files import SECRET, Certificates, File, list_named_files, read_named_files
-from yrnode.deploy.fleet import HostsFailed, connect_all, run_on_all
-from yrnode.deploy.health import find_dispensable_nodes, is_absent
-from yrnode.deploy.machine import StagedMachine, Supplies
-from yrnode.deploy.node import COMMAND, DeployedNode
+from yrnode.deploy.hosts.files import SECRET, Certificates, File, list_named_files, read_named_files
+from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, run_on_all
+from yrnode.deploy.hosts.health import find_dispensable_nodes, is_absent
+from yrnode.deploy.hosts.machine import StagedMachine, Supplies
+from yrnode.deploy.hosts.node import COMMAND, DeployedNode
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import shorten_names

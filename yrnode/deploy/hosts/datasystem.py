@@ -5,7 +5,7 @@ from __future__ import annotations
 from yrnode.config.cluster import Cluster
 from yrnode.config.deploy import DSCLI
 from yrnode.config.paths import PROGRAMS_DIR
-from yrnode.deploy.machine import StagedMachine
+from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.on_host.datasystem import DatasystemRequest, FoundDatasystems, find_datasystems
 from yrnode.deploy.ssh.wheels import Platform
 from yrnode.model.errors import CommandFailed

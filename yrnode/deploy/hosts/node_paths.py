@@ -16,7 +16,7 @@ from yrnode.config.layout import get_node_directories, list_node_groups
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.deploy.containers.container_state import is_below
 from yrnode.deploy.containers.mounts import CONFIG_DIR, NodePaths
-from yrnode.deploy.files import list_named_files
+from yrnode.deploy.hosts.files import list_named_files
 from yrnode.deploy.on_host.rank_paths import CANN_DIR, PATH_IN_TEXT
 
 _FLAGS_WITH_PATHS = (

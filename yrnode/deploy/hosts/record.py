@@ -13,15 +13,15 @@ from yrnode.config.etcd import CA, CERT, KEY
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile
 from yrnode.config.paths import COMMAND_SCRIPT, DEFAULT_RUN_DIR, INSTALL_DIR, VERSION_LINK
-from yrnode.deploy import own_files
 from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.containers.container_unit import UNIT_PATHS
 from yrnode.deploy.containers.runtime import RUNTIMES
-from yrnode.deploy.files import SECRET, read_named_files
-from yrnode.deploy.machine import StagedMachine
-from yrnode.deploy.node import COMMAND, DeployedNode
+from yrnode.deploy.hosts import own_files
+from yrnode.deploy.hosts.files import SECRET, read_named_files
+from yrnode.deploy.hosts.machine import StagedMachine
+from yrnode.deploy.hosts.node import COMMAND, DeployedNode
+from yrnode.deploy.hosts.site import CLUSTER_FILE, Site
 from yrnode.deploy.on_host.inspection import parse_for_host
-from yrnode.deploy.site import CLUSTER_FILE, Site
 from yrnode.deploy.ssh.shell import UNIT, Shell
 from yrnode.model.errors import UsageError
 from yrnode.process.lock import LOCK_FILE

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Protocol, TypeVar
 
-from yrnode.deploy.machine import StagedMachine
+from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.grouping import group_pairs
 

@@ -12,7 +12,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CA, CERT, KEY
 from yrnode.config.load import ClusterFile
 from yrnode.config.paths import DEFAULT_FILE
-from yrnode.deploy.fleet import HostsFailed
+from yrnode.deploy.hosts.fleet import HostsFailed
 from yrnode.model.text import shorten_names
 from yrnode.programs.etcd.certificate_authority import CA_KEY, SHARED, is_other_authority, issue_certificates
 from yrnode.util.synced_files import create_directory, replace_file

@@ -1,4 +1,4 @@
-"""`python -m yrnode.deploy.used_paths`: print this node's name and the paths of its revision, as JSON.
+"""`python -m yrnode.deploy.hosts.used_paths`: print this node's name and the paths of its revision, as JSON.
 
 The Python of a container's host cannot parse a cluster file.
 """
@@ -6,7 +6,7 @@ The Python of a container's host cannot parse a cluster file.
 import json
 
 from yrnode.config.paths import DEFAULT_FILE
-from yrnode.deploy.node_paths import list_node_paths
+from yrnode.deploy.hosts.node_paths import list_node_paths
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.node.revisions.startup import find_local_config
 

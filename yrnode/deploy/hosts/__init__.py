@@ -1,0 +1,1 @@
+"""The hosts of a cluster file: their programs, files and daemons."""
