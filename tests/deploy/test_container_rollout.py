@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from yrnode.deploy import replacement
-from yrnode.deploy.replacement_plan import NO_QUORUM, NO_ROUTER, NodeChange, RoleHealth, plan_rounds
-from yrnode.deploy.replacement_scope import ReplacementScope
+from yrnode.deploy.plan.replacement_plan import NO_QUORUM, NO_ROUTER, NodeChange, RoleHealth, plan_rounds
+from yrnode.deploy.plan.replacement_scope import ReplacementScope
 from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.errors import CommandFailed
 

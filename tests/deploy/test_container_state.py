@@ -8,7 +8,6 @@ import pytest
 
 from yrnode.cli.host_options import add_host_options, read_supplies
 from yrnode.config.deploy import Deploy, normalize_options
-from yrnode.deploy.container_notes import describe_container_change
 from yrnode.deploy.containers import container_state as states
 from yrnode.deploy.containers.container import Container
 from yrnode.deploy.containers.container_state import (
@@ -23,6 +22,7 @@ from yrnode.deploy.containers.earlier_containers import recover_spec
 from yrnode.deploy.containers.image_environment import format_variables
 from yrnode.deploy.containers.run_options import list_run_options
 from yrnode.deploy.on_host.inspection import parse_for_host
+from yrnode.deploy.plan.container_notes import describe_container_change
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.spec.environment import filter_environment
 

@@ -13,8 +13,9 @@ from tests.node.revisions.test_revision_status import read_status, report, retur
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.commands import call_yrnode
 from yrnode.config.layout import get_startup_settings
-from yrnode.deploy import phases, planning, steps
-from yrnode.deploy.deploy_run import DeployRun
+from yrnode.deploy import phases, steps
+from yrnode.deploy.plan import planning
+from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.deploy.traffic import choose_observer, run_checked_rollout
 from yrnode.deploy.traffic_watch import STOPPED_AT_WARNING

@@ -20,8 +20,8 @@ from yrnode.deploy.on_host.inspection import (
     compare_with_history,
     parse_for_host,
 )
-from yrnode.deploy.plan import build_plan
-from yrnode.deploy.plan_facts import ObservedContainer, ObservedNode, ObservedSite
+from yrnode.deploy.plan.plan import build_plan
+from yrnode.deploy.plan.plan_facts import ObservedContainer, ObservedNode, ObservedSite
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Effect, Revision
 

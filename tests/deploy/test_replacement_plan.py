@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from yrnode.deploy.replacement_plan import (
+from yrnode.deploy.plan.replacement_plan import (
     NO_QUORUM,
     NO_ROUTER,
     NodeChange,
@@ -16,7 +16,7 @@ from yrnode.deploy.replacement_plan import (
     order_drains,
     plan_rounds,
 )
-from yrnode.deploy.replacement_status import list_awaited, list_failures
+from yrnode.deploy.plan.replacement_status import list_awaited, list_failures
 
 
 def create_health(groups="a b c", members="abc", routers="abc", down="", idle=""):

@@ -17,7 +17,7 @@ from yrnode.deploy.hosts.files import Certificates
 from yrnode.deploy.hosts.fleet import HostsFailed
 from yrnode.deploy.hosts.site import CLUSTER_FILE, Site, _require_copies
 from yrnode.deploy.on_host.inspection import parse_for_host
-from yrnode.deploy.plan import build_plan
+from yrnode.deploy.plan.plan import build_plan
 from yrnode.model.errors import UsageError
 
 

@@ -18,7 +18,7 @@ from yrnode.deploy import steps
 from yrnode.deploy.hosts import health
 from yrnode.deploy.hosts.findings import merge_findings
 from yrnode.deploy.hosts.health import is_drained_by_deploy
-from yrnode.deploy.replacement_status import list_stopped_by_operator
+from yrnode.deploy.plan.replacement_status import list_stopped_by_operator
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import REQUEST_MARK, OperatorCommand, OperatorRequest
 from yrnode.model.errors import CommandFailed

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from yrnode.deploy import phases, steps, switch
-from yrnode.deploy.deploy_run import DeployRun
+from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.model.errors import SeveralFailures
 from yrnode.model.spec import RequiredPort
 

@@ -10,7 +10,7 @@ from tests.policy.snapshots import FAILING, ME, RANKS, snapshot, spec, view
 from tests.policy.test_policy_delivery import client_errors
 from tests.policy.test_policy_hang import create, missed, stalled
 from yrnode.cli.control import format_impact
-from yrnode.deploy.replacement_status import list_failures
+from yrnode.deploy.plan.replacement_status import list_failures
 from yrnode.explain.incidents.cache_stalls import add_stall
 from yrnode.explain.status.worker_impact import describe_worker_stop
 from yrnode.model.cache_breaker import BreakerReport

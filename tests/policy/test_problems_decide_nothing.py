@@ -11,8 +11,8 @@ from tests.node.revisions.two_revisions import TwoRevisions
 from tests.policy.incident_snapshots import get_status
 from tests.policy.snapshots import FAILING, RANKS, snapshot, view
 from tests.test_layers import FILES, module_of
-from yrnode.deploy import replacement_status
 from yrnode.deploy.hosts import health as deploy_health
+from yrnode.deploy.plan import replacement_status
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration

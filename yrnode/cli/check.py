@@ -203,9 +203,9 @@ def _check_over_ssh(file: ClusterFile, args: argparse.Namespace) -> tuple[list[F
 
 
 def _check_all_hosts(file: ClusterFile, args: argparse.Namespace, supplies: Supplies) -> list[Finding]:
-    from yrnode.deploy.deploy_run import CheckOptions
     from yrnode.deploy.hosts.fleet import HostsFailed
     from yrnode.deploy.phases import run_checks
+    from yrnode.deploy.plan.deploy_run import CheckOptions
     from yrnode.deploy.trial import check_plan
 
     try:

@@ -19,13 +19,13 @@ from yrnode.cli.table import print_json
 from yrnode.cli.traffic_check import add_traffic_options, read_traffic_options
 from yrnode.config.load import read_file_to_run
 from yrnode.deploy import phases
-from yrnode.deploy.container_notes import format_rounds
-from yrnode.deploy.deploy_run import CheckOptions, DeployRun
 from yrnode.deploy.hosts.findings import reject_blockers
 from yrnode.deploy.hosts.fleet import format_by_node
 from yrnode.deploy.hosts.site import Site, open_site
-from yrnode.deploy.plan import Plan
-from yrnode.deploy.planning import plan_deployment
+from yrnode.deploy.plan.container_notes import format_rounds
+from yrnode.deploy.plan.deploy_run import CheckOptions, DeployRun
+from yrnode.deploy.plan.plan import Plan
+from yrnode.deploy.plan.planning import plan_deployment
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight import ports
 from yrnode.programs.base.preflight.finding import Severity

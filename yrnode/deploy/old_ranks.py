@@ -7,13 +7,13 @@ import json
 from yrnode.deploy.agent import agent
 from yrnode.deploy.containers.container_state import Move
 from yrnode.deploy.containers.image_environment import parse_variables
-from yrnode.deploy.deploy_run import CheckOptions
 from yrnode.deploy.hosts.findings import merge_findings
 from yrnode.deploy.hosts.fleet import run_on_all
 from yrnode.deploy.hosts.lost_variables import NAME, compare_variables
 from yrnode.deploy.hosts.node import DeployedNode
 from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.inspection import RankProcess
+from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.deploy.ssh.shell import Shell
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.preflight.finding import Finding

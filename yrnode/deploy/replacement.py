@@ -9,11 +9,11 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from yrnode.deploy import lease
-from yrnode.deploy import replacement_status as statuses
 from yrnode.deploy.containers.container_state import PREVIOUS
 from yrnode.deploy.hosts.fleet import run_on_all
 from yrnode.deploy.hosts.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
-from yrnode.deploy.replacement_plan import (
+from yrnode.deploy.plan import replacement_status as statuses
+from yrnode.deploy.plan.replacement_plan import (
     Batch,
     NodeChange,
     RoleHealth,
@@ -23,7 +23,7 @@ from yrnode.deploy.replacement_plan import (
     list_unplanned_outages,
     order_drains,
 )
-from yrnode.deploy.replacement_scope import ReplacementScope
+from yrnode.deploy.plan.replacement_scope import ReplacementScope
 from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.deploy.traffic import ContainerTraffic
 from yrnode.model.cluster import REQUEST_MARK

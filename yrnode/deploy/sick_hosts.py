@@ -10,13 +10,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 
-from yrnode.deploy.deploy_run import CheckOptions
 from yrnode.deploy.hosts.findings import collect_facts, compare_facts, merge_findings
 from yrnode.deploy.hosts.fleet import run_on_all
 from yrnode.deploy.hosts.health import list_troubles
 from yrnode.deploy.hosts.node import DeployedNode
 from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.inspection import Inspection
+from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.programs import node_differences

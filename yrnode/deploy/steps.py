@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from yrnode.compat.deprecated.messages import read_rejecting_nodes
 from yrnode.deploy import lease
-from yrnode.deploy.deploy_run import DeployRun
 from yrnode.deploy.hosts.findings import merge_findings, reject_blockers
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.deploy.hosts.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
@@ -17,7 +16,8 @@ from yrnode.deploy.hosts.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNo
 from yrnode.deploy.hosts.record import record_changes
 from yrnode.deploy.hosts.site import CLUSTER_FILE, Site
 from yrnode.deploy.lengths import report_lengths
-from yrnode.deploy.plan import Plan, list_pending_targets, list_restart_keys
+from yrnode.deploy.plan.deploy_run import DeployRun
+from yrnode.deploy.plan.plan import Plan, list_pending_targets, list_restart_keys
 from yrnode.deploy.replacement import ContainerRollout
 from yrnode.deploy.traffic import ContainerTraffic, choose_observer, run_checked_rollout
 from yrnode.model.errors import CommandFailed

@@ -6,9 +6,9 @@ import ipaddress
 import time
 
 from yrnode.deploy.agent import packets
-from yrnode.deploy.deploy_run import DeployRun
 from yrnode.deploy.hosts.fleet import format_by_node, run_on_all
 from yrnode.deploy.hosts.node import DeployedNode
+from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.model.errors import SeveralFailures
 from yrnode.model.units import format_time_span
 from yrnode.process.cleanup.ports import do_addresses_overlap

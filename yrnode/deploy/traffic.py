@@ -6,8 +6,8 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from yrnode.deploy.deploy_run import DeployRun
 from yrnode.deploy.hosts.node import DeployedNode
+from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.deploy.ssh.shell import ProgramFailed
 from yrnode.deploy.traffic_watch import (
     CONTINUE_QUESTION,

@@ -9,7 +9,7 @@ from yrnode.config.layout import list_node_servers
 from yrnode.deploy.hosts.node import DeployedNode
 from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.trial import CollectionRequest, collect_node, verify_node
-from yrnode.deploy.planning import plan_deployment
+from yrnode.deploy.plan.planning import plan_deployment
 from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
 from yrnode.model.text import sanitize_text
 from yrnode.programs.base.preflight.finding import Finding

@@ -14,8 +14,8 @@ from yrnode.config.layout import get_startup_settings
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
 from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy, parse_for_host
-from yrnode.deploy.plan_facts import ObservedNode, ObservedSite
-from yrnode.deploy.replacement_scope import ReplacementScope, plan_replacement
+from yrnode.deploy.plan.plan_facts import ObservedNode, ObservedSite
+from yrnode.deploy.plan.replacement_scope import ReplacementScope, plan_replacement
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
 from yrnode.model.versions import FIRST_VERSION, is_before

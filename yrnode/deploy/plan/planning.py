@@ -6,13 +6,13 @@ import json
 from dataclasses import replace
 
 from yrnode.config.deploy import DSCLI
-from yrnode.deploy.container_notes import describe_container_change, list_container_warnings
 from yrnode.deploy.containers.container_state import shorten_id
 from yrnode.deploy.hosts.fleet import format_by_node, run_on_all
 from yrnode.deploy.hosts.node import DeployedNode
 from yrnode.deploy.hosts.site import CLUSTER_FILE, Site
-from yrnode.deploy.plan import Plan, build_plan
-from yrnode.deploy.plan_facts import ObservedContainer, ObservedNode, ObservedSite
+from yrnode.deploy.plan.container_notes import describe_container_change, list_container_warnings
+from yrnode.deploy.plan.plan import Plan, build_plan
+from yrnode.deploy.plan.plan_facts import ObservedContainer, ObservedNode, ObservedSite
 from yrnode.model.text import WARNING_MARK
 
 

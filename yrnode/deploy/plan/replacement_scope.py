@@ -9,9 +9,9 @@ from itertools import permutations
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_node_groups
 from yrnode.config.peers import list_peers
-from yrnode.deploy.plan_facts import ObservedNode, ObservedSite
-from yrnode.deploy.replacement_plan import NodeChange, Round, plan_rounds
-from yrnode.deploy.replacement_status import build_health, list_unready
+from yrnode.deploy.plan.plan_facts import ObservedNode, ObservedSite
+from yrnode.deploy.plan.replacement_plan import NodeChange, Round, plan_rounds
+from yrnode.deploy.plan.replacement_status import build_health, list_unready
 from yrnode.model.errors import CommandFailed
 from yrnode.model.layout import name_service
 

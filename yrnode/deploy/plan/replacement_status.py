@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.compat.deprecated.messages import read_component_faults
 from yrnode.deploy.hosts.health import has_deploy_mark, list_fenced_nodes
-from yrnode.deploy.replacement_plan import RoleHealth
+from yrnode.deploy.plan.replacement_plan import RoleHealth
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Reason
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ETCD_COMPONENT, KEEPALIVED, RELAY, ROUTER

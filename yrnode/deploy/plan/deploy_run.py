@@ -11,7 +11,7 @@ from yrnode.model.traffic_check import TrafficCheckOptions
 if TYPE_CHECKING:
     from yrnode.deploy.hosts.node import DeployedNode
     from yrnode.deploy.hosts.site import Site
-    from yrnode.deploy.plan import Plan
+    from yrnode.deploy.plan.plan import Plan
     from yrnode.interface.status import StatusJson
 
 

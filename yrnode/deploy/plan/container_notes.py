@@ -8,7 +8,7 @@ from yrnode.config.deploy import Deploy
 from yrnode.deploy.containers.container import Container
 from yrnode.deploy.containers.container_state import PREVIOUS, FoundContainer, Move, list_differences, shorten_id
 from yrnode.deploy.containers.container_unit import is_runtime_disabled
-from yrnode.deploy.replacement_plan import Round
+from yrnode.deploy.plan.replacement_plan import Round
 from yrnode.model.redaction import Redactor
 
 MISSING_IMAGE = "the image is missing from the cluster file"

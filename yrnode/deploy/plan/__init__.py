@@ -1,0 +1,1 @@
+"""Decide what a deployment changes, and in which order."""
