@@ -13,8 +13,8 @@ from tests.support.node import yrnode
 from tests.support.revisions import change_file
 from yrnode.cli.check import _summarize_trial
 from yrnode.collect.collector import SourceUnavailable, read_both_ends
+from yrnode.deploy.checks.old_containers import ContainerComparison
 from yrnode.deploy.hosts.findings import merge_findings
-from yrnode.deploy.old_containers import ContainerComparison
 from yrnode.deploy.on_host.trial import _list_driver_sources
 from yrnode.programs.base.preflight.command import describe_exit
 from yrnode.programs.base.preflight.finding import DriverReadings, Finding

@@ -16,10 +16,10 @@ from tests.support import netns
 from tests.support.certs import make_certs
 from tests.support.firewall import REJECT, format_firewall
 from tests.support.ssh_site import ADDRESS, PARTS, WITH_ETCD
-from yrnode.deploy import network_check
 from yrnode.deploy.agent import agent, packets
 from yrnode.deploy.agent.packets import VRRP, VRRP_PROTOCOL
-from yrnode.deploy.endpoint_check import check_endpoints
+from yrnode.deploy.checks import network_check
+from yrnode.deploy.checks.endpoint_check import check_endpoints
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.ssh.connection import AgentConnection
 

@@ -12,7 +12,7 @@ from tests.support.releases import VERSION_0_2_0, build_release
 from tests.support.ssh_site import MODEL, WITH_ETCD
 from tests.support.waiting import wait_until
 from yrnode import __version__
-from yrnode.deploy.sick_hosts import NOT_CAUSED
+from yrnode.deploy.checks.sick_hosts import NOT_CAUSED
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -9,8 +9,8 @@ from tests.support.pages import ROOT
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.agent import agent
 from yrnode.deploy.agent.packets import VRRP
-from yrnode.deploy.network_needs import SAMPLE_PORT, choose_connections
-from yrnode.deploy.network_results import MAX_TARGETS, Reachability, classify_attempt, evaluate_connections
+from yrnode.deploy.checks.network_needs import SAMPLE_PORT, choose_connections
+from yrnode.deploy.checks.network_results import MAX_TARGETS, Reachability, classify_attempt, evaluate_connections
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.errors import CommandFailed

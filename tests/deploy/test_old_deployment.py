@@ -12,10 +12,10 @@ from tests.support.commands import call_yrnode
 from tests.support.images import LIMITS, add_podman, build_image, needs_podman
 from tests.support.waiting import scale
 from yrnode.config.deploy import normalize_options
-from yrnode.deploy import deploy_section
+from yrnode.deploy.checks import deploy_section
+from yrnode.deploy.checks.deploy_section import OldContainer
 from yrnode.deploy.containers.container_state import ContainerRequest, ContainerSpec
 from yrnode.deploy.containers.image_environment import read_image_environment
-from yrnode.deploy.deploy_section import OldContainer
 from yrnode.deploy.hosts.lost_variables import compare_variables
 from yrnode.deploy.on_host.inspection import RankProcess, parse_for_host
 

@@ -10,13 +10,13 @@ from tests.node.revisions.test_fenced_nodes import RANK, fence, let_return
 from tests.node.revisions.test_revision_status import read_status
 from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.deploy import steps
+from yrnode.deploy.checks.sick_hosts import check_site
 from yrnode.deploy.hosts import health
 from yrnode.deploy.hosts.fleet import HostsFailed
 from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.plan import plan
 from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.deploy.plan.plan_facts import ObservedNode, ObservedSite
-from yrnode.deploy.sick_hosts import check_site
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.errors import CommandFailed
 from yrnode.model.lifecycle import ComponentState

@@ -189,8 +189,8 @@ def _has_daemon(args: argparse.Namespace) -> bool:
 
 def _check_over_ssh(file: ClusterFile, args: argparse.Namespace) -> tuple[list[Finding], list[str]]:
     """Return the findings, and the lines of the `deploy` section for `--container`."""
+    from yrnode.deploy.checks.old_containers import NAME, compare_old_containers
     from yrnode.deploy.hosts.fleet import HostsFailed
-    from yrnode.deploy.old_containers import NAME, compare_old_containers
 
     supplies = read_supplies(args, file.cluster.deploy)
     if not args.container:

@@ -6,14 +6,14 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from yrnode.deploy import steps
-from yrnode.deploy.endpoint_check import request_endpoints
+from yrnode.deploy.checks.endpoint_check import request_endpoints
+from yrnode.deploy.checks.network_check import check_connections
+from yrnode.deploy.checks.old_ranks import check_rank_variables
+from yrnode.deploy.checks.sick_hosts import check_site
 from yrnode.deploy.hosts.fleet import HostsFailed
 from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.lease import require_leases
-from yrnode.deploy.network_check import check_connections
-from yrnode.deploy.old_ranks import check_rank_variables
 from yrnode.deploy.plan.deploy_run import CheckOptions, DeployRun
-from yrnode.deploy.sick_hosts import check_site
 from yrnode.deploy.switch import wait_for_old_deployment
 from yrnode.programs.base.preflight.finding import Finding
 

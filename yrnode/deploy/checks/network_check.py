@@ -9,12 +9,12 @@ from typing import Any
 from yrnode.config.cluster import Cluster
 from yrnode.config.ports import list_node_ports
 from yrnode.deploy.agent import packets
+from yrnode.deploy.checks.network_needs import NeededConnection, choose_connections
+from yrnode.deploy.checks.network_results import NAME, Reachability, classify_attempt, evaluate_connections
 from yrnode.deploy.hosts.fleet import format_by_node, run_on_all
 from yrnode.deploy.hosts.health import find_dispensable_nodes
 from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.hosts.site import Site
-from yrnode.deploy.network_needs import NeededConnection, choose_connections
-from yrnode.deploy.network_results import NAME, Reachability, classify_attempt, evaluate_connections
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.model.errors import CommandFailed, UsageError

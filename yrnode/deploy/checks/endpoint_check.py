@@ -13,8 +13,8 @@ from urllib.parse import SplitResult, urlsplit
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
+from yrnode.deploy.checks.network_results import format_firewall_command
 from yrnode.deploy.hosts.fleet import MAX_PARALLEL
-from yrnode.deploy.network_results import format_firewall_command
 from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.model.text import sanitize_text, shorten_names
 

@@ -7,8 +7,8 @@ from enum import Enum, auto
 
 from yrnode.config.cluster import Cluster
 from yrnode.deploy.agent.packets import VRRP, VRRP_PROTOCOL
-from yrnode.deploy.network_needs import NeededConnection, select_needed
-from yrnode.deploy.sick_hosts import NOT_CAUSED
+from yrnode.deploy.checks.network_needs import NeededConnection, select_needed
+from yrnode.deploy.checks.sick_hosts import NOT_CAUSED
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names
 from yrnode.programs.base.preflight.finding import Finding, apply_warn_only

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from yrnode.config.cluster import Cluster
-from yrnode.deploy import deploy_section
 from yrnode.deploy.agent import agent
+from yrnode.deploy.checks import deploy_section
+from yrnode.deploy.checks.deploy_section import OldContainer
 from yrnode.deploy.containers.container_state import shorten_id
 from yrnode.deploy.containers.runtime import RUNTIMES, Runtime
-from yrnode.deploy.deploy_section import OldContainer
 from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, format_by_node, run_on_all
 from yrnode.deploy.hosts.machine import StagedMachine, Supplies
 from yrnode.deploy.hosts.site import list_ssh_targets
