@@ -6,7 +6,7 @@ import pytest
 
 from yrnode.cli.main import create_parser
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.deploy.host_names import expand_hosts
+from yrnode.deploy.init.host_names import expand_hosts
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.model.errors import UsageError
 from yrnode.model.versions import THIRD_VERSION

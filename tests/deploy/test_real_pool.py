@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from tests.deploy.test_init_kv_pools import serve
+from tests.deploy.init.test_init_kv_pools import serve
 from tests.support import netns
 from tests.support.ssh_site import MODEL, VENV, WITH_ETCD
 from tests.support.waiting import wait_until

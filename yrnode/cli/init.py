@@ -24,19 +24,19 @@ from yrnode.config.decoding import read_clean_text
 from yrnode.config.fields import NAME_PATTERN
 from yrnode.config.notify import Receiver
 from yrnode.deploy.containers.mounts import NodePaths
-from yrnode.deploy.draft import Draft, draft_file, name_nodes
-from yrnode.deploy.example_file import reject_misfits
-from yrnode.deploy.host_names import expand_hosts
 from yrnode.deploy.hosts.fleet import connect_all, run_on_all
 from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.hosts.node_paths import select_host_paths
-from yrnode.deploy.kv_pool_blocks import take_pool_programs
-from yrnode.deploy.kv_pool_services import list_files
+from yrnode.deploy.init.draft import Draft, draft_file, name_nodes
+from yrnode.deploy.init.example_file import reject_misfits
+from yrnode.deploy.init.host_names import expand_hosts
+from yrnode.deploy.init.kv_pool_blocks import take_pool_programs
+from yrnode.deploy.init.kv_pool_services import list_files
+from yrnode.deploy.init.pasted_variables import describe_missing_variables
+from yrnode.deploy.init.recommendation import Choices, name_model
+from yrnode.deploy.init.role_lines import read_role_lines
+from yrnode.deploy.init.serve_line import PAIR_ADVICE, ServeLine, read_serve_line, reject_unknown, split_lines
 from yrnode.deploy.on_host.inspection import parse_for_host
-from yrnode.deploy.pasted_variables import describe_missing_variables
-from yrnode.deploy.recommendation import Choices, name_model
-from yrnode.deploy.role_lines import read_role_lines
-from yrnode.deploy.serve_line import PAIR_ADVICE, ServeLine, read_serve_line, reject_unknown, split_lines
 from yrnode.importer.model.partial_values import format_unknown
 from yrnode.importer.shell.limits import MAX_FILE_BYTES
 from yrnode.model.errors import UsageError

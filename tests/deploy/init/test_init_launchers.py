@@ -5,9 +5,9 @@ import shlex
 
 import pytest
 
-from tests.deploy.test_init_roles import call_init  # noqa: F401  a fixture
+from tests.deploy.init.test_init_roles import call_init  # noqa: F401  a fixture
 from yrnode.config.load import load_cluster
-from yrnode.deploy.serve_line import read_serve_line
+from yrnode.deploy.init.serve_line import read_serve_line
 from yrnode.importer.cluster_file import import_scripts
 from yrnode.model.errors import UsageError
 

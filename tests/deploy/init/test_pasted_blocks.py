@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.node import BIN
 from yrnode.config.load import load_cluster
-from yrnode.deploy.serve_line import read_serve_line, split_lines
+from yrnode.deploy.init.serve_line import read_serve_line, split_lines
 from yrnode.importer.cluster_file import import_scripts
 from yrnode.model.errors import UsageError
 

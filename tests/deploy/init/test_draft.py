@@ -10,14 +10,14 @@ import pytest
 
 from tests.support.model_configs import GLM5
 from yrnode.config.arguments import merge_node_env
-from yrnode.deploy.draft import draft_file
 from yrnode.deploy.hosts.bundles import Bundles
 from yrnode.deploy.hosts.machine import Supplies
+from yrnode.deploy.init.draft import draft_file
+from yrnode.deploy.init.recommendation import Choices
+from yrnode.deploy.init.role_lines import read_role_lines
+from yrnode.deploy.init.serve_line import read_serve_line
 from yrnode.deploy.on_host.inspection import Inspection, parse_for_host
 from yrnode.deploy.on_host.survey import Survey, survey_host
-from yrnode.deploy.recommendation import Choices
-from yrnode.deploy.role_lines import read_role_lines
-from yrnode.deploy.serve_line import read_serve_line
 from yrnode.programs.base.preflight.finding import Finding
 from yrnode.programs.vllm.preflight.model_description import ModelDescription
 from yrnode.programs.vllm.preflight.rank_setup import list_cluster_setups
@@ -33,7 +33,7 @@ NO_LIBRARY = replace(Finding.warning("library", "it does not load"), advises_aga
 
 @pytest.fixture(autouse=True)
 def _stage_nothing(monkeypatch):
-    monkeypatch.setattr("yrnode.deploy.draft.stage_datasystem", lambda *_: None)
+    monkeypatch.setattr("yrnode.deploy.init.draft.stage_datasystem", lambda *_: None)
 
 
 def create_machine(number, with_cache=(), without_cache=(), *, config=None, release=""):

@@ -16,11 +16,11 @@ from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.ports import LAST_PORT
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.deploy.hosts.node_paths import list_flag_paths
-from yrnode.deploy.pasted_command import QUOTED_COMMAND, read_pasted_command
-from yrnode.deploy.pasted_launcher import LAUNCHER_CALL
-from yrnode.deploy.pasted_ranks import RANK_FLAG, fold_ranks
-from yrnode.deploy.pasted_text import LAUNCHERS, needs_value
-from yrnode.deploy.pasted_variables import format_variables, list_placement_variables, select_commands
+from yrnode.deploy.init.pasted_command import QUOTED_COMMAND, read_pasted_command
+from yrnode.deploy.init.pasted_launcher import LAUNCHER_CALL
+from yrnode.deploy.init.pasted_ranks import RANK_FLAG, fold_ranks
+from yrnode.deploy.init.pasted_text import LAUNCHERS, needs_value
+from yrnode.deploy.init.pasted_variables import format_variables, list_placement_variables, select_commands
 from yrnode.importer.flags import (
     ParsedFlags,
     format_flag,

@@ -12,13 +12,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.deploy.test_init import HOST
+from tests.deploy.init.test_init import HOST
 from tests.support.commands import call_yrnode
 from tests.support.pages import ROOT
 from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
 from yrnode.config.load import load_cluster
 from yrnode.config.vllm_arguments import parse_flags
-from yrnode.deploy import draft
+from yrnode.deploy.init import draft
 from yrnode.deploy.on_host.inspection import Inspection, parse_for_host
 
 EXAMPLE = "glm5-w8a8-a2-pd-8node"

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from yrnode.config.limits import MAX_NODE_DEVICES
+from yrnode.deploy.init.serve_line import DECODE_CONTEXT_FLAG, ROLE_NAMES, ServeLine
 from yrnode.deploy.on_host.survey import Survey
-from yrnode.deploy.serve_line import DECODE_CONTEXT_FLAG, ROLE_NAMES, ServeLine
 from yrnode.model.errors import UsageError
 
 WEIGHTS_SHARE = 0.75

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.test_init import HOST
+from tests.deploy.init.test_init import HOST
 from tests.support.commands import call_yrnode
 from tests.support.ssh_site import VENV
 from tests.support.waiting import wait_until
 from yrnode.config.newer_settings import find_newer_settings
+from yrnode.deploy.init.pools import form_pools
+from yrnode.deploy.init.recommendation import Choices, write_recommendation
+from yrnode.deploy.init.serve_line import read_serve_line
 from yrnode.deploy.on_host.inspection import parse_for_host
-from yrnode.deploy.pools import form_pools
-from yrnode.deploy.recommendation import Choices, write_recommendation
-from yrnode.deploy.serve_line import read_serve_line
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.rendering import Renderer

@@ -10,7 +10,7 @@ from typing import Any
 from yrnode.config.connector_kinds import ConnectorKind, list_connectors
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_flags
-from yrnode.deploy.serve_line import (
+from yrnode.deploy.init.serve_line import (
     LAUNCHER_ADVICE,
     LAUNCHER_ARGUMENT,
     ROLE_NAMES,

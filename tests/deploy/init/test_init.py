@@ -14,15 +14,15 @@ from tests.support.pages import ROOT
 from tests.support.ssh_site import VENV
 from yrnode.config.layout import list_node_devices
 from yrnode.config.load import load_cluster
-from yrnode.deploy.draft import advise_flags, name_nodes
-from yrnode.deploy.example_file import fill_example
-from yrnode.deploy.host_names import expand_hosts
 from yrnode.deploy.hosts.node_paths import list_node_paths
+from yrnode.deploy.init.draft import advise_flags, name_nodes
+from yrnode.deploy.init.example_file import fill_example
+from yrnode.deploy.init.host_names import expand_hosts
+from yrnode.deploy.init.pools import form_pools
+from yrnode.deploy.init.recommendation import Choices, choose_addresses, name_model, write_recommendation
+from yrnode.deploy.init.serve_line import read_serve_line
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.on_host.survey import Survey
-from yrnode.deploy.pools import form_pools
-from yrnode.deploy.recommendation import Choices, choose_addresses, name_model, write_recommendation
-from yrnode.deploy.serve_line import read_serve_line
 from yrnode.explain.status.node_differences import find_odd_nodes
 from yrnode.model.errors import UsageError
 from yrnode.util.shipped import SHIPPED

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from yrnode.deploy.init.serve_line import ROLE_NAMES, ServeLine
+from yrnode.deploy.init.shape import Shape, choose_shape
 from yrnode.deploy.on_host.survey import Survey
-from yrnode.deploy.serve_line import ROLE_NAMES, ServeLine
-from yrnode.deploy.shape import Shape, choose_shape
 
 
 @dataclass(frozen=True)

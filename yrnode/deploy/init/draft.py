@@ -14,17 +14,17 @@ from yrnode.config.group import Group
 from yrnode.config.layout import get_data_parallel_size
 from yrnode.config.tested_combinations import parse_series
 from yrnode.config.validation import RESERVED_NAMES
-from yrnode.deploy.example_file import fill_example
 from yrnode.deploy.hosts.datasystem import stage_datasystem
 from yrnode.deploy.hosts.findings import compare_inspections, merge_findings
 from yrnode.deploy.hosts.fleet import HostsFailed, run_on_all
 from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.hosts.node_paths import list_node_paths
-from yrnode.deploy.kv_pool_services import add_kv_pools, list_files
+from yrnode.deploy.init.example_file import fill_example
+from yrnode.deploy.init.kv_pool_services import add_kv_pools, list_files
+from yrnode.deploy.init.pools import Pool, form_pools
+from yrnode.deploy.init.recommendation import Choices, choose_addresses, describe_own_connector, write_recommendation
 from yrnode.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node, parse_for_host
 from yrnode.deploy.on_host.survey import Survey, SurveyRequest, survey_host
-from yrnode.deploy.pools import Pool, form_pools
-from yrnode.deploy.recommendation import Choices, choose_addresses, describe_own_connector, write_recommendation
 from yrnode.model.errors import UsageError
 from yrnode.model.text import WARNING_MARK, sanitize_text
 from yrnode.programs.base.preflight.finding import Finding, Severity

@@ -16,8 +16,8 @@ from yrnode.config.ports import list_node_ports
 from yrnode.config.service import ADDRESS_PLACEHOLDER
 from yrnode.config.text_edits import set_value
 from yrnode.deploy.containers.mounts import CONFIG_DIR
-from yrnode.deploy.kv_pool_blocks import PoolProgram
-from yrnode.deploy.recommendation import Choices, format_value
+from yrnode.deploy.init.kv_pool_blocks import PoolProgram
+from yrnode.deploy.init.recommendation import Choices, format_value
 from yrnode.importer.model.started_process import StartedProcess, is_address
 from yrnode.importer.service_entries import choose_check, hide_address
 from yrnode.importer.services import name_service

@@ -11,11 +11,11 @@ from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import PARALLEL_FLAGS
 from yrnode.config.text_edits import append_entry, set_value
+from yrnode.deploy.init.pasted_variables import list_env_sources
+from yrnode.deploy.init.recommendation import Choices, build_notify, format_value
+from yrnode.deploy.init.serve_line import ServeLine
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.on_host.survey import Survey
-from yrnode.deploy.pasted_variables import list_env_sources
-from yrnode.deploy.recommendation import Choices, build_notify, format_value
-from yrnode.deploy.serve_line import ServeLine
 from yrnode.importer.yaml_writer import NUMBER, write_yaml
 from yrnode.model.errors import UsageError
 

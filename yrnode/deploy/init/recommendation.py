@@ -15,12 +15,12 @@ from yrnode.config.kv_connectors import FAILURE_POLICY, KV_TRANSFER_KEY
 from yrnode.config.npu_copy import DIRECT_COPIES
 from yrnode.config.router import Router
 from yrnode.config.yaml import KeyPath
-from yrnode.deploy.kv_pool_blocks import PoolProgram
+from yrnode.deploy.init.kv_pool_blocks import PoolProgram
+from yrnode.deploy.init.pasted_variables import list_env_sources
+from yrnode.deploy.init.pools import Pool
+from yrnode.deploy.init.serve_line import ServeLine
+from yrnode.deploy.init.shape import Shape
 from yrnode.deploy.on_host.survey import Survey
-from yrnode.deploy.pasted_variables import list_env_sources
-from yrnode.deploy.pools import Pool
-from yrnode.deploy.serve_line import ServeLine
-from yrnode.deploy.shape import Shape
 from yrnode.importer.yaml_writer import write_yaml
 from yrnode.model.errors import UsageError
 

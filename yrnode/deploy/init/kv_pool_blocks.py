@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from yrnode.config.kv_pools import find_master_pool, find_provider_pool
-from yrnode.deploy.pasted_command import QUOTED_COMMAND, read_other_programs
-from yrnode.deploy.pasted_text import needs_value, repair_words
-from yrnode.deploy.pasted_variables import format_variables, list_placement_variables, select_commands
+from yrnode.deploy.init.pasted_command import QUOTED_COMMAND, read_other_programs
+from yrnode.deploy.init.pasted_text import needs_value, repair_words
+from yrnode.deploy.init.pasted_variables import format_variables, list_placement_variables, select_commands
 from yrnode.importer.model.import_notes import ImportNotes
 from yrnode.importer.model.partial_values import MARKS, format_unknown, is_known
 from yrnode.importer.model.started_process import StartedProcess, locate_serve_command

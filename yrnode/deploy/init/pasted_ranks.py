@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.deploy.pasted_variables import format_variables, is_helper_variable
+from yrnode.deploy.init.pasted_variables import format_variables, is_helper_variable
 from yrnode.importer.flags import parse_number
 from yrnode.importer.kv_connectors import list_connectors, parse_json_mapping
 from yrnode.importer.model.import_notes import ImportNotes

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.deploy.test_init_roles import call_init  # noqa: F401  a fixture
+from tests.deploy.init.test_init_roles import call_init  # noqa: F401  a fixture
 from yrnode.config.kv_pools import parse_pool_file
-from yrnode.deploy import draft
 from yrnode.deploy.hosts.node_paths import list_node_paths
+from yrnode.deploy.init import draft
 from yrnode.deploy.on_host.inspection import parse_for_host
 
 MASTER = "mooncake_master --port 51234"

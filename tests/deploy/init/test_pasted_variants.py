@@ -6,9 +6,9 @@ import shlex
 
 import pytest
 
-from tests.deploy.test_init_roles import call_init, write_line  # noqa: F401  a fixture
+from tests.deploy.init.test_init_roles import call_init, write_line  # noqa: F401  a fixture
 from yrnode.cli.main import main
-from yrnode.deploy.serve_line import read_serve_line
+from yrnode.deploy.init.serve_line import read_serve_line
 
 FLAGS = "--port $2 --data-parallel-size $3 \\\n    --data-parallel-rank $4 --tensor-parallel-size $7"
 BLOCKS = [

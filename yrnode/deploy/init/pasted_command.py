@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, NoReturn
 
-from yrnode.deploy.pasted_launcher import LAUNCHER_CALL, read_launch, split_launcher
-from yrnode.deploy.pasted_text import describe_odd_characters, repair_script, repair_words, split_plain_command
-from yrnode.deploy.pasted_variables import list_optional_paths
+from yrnode.deploy.init.pasted_launcher import LAUNCHER_CALL, read_launch, split_launcher
+from yrnode.deploy.init.pasted_text import describe_odd_characters, repair_script, repair_words, split_plain_command
+from yrnode.deploy.init.pasted_variables import list_optional_paths
 from yrnode.importer.model.import_notes import ALL_SCRIPTS, ImportNotes, NoteList, ScriptLine, format_notes
 from yrnode.importer.model.partial_values import MARKS
 from yrnode.importer.model.started_process import StartedProcess, locate_serve_command
