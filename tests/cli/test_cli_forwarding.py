@@ -15,7 +15,7 @@ from yrnode.cli.client import DaemonClient, DaemonUnreachable
 from yrnode.cli.command_place import LOCAL_COMMANDS, find_remote_cluster
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.deploy.agent import agent
-from yrnode.deploy.forwarding import node_search
+from yrnode.deploy.remote import node_search
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions

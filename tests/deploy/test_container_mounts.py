@@ -24,8 +24,8 @@ from yrnode.deploy.containers.container_state import (
 from yrnode.deploy.containers.mounts import HostPath, MountChoice, NodePaths
 from yrnode.deploy.containers.run_options import remove_npus
 from yrnode.deploy.containers.runtime import Runtime
-from yrnode.deploy.forwarding.into_container import _warn_of_stale_mounts
 from yrnode.deploy.on_host.rank_paths import find_mentioned_paths
+from yrnode.deploy.remote.into_container import _warn_of_stale_mounts
 from yrnode.programs.vllm.preflight import npus
 
 KEY = "/srv/tls/key"

@@ -16,7 +16,7 @@ from tests.support.terminal import TerminalCommand
 from tests.support.waiting import scale, wait_until
 from yrnode.cli.main import create_parser
 from yrnode.deploy.containers.host_command import build_host_command
-from yrnode.deploy.forwarding.file_arguments import COMMANDS_WITH_PATH, SWITCHES, FileArguments
+from yrnode.deploy.remote.file_arguments import COMMANDS_WITH_PATH, SWITCHES, FileArguments
 from yrnode.model.errors import CommandFailed, UsageError
 
 TEXT = """a b 'c' "d" $(touch x) `id` 中"""
@@ -175,5 +175,5 @@ def test_the_switches_are_those_of_the_parsers():
     ],
 )
 def test_the_syntax_is_that_of_the_oldest_python_of_a_host(name):
-    source = (ROOT / f"yrnode/deploy/forwarding/{name}.py").read_text()
+    source = (ROOT / f"yrnode/deploy/remote/{name}.py").read_text()
     assert ast.parse(source, feature_version=(3, 7)).body

@@ -12,8 +12,8 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.load import ClusterFile, read_cluster_file
-from yrnode.deploy.forwarding.file_arguments import FileArguments, split_config
-from yrnode.deploy.forwarding.node_search import SshNode, choose_node
+from yrnode.deploy.remote.file_arguments import FileArguments, split_config
+from yrnode.deploy.remote.node_search import SshNode, choose_node
 from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, RELAY, ROUTER, SERVICE, is_group_member

@@ -1,1 +1,1 @@
-"""`yrnode init`, `deploy` and `check --all`. `on_host/` runs on the hosts, and the rest on the operator's machine."""
+"""Installation over ssh: `yrnode init`, `deploy` and `check --all`. `phases.py` has the order of a deployment."""

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
-from yrnode.deploy.forwarding.runner import OUTPUT_DIR, encode_bytes
+from yrnode.deploy.remote.runner import OUTPUT_DIR, encode_bytes
 from yrnode.model.errors import CommandFailed, UsageError
 
 CONFIG_DIR = "/etc/yrnode/"

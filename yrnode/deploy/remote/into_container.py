@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import IO, cast
 
 from yrnode.deploy.agent.stale_mounts import describe_stale_mounts
-from yrnode.deploy.forwarding import runner
-from yrnode.deploy.forwarding.caller import ForwardedCommand
-from yrnode.deploy.forwarding.file_arguments import FileArguments
+from yrnode.deploy.remote import runner
+from yrnode.deploy.remote.caller import ForwardedCommand
+from yrnode.deploy.remote.file_arguments import FileArguments
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 
 

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
 from yrnode.deploy.agent import agent
-from yrnode.deploy.forwarding import runner
-from yrnode.deploy.forwarding.caller import ForwardedCommand
-from yrnode.deploy.forwarding.file_arguments import FileArguments
+from yrnode.deploy.remote import runner
+from yrnode.deploy.remote.caller import ForwardedCommand
+from yrnode.deploy.remote.file_arguments import FileArguments
 from yrnode.deploy.ssh.connection import AgentConnection
 from yrnode.model.errors import CommandFailed
 

@@ -14,8 +14,8 @@ import tempfile
 from collections.abc import Iterator
 from typing import Any
 
-from yrnode.deploy.forwarding.file_arguments import FileArguments
-from yrnode.deploy.forwarding.runner import CHUNK_BYTES, MessagePipes, write_all
+from yrnode.deploy.remote.file_arguments import FileArguments
+from yrnode.deploy.remote.runner import CHUNK_BYTES, MessagePipes, write_all
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import QUESTION_END
 
