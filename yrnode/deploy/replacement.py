@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from yrnode.deploy import lease
 from yrnode.deploy.containers.container_state import PREVIOUS
 from yrnode.deploy.hosts.fleet import run_on_all
+from yrnode.deploy.hosts.health import is_drained_by_deploy
 from yrnode.deploy.hosts.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
 from yrnode.deploy.plan import replacement_status as statuses
 from yrnode.deploy.plan.replacement_plan import (
@@ -183,12 +184,12 @@ class ContainerRollout:
 
     def _end_drain(self, node: DeployedNode) -> None:
         """End the drain. A stop by an operator stays."""
-        if statuses.is_drained_by_deploy(node.wait_for_daemon()):
+        if is_drained_by_deploy(node.wait_for_daemon()):
             try:
                 node.run_yrnode("start", node.name, *_REQUEST)
             except ProgramFailed:
                 # The command also exits with 1 while another node of the group is drained.
-                if statuses.is_drained_by_deploy(node.wait_for_daemon()):
+                if is_drained_by_deploy(node.wait_for_daemon()):
                     raise
 
     def _finish(self, node: DeployedNode) -> None:
