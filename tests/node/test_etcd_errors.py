@@ -15,7 +15,7 @@ from yrnode.store.errors import LeaseExpired, StoreError, StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.transport import create_rejection
 from yrnode.telemetry.events import EventLog
-from yrnode.util import setbacks
+from yrnode.util import failure_counts
 
 BUSY = create_rejection("a", "kv/txn", 8, "etcdserver: too many requests")
 DENIED = create_rejection("a", "kv/range", 7, "etcdserver: permission denied")
@@ -44,7 +44,7 @@ DOWN = StoreUnavailable("Connection refused", was_not_sent=True)
 async def test_errors_of_etcd_in_the_status(monkeypatch, error, seconds, is_synced, kinds):
     """Each second has a read and a write. `w`: the write fails. `X`: both fail."""
     clock = SimpleNamespace(monotonic=Mock(return_value=0.0))
-    monkeypatch.setattr(setbacks, "time", clock)
+    monkeypatch.setattr(failure_counts, "time", clock)
     monkeypatch.setattr(etcd_monitor, "time", clock)
     call = AsyncMock()
     store = Store(Mock(call=call))

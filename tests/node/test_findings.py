@@ -11,7 +11,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.spec import CheckSpec
-from yrnode.node.detectors import detect_setbacks
+from yrnode.node.detectors import detect_drops_and_failures
 from yrnode.node.runner.prober import count_brief_failures
 from yrnode.policy.components.health import add_result
 from yrnode.policy.published_health import limit_problems
@@ -19,25 +19,25 @@ from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.command.service_checks import TcpCheck
 from yrnode.store.http_responses import open_session
 from yrnode.store.saved_file import SavedFile
-from yrnode.util import setbacks
+from yrnode.util import failure_counts
 
 
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(setbacks, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    setbacks.DROPS.clear()
-    setbacks.FAILURES.clear()
+    monkeypatch.setattr(failure_counts, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    failure_counts.DROPS.clear()
+    failure_counts.FAILURES.clear()
     return clock
 
 
 def list_messages(now):
-    return [message for _, message, _ in setbacks.list_setbacks(now)]
+    return [message for _, message, _ in failure_counts.list_drops_and_failures(now)]
 
 
 def test_a_drop_is_shown_at_once_and_for_ten_minutes(clock):
-    setbacks.DROPS.add("events", "full", 230)
-    setbacks.DROPS.add("events", "full", 80)
+    failure_counts.DROPS.add("events", "full", 230)
+    failure_counts.DROPS.add("events", "full", 80)
     assert (list_messages(599), list_messages(600)) == (["yrnode has dropped events: at least 300"], [])
 
 
@@ -74,10 +74,10 @@ def test_frequent_failures_count_despite_successes(clock, attempts, period_s, fa
     for attempt in attempts:
         clock.now += period_s
         if attempt == "x":
-            setbacks.FAILURES.add("save", "Input/output error")
+            failure_counts.FAILURES.add("save", "Input/output error")
         else:
-            setbacks.FAILURES.end("save")
-    found = [str(problem.cause) for problem in detect_setbacks(snapshot(now=clock.now)).values()]
+            failure_counts.FAILURES.end("save")
+    found = [str(problem.cause) for problem in detect_drops_and_failures(snapshot(now=clock.now)).values()]
     assert found == [f"yrnode often cannot save: {failures} attempts have failed (Input/output error)"][:failures]
 
 
@@ -99,7 +99,7 @@ def test_frequent_errors_of_a_server_count_below_the_threshold(clock, probes, is
         clock.now += spec.period_s
         count_brief_failures("get an answer", history, results[probe])
         history = add_result(history, results[probe], clock.now, spec)
-    assert [problem.cause.detail for problem in detect_setbacks(snapshot(now=clock.now)).values()] == [
+    assert [problem.cause.detail for problem in detect_drops_and_failures(snapshot(now=clock.now)).values()] == [
         "HTTP 500 (no pool)"
     ] * is_shown
 
@@ -115,7 +115,7 @@ async def test_frequently_refused_connections_count_below_the_threshold(clock, c
         clock.now += spec.period_s
         count_brief_failures("get an answer", history, result)
         history = add_result(history, result, clock.now, spec)
-    (problem,) = detect_setbacks(snapshot(now=clock.now)).values()
+    (problem,) = detect_drops_and_failures(snapshot(now=clock.now)).values()
     assert problem.cause.detail.endswith("Connection refused")
 
 

@@ -37,7 +37,7 @@ TOO_LARGE = StoreRejected("request is too large", code=3)
 def test_only_a_lasting_rejection_is_reported(monkeypatch, attempts, now, expected):
     writes = rejected_writes.RejectedWrites()
     for at, error in attempts.items():
-        monkeypatch.setattr("yrnode.util.setbacks.time", SimpleNamespace(monotonic=lambda at=at: at))
+        monkeypatch.setattr("yrnode.util.failure_counts.time", SimpleNamespace(monotonic=lambda at=at: at))
         with pytest.raises(type(error)) if error else contextlib.nullcontext(), writes.observe("a key"):
             if error:
                 raise error

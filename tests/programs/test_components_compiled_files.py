@@ -24,7 +24,7 @@ from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.vllm.preflight.fast_recovery import check_compiled_files
 from yrnode.programs.vllm.spec import compiled_files
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables, keep_compile_dir, prepare_compile_dir
-from yrnode.util.setbacks import Setbacks
+from yrnode.util.failure_counts import FailureCounter
 
 ROOT, PREFIX = "VLLM_CACHE_ROOT", "PYTHONPYCACHEPREFIX"
 PACKAGES = "lib/python3.11/site-packages"
@@ -187,7 +187,7 @@ def test_an_unusable_directory_is_reported_and_not_used(
 def test_a_try_that_the_directory_prevents_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, problem: str, is_used: bool
 ) -> None:
-    monkeypatch.setattr(compiled_files, "DROPS", drops := Setbacks(600))
+    monkeypatch.setattr(compiled_files, "DROPS", drops := FailureCounter(600))
     with tmpfs("2g") as volume:
         rank = replace(create_rank(tmp_path), compile_dir=volume / "compiled")
         shared = prepare_compile_dir(rank)

@@ -18,7 +18,7 @@ from yrnode.model.event import EventType
 from yrnode.node import background
 from yrnode.store.credentials import ReloadingContext
 from yrnode.telemetry.events import EventLog
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 
 PORT_RETRY_S = 1.0
 MAX_HANDSHAKES = 32

@@ -29,8 +29,8 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.process.cleanup.ports import find_holder
 from yrnode.process.paths import find_status
 from yrnode.util import threads
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.scheduling import wait_turn
-from yrnode.util.setbacks import FAILURES
 
 if TYPE_CHECKING:
     from yrnode.interface.control import LocationJson

@@ -23,17 +23,17 @@ from yrnode.policy.routing.stage_pairs import list_unpaired_groups
 from yrnode.policy.withheld_restarts import find_withheld_restarts
 from yrnode.process.log_rotation import DISK_FULL_ERRORS
 from yrnode.telemetry.events import EventLog
-from yrnode.util.setbacks import list_setbacks
+from yrnode.util.failure_counts import list_drops_and_failures
 
 PERIOD_S = 1.0
 _ABSOLUTE_PATH = re.compile(r"(?<=[ '])/[^ ':]+")
 
 
-def detect_setbacks(snapshot: Snapshot) -> FoundProblems:
+def detect_drops_and_failures(snapshot: Snapshot) -> FoundProblems:
     return {
-        subject: NodeProblem(Cause(Reason.DEGRADED, message, str(setback.error)), setback.first_at)
-        for subject, message, setback in list_setbacks(snapshot.now)
-        if not _is_explained_by_full_disk(f"{subject} {setback.error}", snapshot)
+        subject: NodeProblem(Cause(Reason.DEGRADED, message, str(summary.error)), summary.first_at)
+        for subject, message, summary in list_drops_and_failures(snapshot.now)
+        if not _is_explained_by_full_disk(f"{subject} {summary.error}", snapshot)
     }
 
 
@@ -83,7 +83,7 @@ def detect_unpaired_stages(snapshot: Snapshot) -> FoundProblems:
 
 DETECTORS: dict[str, Callable[[Snapshot], FoundProblems]] = {
     "resources": detect_low_resources,
-    "setbacks": detect_setbacks,
+    "setbacks": detect_drops_and_failures,
     "withheld restarts": detect_withheld_restarts,
     "foreign backends": detect_foreign_backends,
     "busy router": detect_busy_router,

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from yrnode.model.snapshot import WriteRejection
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected
-from yrnode.util.setbacks import Setbacks
+from yrnode.util.failure_counts import FailureCounter
 
 log = logging.getLogger("yrnode.node")
 
@@ -20,7 +20,7 @@ PERMISSION_DENIED = 7
 """The status code of gRPC."""
 
 
-class RejectedWrites(Setbacks):
+class RejectedWrites(FailureCounter):
     """They block restarts, so they are shown sooner than other failures, and with the commands that help."""
 
     def __init__(self) -> None:

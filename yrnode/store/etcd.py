@@ -11,7 +11,7 @@ from yrnode.store import wire
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreError, StoreUnavailable
 from yrnode.store.operations import Alarm, Compare, KeyValue, Listing, Op, Status, TxnResult
 from yrnode.store.transport import EtcdTransport, WatchStream
-from yrnode.util.setbacks import ABANDONED_S, Setbacks
+from yrnode.util.failure_counts import ABANDONED_S, FailureCounter
 
 T = TypeVar("T")
 REQUESTS = "requests"
@@ -27,7 +27,7 @@ class Store:
 
     def __init__(self, transport: EtcdTransport) -> None:
         self._transport = transport
-        self.failures = Setbacks(ABANDONED_S)
+        self.failures = FailureCounter(ABANDONED_S)
         """Without those of the status and the alarms, which a user of etcd may have no right to read."""
 
     async def _observe(self, request: Awaitable[T]) -> T:

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 from yrnode.process import json_file
 from yrnode.store import codec
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.threads import Lane
 
 log = logging.getLogger("yrnode.node")

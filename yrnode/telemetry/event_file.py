@@ -19,7 +19,7 @@ from yrnode.model.event import Event
 from yrnode.model.formats import FORMAT, FORMAT_KEY, restore_additions
 from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.telemetry.event_numbers import compute_reservation, read_reservation, save_reservation
-from yrnode.util.setbacks import DROPS, FAILURES
+from yrnode.util.failure_counts import DROPS, FAILURES
 from yrnode.util.synced_files import replace_file, sync_directory
 from yrnode.util.threads import Lane
 from yrnode.util.validity import encode_valid, get_adapter

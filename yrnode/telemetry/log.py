@@ -17,7 +17,7 @@ from datetime import datetime, timezone
 from yrnode.model.limits import truncate_text
 from yrnode.model.redaction import Redactor
 from yrnode.telemetry.systemd_library import JOURNAL_SOCKET, LIBRARY
-from yrnode.util.setbacks import DROPS
+from yrnode.util.failure_counts import DROPS
 from yrnode.util.threads import Lane, ThreadPool
 
 JOURNAL_FIELDS = "journal_fields"

@@ -23,7 +23,7 @@ from yrnode.node.runner import directory_monitor
 from yrnode.node.state import NodeState
 from yrnode.programs.base.checks import mount
 from yrnode.telemetry.events import EventLog
-from yrnode.util.setbacks import Setback
+from yrnode.util.failure_counts import FailureSummary
 
 GIB = 1024**3
 CLUSTER = b"""
@@ -86,9 +86,11 @@ async def test_three_directories_on_one_disk(tmp_path, monkeypatch):
 def test_failed_writes_are_left_to_the_problem_of_the_disk(is_reported, monkeypatch):
     full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     errors = {"save its events": full, "save /state/a": full, "save /other/a": full, "listen": "the port is in use"}
-    monkeypatch.setattr(detectors, "list_setbacks", lambda _: [(s, s, Setback(e, 0)) for s, e in errors.items()])
+    monkeypatch.setattr(
+        detectors, "list_drops_and_failures", lambda _: [(s, s, FailureSummary(e, 0)) for s, e in errors.items()]
+    )
     s = cluster(full_directories={"/state": "1"} if is_reported else {})
-    assert list(detectors.detect_setbacks(s)) == (["save /other/a", "listen"] if is_reported else [*errors])
+    assert list(detectors.detect_drops_and_failures(s)) == (["save /other/a", "listen"] if is_reported else [*errors])
 
 
 def test_the_disk_is_the_obstacle_of_the_components_that_wait_for_it():

@@ -33,7 +33,7 @@ from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.store.availability import HistoryStore, StoredHistory
 from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.saved_file import SavedFile
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.threads import FLUSH_TIMEOUT_S, Lane, wait_until_done
 
 log = logging.getLogger("yrnode.node")

@@ -42,7 +42,7 @@ from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, not_put_since, value_is
 from yrnode.store.watch import Watch
 from yrnode.telemetry.events import EventLog
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 
 log = logging.getLogger("yrnode.node")
 

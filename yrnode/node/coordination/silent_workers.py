@@ -16,7 +16,7 @@ from yrnode.policy.components.cache import list_silent_workers
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 
 log = logging.getLogger("yrnode.node")
 

@@ -37,8 +37,8 @@ from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import build_health
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.scheduling import compute_delay
-from yrnode.util.setbacks import FAILURES
 from yrnode.util.timing import wait_for_event
 
 log = logging.getLogger("yrnode.node")

@@ -27,7 +27,7 @@ from yrnode.store import codec
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 from yrnode.telemetry.events import EventLog
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.timing import Backoff, wait_for_event
 
 log = logging.getLogger("yrnode.node")

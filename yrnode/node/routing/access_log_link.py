@@ -9,7 +9,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import get_entrance
 from yrnode.relay.protocol.messages import AccessLogSettings, RelayReport
-from yrnode.util.setbacks import DROPS
+from yrnode.util.failure_counts import DROPS
 
 
 def build_log_settings(cluster: Cluster, snapshot: Snapshot) -> AccessLogSettings:

@@ -18,7 +18,7 @@ from yrnode.node.state import NodeState
 from yrnode.policy.routing.ended_ranks import has_ended
 from yrnode.programs.vllm.spec.decode_ranks import list_decode_groups
 from yrnode.programs.vllm.spec.rank_packages import write_rank_file
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.threads import Lane
 
 PERIOD_S = 0.5

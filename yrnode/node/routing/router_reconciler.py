@@ -27,7 +27,7 @@ from yrnode.policy.routing.backends import (
 )
 from yrnode.programs.router.router_api import RouterBusy, RouterClient, RouterError
 from yrnode.telemetry.events import EventLog
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.timing import compute_backoff, wait_for_event
 
 _READ = "read the ranks of the router"

@@ -22,7 +22,7 @@ from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.base.checks import disk
 from yrnode.programs.specs import list_client_logs, list_own_log_dirs
 from yrnode.telemetry.events import EventLog
-from yrnode.util.setbacks import DROPS
+from yrnode.util.failure_counts import DROPS
 
 log = logging.getLogger("yrnode.node")
 

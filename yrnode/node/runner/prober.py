@@ -17,8 +17,8 @@ from yrnode.process.instance import Instance
 from yrnode.programs import health_checks
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.cpu_starvation import CpuStarvationGuard
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.scheduling import wait_turn
-from yrnode.util.setbacks import FAILURES
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout

@@ -46,7 +46,7 @@ from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd_member import EtcdMemberClient, MembershipAnnouncer, PeerPortReply
 from yrnode.store.keys import ClusterKeys
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 from yrnode.util.timing import Backoff
 
 log = logging.getLogger("yrnode.node")

@@ -12,7 +12,7 @@ from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client.completion import Prompt, probe_server
-from yrnode.util.setbacks import FAILURES
+from yrnode.util.failure_counts import FAILURES
 
 START_POLL_S = 0.2
 

@@ -28,7 +28,7 @@ from yrnode.process.paths import list_directory, make_passable, open_regular
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm.spec.recompilation import OwnDirectories
 from yrnode.util import threads
-from yrnode.util.setbacks import DROPS
+from yrnode.util.failure_counts import DROPS
 
 log = logging.getLogger("yrnode.node")
 

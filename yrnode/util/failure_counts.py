@@ -1,4 +1,4 @@
-"""Count what the daemon drops, and what it tries in vain again and again. Any thread may report."""
+"""Count the data that the daemon drops, and the operations that fail repeatedly. Any thread may report."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ DROP_SHOWN_S = 600.0
 
 
 @dataclass(frozen=True)
-class Setback:
+class FailureSummary:
     """The recent failures or drops of one subject. Times are monotonic seconds."""
 
     error: Exception | str
-    """The last one, as the program has reported it."""
+    """The last error, as the program has reported it."""
     first_at: float
     last_at: float = 0.0
     count: int = 0
@@ -35,12 +35,12 @@ class Setback:
     series_since: float = 0.0
     in_a_row: int = 0
     successes: int = 0
-    """Since the last failure."""
+    """The successes since the last failure."""
     tried_at: float = 0.0
 
     @property
     def failing_s(self) -> float:
-        """For how long every attempt has failed."""
+        """The time for which every attempt has failed."""
         return self.last_at - self.series_since if self.in_a_row else 0.0
 
     @property
@@ -48,18 +48,18 @@ class Setback:
         return self.series >= MIN_SERIES and self.last_at - self.first_at >= LASTING_S
 
 
-class Setbacks:
-    """By subject. Each is forgotten `kept_s` after its last report."""
+class FailureCounter:
+    """Counts failures or drops by subject, and forgets a subject `kept_s` after its last report."""
 
     def __init__(self, kept_s: float) -> None:
         self._kept_s = kept_s
-        self._found: dict[str, Setback] = {}
+        self._found: dict[str, FailureSummary] = {}
         self._lock = threading.RLock()
 
-    def add(self, subject: str, error: Exception | str, count: int = 1) -> Setback:
+    def add(self, subject: str, error: Exception | str, count: int = 1) -> FailureSummary:
         now = time.monotonic()
         with self._lock:
-            found = self.list_recent(now).get(subject) or Setback(error, now)
+            found = self.list_recent(now).get(subject) or FailureSummary(error, now)
             if not found.in_a_row:
                 found = replace(found, series=found.series + 1, series_since=now, successes=0)
             found = replace(found, count=found.count + count, in_a_row=found.in_a_row + count)
@@ -95,27 +95,27 @@ class Setbacks:
             raise
         self.end(subject)
 
-    def list_recent(self, now: float) -> dict[str, Setback]:
-        """The oldest one is first."""
+    def list_recent(self, now: float) -> dict[str, FailureSummary]:
+        """Return the summaries that have not expired, by subject, with the oldest first."""
         with self._lock:
             self._found = {name: found for name, found in self._found.items() if now - found.tried_at < self._kept_s}
             return dict(self._found)
 
 
-DROPS = Setbacks(DROP_SHOWN_S)
-"""A subject is a plural, such as "events"."""
-FAILURES = Setbacks(ABANDONED_S)
-"""A subject is what yrnode cannot do, such as "save its records"."""
+DROPS = FailureCounter(DROP_SHOWN_S)
+"""The data that this process has dropped. A subject is a plural, such as "events"."""
+FAILURES = FailureCounter(ABANDONED_S)
+"""The failed operations of this process. A subject is what yrnode cannot do, such as "save its records"."""
 
 
 def _round_count(count: int) -> str:
-    """Each new text of a problem is written to etcd, so that of a lasting one changes ever more rarely."""
+    """Round down to one significant digit, because each new text of a problem is written to etcd."""
     digits = str(count)
     return digits if count < 10 else f"at least {digits[0].ljust(len(digits), '0')}"
 
 
-def list_setbacks(now: float) -> Iterator[tuple[str, str, Setback]]:
-    """Each drop and each lasting or frequent failure, with its subject and its message."""
+def list_drops_and_failures(now: float) -> Iterator[tuple[str, str, FailureSummary]]:
+    """Yield each drop and each lasting or frequent failure, with its subject and its message."""
     for subject, found in DROPS.list_recent(now).items():
         yield subject, f"yrnode has dropped {subject}: {_round_count(found.count)}", found
     for subject, found in FAILURES.list_recent(now).items():
