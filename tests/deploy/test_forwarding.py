@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from tests.support.pages import ROOT
+from tests.support.releases import VERSION_0_4_0, VERSION_0_5_0, build_release
 from tests.support.terminal import TerminalCommand
 from tests.support.waiting import scale, wait_until
 from yrnode.cli.main import create_parser
@@ -20,6 +21,7 @@ from yrnode.deploy.remote.file_arguments import COMMANDS_WITH_PATH, SWITCHES, Fi
 from yrnode.model.errors import CommandFailed, UsageError
 
 TEXT = """a b 'c' "d" $(touch x) `id` 中"""
+ENTRY = "yrnode.extras.deploy.forwarding.into_container"
 REAL = "from yrnode.cli.main import main; sys.exit(main())"
 
 
@@ -156,24 +158,43 @@ def test_a_stopped_container_and_an_earlier_yrnode(install):
     assert run(install("print(sys.argv[2])"), "apply", TEXT) == (0, f"{TEXT}\n", "")
 
 
+@pytest.mark.parametrize("release", [VERSION_0_4_0, VERSION_0_5_0])
+def test_the_command_of_an_earlier_release_carries_a_file(install, release):
+    command = install("print(open(sys.argv[2]).read())")
+    code = (
+        "import pathlib, sys; from yrnode.extras.deploy.host_command import build_host_command as build\n"
+        "sys.stdout.buffer.write(build(*sys.argv[1:4], pathlib.Path(sys.argv[4])))"
+    )
+    arguments = (Path("runtime").absolute(), "yrnode", sys.executable, Path("venv/bin/yrnode").absolute())
+    command.write_bytes(subprocess.check_output([build_release(release) / "python", "-c", code, *arguments]))
+    Path("new.yaml").write_text("new")
+    assert run(command, "apply", "new.yaml") == (0, "new\n", "")
+
+
+def test_the_command_carries_a_file_after_a_downgrade(install):
+    command = install("print(open(sys.argv[2]).read())")
+    earlier = build_release(VERSION_0_5_0)
+    Path("venv/bin/python").write_text(f'#!/bin/sh\nexec {earlier}/python "$@"')
+    os.unlink("venv/lib/python3/site-packages")
+    os.symlink(earlier.parent / "source", "venv/lib/python3/site-packages")
+    Path("new.yaml").write_text("new")
+    assert run(command, "apply", "new.yaml") == (0, "new\n", "")
+
+
 def test_the_switches_are_those_of_the_parsers():
     actions = [action for verb in COMMANDS_WITH_PATH for action in create_parser(verb)._actions]
     assert {name for action in actions if action.nargs == 0 for name in action.option_strings} == {"-h", *SWITCHES}
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "runner",
-        "caller",
-        "file_arguments",
-        "into_container",
-        "../on_host/stale_mounts",
-        "../on_host/host_facts",
-        "../on_host/packets",
-        "../../../model/errors",
-    ],
-)
-def test_the_syntax_is_that_of_the_oldest_python_of_a_host(name):
-    source = (ROOT / f"yrnode/deploy/remote/{name}.py").read_text()
-    assert ast.parse(source, feature_version=(3, 7)).body
+def list_modules_of_hosts():
+    """Return the files that run with a host's own Python: the agent, and all that the host's command imports."""
+    code = f"import sys, {ENTRY}; print(*(m.__file__ for n, m in sys.modules.items() if n.startswith('yrnode')))"
+    imported = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    return [*(Path(file) for file in imported if file != "None"), *ROOT.glob("yrnode/deploy/agent/*.py")]
+
+
+def test_the_syntax_is_that_of_the_oldest_python_of_a_host():
+    files = list_modules_of_hosts()
+    assert {"into_container.py", "runner.py", "errors.py", "packets.py"} <= {file.name for file in files}
+    for file in files:
+        ast.parse(file.read_text("utf-8"), file, feature_version=(3, 7))
