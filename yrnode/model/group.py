@@ -160,7 +160,7 @@ class GroupOperation(str, Enum):
     RESET_FAILURES = "reset-failures"  # set the failure count to 0
     ASSIGN_REVISION = "assign-revision"  # write the current revision into a record that has none
     UPDATE_NODES = "update-nodes"  # record the nodes that have joined or left the cache
-    MARK_GOOD = "mark-good"  # record that the running revision has served, or is the one to return to
+    MARK_GOOD = "mark-good"  # record that the running revision has served, or is the one to roll back to
     OPEN_INCIDENT = "open-incident"  # add an incident to the record of a planned restart that takes too long
     CLOSE_INCIDENT = "close-incident"  # remove the incident from the record
     PUBLISH_PHASE = "publish-phase"

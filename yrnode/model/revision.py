@@ -139,10 +139,10 @@ class RolloutRequest(Extensible):
 class RolloutState(Extensible):
     """The revision that a target runs, also after a fault.
 
-    `attempt`: of the last request that was carried out. `good`: the revision to return to. `follows_current`: the
-    group is new or was stopped, and takes the current revision until it starts. `returned_from`, `return_reason`: the
-    revision of the last rollout, if it has failed. `has_served`: the target has been ready with a revision that is
-    not the good one yet.
+    `attempt`: of the last request that was carried out. `good`: the revision to roll back to. `follows_current`:
+    the group is new or was stopped, and takes the current revision until it starts. `returned_from`, `return_reason`:
+    the revision of the last rollout, if it has failed. `has_served`: the target has been ready with a revision that
+    is not the good one yet.
     """
 
     revision: Name = ""
@@ -162,7 +162,7 @@ class RolloutState(Extensible):
 
     @property
     def last_served(self) -> str:
-        """The revision to which the next rollout returns if it fails."""
+        """The revision to which the next rollout rolls back if it fails."""
         return self.revision if self.has_served else self.good
 
     def roll_out(self, request: RolloutRequest) -> RolloutState:

@@ -1,7 +1,21 @@
 """Decide when a group restarts, starts or fails. Its members run on several nodes, but stop and start together.
 
-Every node decides by itself, from the group record and the phases that all nodes publish in etcd. Example: group
-`serve` has one rank on node a and one on node b, and the rank on b is killed.
+Invariant: no rank starts while a rank of an earlier generation of its group may still run, on any node.
+
+No node leads. Each one decides by itself, from the group record and the phases that all nodes publish in etcd.
+These rules keep the invariant:
+
+1. A record changes from `stopping` to `running` only when every node that may run an earlier generation is clean
+   for the new one, fenced or replaced (`prerequisites.py`). A fence is trusted, so a wrong one breaks the invariant.
+2. A node saves to disk that it is clean before it publishes that phase. It starts a rank only in the generation
+   that it has saved, and only once. So a restarted daemon cannot start a rank beside an old one.
+3. A write succeeds only if the record is still the one that the decision was based on. So a failure causes one
+   restart, however many nodes detect it.
+4. A node never accepts an older record than its own. If etcd loses data, the nodes write their records back before
+   they decide anything else, so an old backup can neither stop a group nor reset its generation.
+5. No record is written while another version of yrnode may interpret it differently (`policy/cluster/protocol.py`).
+
+Example: group `serve` has one rank on node a and one on node b, and the rank on b is killed.
 
     group record              phase on a   phase on b
     generation 1, running     ready        ready        b detects the exit and writes the next record
@@ -11,12 +25,7 @@ Every node decides by itself, from the group record and the phases that all node
     generation 2, running     starting     starting     both nodes start their ranks
     generation 2, running     ready        ready        the group serves again
 
-Invariants:
-- A member starts only after every node that may run an earlier generation is clean, fenced or replaced.
-- One failure causes one restart: a record is replaced only if it is still the one that the decision was based on.
-- If etcd loses data, the nodes first restore their newer records. Running groups are not affected.
-- A missing node is not a failure in itself.
-- No records are written while nodes run different protocol versions, or etcd has a value of a later format.
+`tests/simulation/invariants.py` checks this under random faults (A, B, E and H).
 """
 
 from __future__ import annotations

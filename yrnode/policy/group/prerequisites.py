@@ -16,11 +16,7 @@ _WITHOUT_PROCESS = frozenset({Phase.CLEAN, Phase.STOPPED, Phase.FAILED})
 
 
 def find_unmet(group: GroupView, snapshot: Snapshot) -> Iterator[str]:
-    """Describe what the start waits for, one line each.
-
-    Every node of the group must be clean for this generation, every other node that may still run an earlier
-    one must be clean, fenced or replaced, and the members' dependencies must be ready.
-    """
+    """Describe what the start waits for, one line each."""
     yield from (line for _, line in find_awaited_nodes(group, snapshot))
     if group.kind is GroupKind.CACHE:
         reports = snapshot.cluster.phase_reports(group.name)

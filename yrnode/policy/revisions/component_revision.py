@@ -1,4 +1,4 @@
-"""Decide when a target that is no group gets another revision.
+"""Decide when a target that is not a group gets another revision.
 
 Its own node decides alone, because a faulty revision may take away the etcd through which a correction would come.
 """

@@ -1,6 +1,21 @@
-"""Decide when a group gets another revision: for a rollout, for a return, or because it has not started yet.
+"""Decide when a group gets another revision: for a rollout, for a rollback, or because it has not started yet.
 
-Every other restart keeps the revision.
+Invariant: a request for a rollout or a start changes the revision that a group runs at most twice: forward to the
+new one, and back to the good one if the new one fails. Every other restart keeps the revision. So a failed revision
+runs again only after a new request, and no group alternates between two revisions.
+
+The group record holds the `RolloutState`, and these rules keep the invariant:
+
+1. The revision changes only in the write that begins a generation. So all members of a generation run the same one.
+2. Going forward stores the request's `attempt`, and the revision that has served last as `good`. A rollback keeps
+   `attempt`, so the request is not carried out again.
+3. A rollback makes `good` the revision, which leaves none to roll back to. Later failures are ordinary restarts.
+4. Groups that cannot run beside the good revision roll back in the same transaction (`joined_groups.py`). If one of
+   them could not run afterwards, none rolls back, and the failed group restarts with the revision that it has.
+5. A new or stopped group follows the current revision only until it starts, while none of its members runs.
+
+`trial.py` decides whether a revision has failed. `tests/simulation/revisions/invariants.py` checks the invariant
+under random faults (I, K and L).
 """
 
 from __future__ import annotations
@@ -162,7 +177,7 @@ def _can_run(states: Mapping[str, RolloutState], snapshot: Snapshot) -> bool:
     for name, layout in layouts.items():
         revision = states[name].revision
         others = [theirs for other, theirs in active.items() if other != name]
-        # A group that waits for a fenced node in both revisions must not keep the others from returning.
+        # A group that waits for a fenced node in both revisions must not keep the others from rolling back.
         gone = set(list_gone_nodes(name, revision, snapshot)).difference(list_fenced_members(name, snapshot))
         if gone or any(map(layout.find_overlap, others)):
             return False

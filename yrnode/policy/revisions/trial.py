@@ -4,8 +4,8 @@ It has failed with wrong answers, a stuck start, the first failure before it is 
 failed if the traffic check of a rollout reports that.
 Only failures that count against the restart limit matter, and a problem of the host that prevents its first two
 starts. It is good after 10 minutes ready, or at once if none is good yet. One that has been ready also becomes good
-with the next rollout, which therefore returns to what served just before it. A trial lasts at least until the other
-groups of its rollout have started.
+with the next rollout, which therefore rolls back to what served just before it. A trial lasts at least until the
+other groups of its rollout have started.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: 
     # A worker may still show its failure in an earlier attempt with the same revision.
     tried = (w for w in members if w.stop_cause is None or w.group_generation >= group.record.generation)
     if group.record.rollout.has_served:
-        # A worker that joins a running cache may fail its first start, and a return would empty the cache.
+        # A worker that joins a running cache may fail its first start, and a rollback would empty the cache.
         tried = (w for w in tried if w.failure_count >= MAX_FAILURES or w.state is ComponentState.FAILED)
     return next(filter(None, (find_component_failure(worker, snapshot) for worker in tried)), None)
 
