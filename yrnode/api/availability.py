@@ -32,7 +32,7 @@ DEFAULT_WINDOW_S = 7 * 86400
 def build_availability(
     cluster: str, timeline: Timeline, since: float, until: float, *, is_synced: bool, reports: Reports | None = None
 ) -> AvailabilityJson:
-    """`since`, `until`: wall seconds."""
+    """Sum up the timeline between `since` and `until`, which are wall seconds."""
     window = select_window(timeline, since, until)
     counts = list_requests_in_flight(window)
     return {

@@ -56,7 +56,10 @@ def _build_breaker(report: BreakerReport) -> BreakerJson:
 
 
 def build_cache_series(history: CacheHistory, now: float) -> dict[str, list[list[float | None]]]:
-    """By rank, points of `[seconds ago, local, external, effective]`, oldest first. None: there were no requests."""
+    """Return the hit rates of each rank over time, oldest first.
+
+    A point is `[seconds ago, local, external, effective]`. A rate is None if there were no requests.
+    """
     series: dict[str, list[list[float | None]]] = {}
     for rank, track in history.ranks.items():
         series[rank] = []

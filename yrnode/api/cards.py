@@ -90,7 +90,7 @@ class CardWriter:
         return self._write_incident(incident, _get_level(incident["advice"]), lines)
 
     def write_past_incident(self, incident: IncidentFactsJson) -> CardJson:
-        """For a text. The page has `write_history_entry`."""
+        """Write the card of an ended incident for a text. The page uses `write_history_entry`."""
         length = _create_line("fact", format_incident_length(incident), "lasted")
         affected = _create_line("fact", self._join_names(incident["affected"]), "affected")
         lines = [self._write_beginning(incident["began_at"]), length, affected]
@@ -162,7 +162,7 @@ class CardWriter:
         return _create_line("estimate", text, self._choose("recovery", "恢复进度"), details=remarks)
 
     def _list_repetition_lines(self, incident: IncidentFactsJson, own: AdviceJson | None) -> list[CardLineJson]:
-        """`own`: the advice of the incident, which is shown only once."""
+        """Return the lines about a repeated fault. `own`: the advice of the incident, which is shown only once."""
         # A daemon of version 0.1.0 has no such key.
         if not (repetition := incident.get("repetition")):
             return []
@@ -183,7 +183,7 @@ class CardWriter:
         return card
 
     def _group_by_kind(self, findings: Sequence[Finding]) -> list[list[Finding]]:
-        """In a text, those that need an operator are first."""
+        """Group the findings that share a card. In a text, those that need an operator come first."""
         if self.for_page:
             return [[finding] for finding in findings]
         ordered = sorted(findings, key=lambda finding: not finding["advice"]["action_needed"])

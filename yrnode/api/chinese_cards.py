@@ -40,7 +40,7 @@ class ChineseCardWriter(CardWriter):
         return "、".join(re.sub("(.+) on (.+)", r"\2 上的 \1", name) for name in names)
 
     def _list_details(self, *causes: CulpritJson) -> list[str]:
-        """With the original messages, which have the numbers and names."""
+        """Return the causes' details with their original messages, which have the numbers and names."""
         lines = (line for cause in causes for line in (cause["message"].removeprefix("was "), cause["detail"]))
         return list(filter(None, dict.fromkeys(lines)))
 

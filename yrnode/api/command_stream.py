@@ -86,7 +86,7 @@ async def _send(response: web.StreamResponse, data: bytes) -> None:
 
 
 def _end_command(child: subprocess.Popen[bytes]) -> None:
-    """With SIGINT first, after which it ends the programs that it has started."""
+    """End a command, with SIGINT first, after which it ends the programs that it has started."""
     child.send_signal(signal.SIGINT)
     with contextlib.suppress(subprocess.TimeoutExpired):
         child.wait(EXIT_TIMEOUT_S)

@@ -106,7 +106,9 @@ _ONLY_ON_NODES = ("unapplied", "unused", "router-breaker")
 def list_config_notices(
     config: ConfigJson, node: str, apply_command: str, earlier_routers: Sequence[str]
 ) -> list[NoticeJson]:
-    """`node`: this one. `apply_command`: how a correction of the file begins here.
+    """Return the notices about the configuration, in the order of their kinds.
+
+    `node`: this one. `apply_command`: how a correction of the file begins here.
 
     `earlier_routers`: the nodes whose router still runs with the command of an earlier version.
     """
@@ -129,7 +131,7 @@ def list_config_notices(
 
 
 def describe_lossy_etcd(versions: Mapping[str, str], apply_command: str) -> NoticeJson:
-    """`versions`: by node."""
+    """Return the notice about versions of etcd that can lose data. `versions`: by node."""
     values = {"version": ", ".join(sorted(set(versions.values())))}
     notice = _create_notice("lossy-etcd", values, [], sorted(versions))
     notice["commands"] = [apply_command if command == _APPLY else command for command in notice["commands"]]
@@ -137,7 +139,7 @@ def describe_lossy_etcd(versions: Mapping[str, str], apply_command: str) -> Noti
 
 
 def describe_proxy_hazards(hazards: ProxyHazards, unprotected_groups: Sequence[str]) -> Iterator[NoticeJson]:
-    """`hazards`: those of the revision that the router runs."""
+    """Yield the notices about the risks of a proxy. `hazards`: those of the revision that the router runs."""
     values = {"groups": _name_nodes(unprotected_groups)}
     if hazards.lacks_relay:
         yield _create_notice("bare-proxy", {}, [])
@@ -188,7 +190,10 @@ def _list_node_notices(config: ConfigJson) -> Iterator[NoticeJson]:
 
 
 def _describe_images(config: ConfigJson) -> NoticeJson | None:
-    """If the file names no image, the nodes are compared with the most frequent one."""
+    """Return a notice about the nodes that run another image.
+
+    If the file names no image, the nodes are compared with the most frequent one.
+    """
     by_image = group_pairs((image, node) for node, image in config["images"].items())
     expected = config["image"] or max(by_image, key=lambda image: len(by_image[image]), default="")
     odd_nodes = [node for node, image in config["images"].items() if image != expected]
@@ -279,5 +284,5 @@ def _create_notice(
 
 
 def _name_nodes(nodes: Sequence[str]) -> str:
-    """Without words, because it is inserted into both languages. Example: "a, b, c, d (+252)"."""
+    """Shorten a list of nodes, as in "a, b, c, d (+252)". It has no words, because both languages use it."""
     return ", ".join(nodes[:MAX_NODES]) + (f" (+{len(nodes) - MAX_NODES})" if len(nodes) > MAX_NODES else "")

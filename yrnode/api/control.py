@@ -122,7 +122,10 @@ async def _read_body(request: web.Request) -> dict[str, Any]:
 
 
 def _parse_control_request(kind: type[ControlRequest], body: dict[str, Any]) -> ControlRequest:
-    """These requests convert no value, and their errors have other texts than those of the later ones."""
+    """Validate the body of a control request.
+
+    These requests convert no value, and their errors have other texts than those of the later ones.
+    """
     others = dict(body)
     timeout_s = others.pop("timeout_s", 0) if hasattr(kind, "timeout_s") else 0
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float):

@@ -68,7 +68,10 @@ def _list_english_lines(
 def _list_chinese_lines(
     notification: Notification, status: ClusterStatusJson, notices: list[NoticeJson], now: str
 ) -> Iterator[str]:
-    """As on the web page, the messages of the daemon and the lines of logs stay in English."""
+    """Yield the lines of a notification in Chinese.
+
+    As on the web page, the messages of the daemon and the lines of logs stay in English.
+    """
     previous = notification.previous
     occasion = f"此前：{translate(_get_title(previous))}{'，需要处理' if previous.actions else ''}"
     if notification.is_test:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def build_npus(reports: Mapping[str, NodeNpus | str]) -> NpusJson:
-    """`reports`: by node, its report or why there is none."""
+    """Build the JSON of `GET /npus`. `reports`: by node, its report or why there is none."""
     npus: NpusJson = {"nodes": {}, "missing_nodes": {}}
     for node, report in sorted(reports.items()):
         if isinstance(report, str):

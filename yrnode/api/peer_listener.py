@@ -29,7 +29,7 @@ ACCEPT_PAUSE_S = 0.02
 
 
 class PeerListener:
-    """`get_cluster`: returns the cluster that this node runs."""
+    """Listens on the peer port. `get_cluster` returns the cluster that this node runs."""
 
     def __init__(
         self, node: str, get_cluster: Callable[[], Cluster], context: ReloadingContext, events: EventLog

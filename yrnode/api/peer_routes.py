@@ -40,7 +40,10 @@ MAX_COLLECTIONS = 1
 
 
 class PeerRoutes:
-    """`get_cluster`: returns the cluster that this node runs. `file`: its cluster file."""
+    """The handlers of the peer API.
+
+    `get_cluster` returns the cluster that this node runs, and `file` is its cluster file.
+    """
 
     def __init__(
         self, node: NodeHandle, get_cluster: Callable[[], Cluster], file: str, redact: Callable[[str], str]

@@ -8,7 +8,7 @@ FILES = {"en": "docs/runbook.md", "zh": "docs/runbook.zh.md"}
 
 
 def make_anchor(heading: str) -> str:
-    """As code hosting sites do."""
+    """Turn a heading into its anchor, as code hosting sites do."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
@@ -19,6 +19,6 @@ def read_runbook(language: str) -> str:
 
 
 def find_section(heading: str) -> str:
-    """By its heading in either language, or by its anchor. Empty if there is none."""
+    """Return the section with this heading or anchor, in either language, or an empty string."""
     sections = (section for language in FILES for section in read_runbook(language).split("\n## ")[1:])
     return next((s for s in sections if make_anchor(s.partition("\n")[0]) == make_anchor(heading)), "")

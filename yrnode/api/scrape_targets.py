@@ -19,7 +19,10 @@ _ALL_INTERFACES = ("0.0.0.0", "::")  # noqa: S104  not a listener
 
 
 def list_scrape_targets(cluster: Cluster, local_node: str) -> Iterator[ScrapeTargetJson]:
-    """Also those that are down, so that `up` shows it. `local_node`: the node that Prometheus runs on, if any."""
+    """Yield a target for each server, also one that is down, so that `up` shows it.
+
+    `local_node`: the node that Prometheus runs on, if any.
+    """
     for text, labels in _list_servers(cluster):
         url = urlsplit(text)
         address = cluster.nodes[labels["node"]].address

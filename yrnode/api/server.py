@@ -171,7 +171,7 @@ class ApiServer:
 
 
 def bind_port(host: str, port: int) -> socket.socket | None:
-    """None if another process listens on the port, perhaps only for a moment."""
+    """Return a listening socket, or None if another process listens on the port, perhaps only for a moment."""
     try:
         is_ipv6 = ipaddress.ip_address(host).version == 6
     except ValueError:

@@ -37,7 +37,10 @@ class SocketPeer:
         return f"uid {self.uid}, pid {self.pid}"
 
     async def identify(self) -> Requester:
-        """If sudo has changed the user, the one that has logged in counts. The identity has both."""
+        """Return the user who has connected.
+
+        After sudo, that is the one who has logged in, and the identity has both.
+        """
         try:
             return await asyncio.wait_for(asyncio.to_thread(self._identify), USER_LOOKUP_TIMEOUT_S)
         except asyncio.TimeoutError:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def build_rank_starts(snapshot: Snapshot) -> dict[str, RankStartsJson]:
-    """By rank: its starts, newest first, and the typical times of those before the newest."""
+    """Return for each rank its starts, newest first, and the typical times of those before the newest."""
     return {
         name: {
             "group": rank.spec.group,

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 
 def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall: float) -> StatusJson:
-    """`now` (monotonic) and `wall` are the same moment in seconds."""
+    """Build the JSON of `GET /status`. `now` (monotonic) and `wall` are the same moment in seconds."""
     clock = WallClock(now, wall)
     overview = build_overview(snapshot)
     reasons = list_unready_reasons(snapshot) or list_unserved_reasons(overview, snapshot)

@@ -93,7 +93,7 @@ def add_cards(status: StatusJson) -> PageStatusJson:
 
 
 def write_history_card(incident: IncidentFactsJson) -> dict[str, CardJson]:
-    """By language."""
+    """Write an incident's entry of the history in each language."""
     return {language: writer.write_history_entry(incident) for language, writer in _WRITERS.items()}
 
 
@@ -188,7 +188,7 @@ def _render_advice(line: CardLineJson) -> str:
 
 
 def _group_nodes(nodes: Mapping[str, Row]) -> Mapping[str, Row]:
-    """In a large cluster, equal nodes share a row. Only the largest row does not name them."""
+    """Merge the rows of equal nodes in a large cluster. Only the largest row does not name them."""
     if len(nodes) <= MAX_LISTED_NODES:
         return nodes
     rows = group_pairs((repr(node), name) for name, node in nodes.items())
@@ -197,7 +197,7 @@ def _group_nodes(nodes: Mapping[str, Row]) -> Mapping[str, Row]:
 
 
 def _render_table(title: str, rows: Mapping[str, Row], state: str, *keys: str) -> str:
-    """`rows`: by name. `state` and `keys`: the columns after the name."""
+    """Render a titled HTML table. `rows`: by name. `state` and `keys`: the columns after the name."""
     head = "".join(f'<th scope="col">{key.replace("_", " ")}</th>' for key in ("name", state, *keys))
     body = ""
     for name, row in rows.items():

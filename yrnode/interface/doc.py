@@ -8,7 +8,10 @@ from typing import Any
 
 
 class Doc:
-    """`values`: those that this version knows. They are only examples, because a later one may add more."""
+    """Describes a key for the JSON schema.
+
+    `values`: those that this version knows. They are only examples, because a later one may add more.
+    """
 
     def __init__(self, meaning: str, values: Iterable[Enum | str] = ()) -> None:
         self.meaning = meaning

@@ -29,8 +29,11 @@ class ServingLevel(OpenEnum):
 
 @dataclass(frozen=True)
 class IntervalCause(Extensible):
-    """`kind`, `node` and `component` are those of a `Cause`. `affected`: the groups, or the router.
-    `in_flight`: that of the incident."""
+    """Why the cluster did not serve fully during an interval.
+
+    `kind`, `node` and `component` are those of a `Cause`. `affected`: the groups, or the router. `in_flight`: that of
+    the incident.
+    """
 
     kind: Name
     text: Text
@@ -43,8 +46,11 @@ class IntervalCause(Extensible):
 
 @dataclass(frozen=True)
 class Interval(Extensible):
-    """`evidence`: `SUSPECTED`, `WITNESSED`, `AGREED`, or 0 if the level is unknown. If two nodes differ about a
-    moment, the higher one counts."""
+    """A period with one level of service.
+
+    `evidence`: `SUSPECTED`, `WITNESSED`, `AGREED`, or 0 if the level is unknown. If two nodes differ about a moment,
+    the higher one counts.
+    """
 
     since: WallTime
     until: WallTime

@@ -83,9 +83,12 @@ class Measurements(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class CheckResult:
-    """`passes_gate`: an unknown result that completes a start, because the component answered and rejected only the
-    test request. `waited_s`: the time that the timeout limits, if that is not the duration of the probe.
-    `is_tested`: see `not_tested`."""
+    """The result of one run of a check.
+
+    `passes_gate`: an unknown result that completes a start, because the component answered and rejected only the test
+    request. `waited_s`: the time that the timeout limits, if that is not the duration of the probe. `is_tested`: see
+    `not_tested`.
+    """
 
     status: CheckStatus
     detail: str
@@ -118,9 +121,10 @@ def unknown(detail: str, *, passes_gate: bool = False, **measurements: Unpack[Me
 
 
 def not_tested(reason: str, **measurements: Unpack[Measurements]) -> CheckResult:
-    """Nothing has failed, and nothing was seen to work. It is shown as unknown.
+    """Return the result of a check that has seen nothing fail, and nothing work.
 
-    Decisions take it as a pass, so it completes a start, ends an earlier failure and holds up no rollout.
+    It is shown as unknown. Decisions take it as a pass, so it completes a start, ends an earlier failure and holds up
+    no rollout.
     """
     return CheckResult(CheckStatus.OK, NOT_TESTED + reason, measurements=measurements, is_tested=False)
 

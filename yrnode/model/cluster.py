@@ -82,7 +82,7 @@ class OperatorRequest(Extensible):
 
     @property
     def stops_target(self) -> bool:
-        """At once, or after a drain."""
+        """Whether the request stops its target, at once or after a drain."""
         return not self.should_run or self.drain_s > 0
 
     @property
@@ -210,11 +210,11 @@ class ClusterState:
 
     @property
     def current_id(self) -> str:
-        """Of the current revision. Empty if etcd has none."""
+        """The ID of the current revision, or an empty string if etcd has none."""
         return self.current_revision.id if self.current_revision else ""
 
     def get_component_report(self, node: str, component: str) -> ComponentRollout | None:
-        """None if the node is absent, or has not published the component."""
+        """Return what a node has published about a component, or None if it is absent or has published nothing."""
         return self.nodes[node].health.revisions.components.get(component) if node in self.nodes else None
 
     def phase_reports(self, group: str) -> Mapping[str, PhaseReport]:

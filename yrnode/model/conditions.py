@@ -19,7 +19,7 @@ class KeyUnchanged:
 
 @dataclass(frozen=True)
 class NoLaterRequest:
-    """No operator's request was written after this version of the store. Requests are never deleted."""
+    """Requires that no operator's request was written after this version of the store. Requests are never deleted."""
 
     store_version: int
 
@@ -33,7 +33,7 @@ class SameData:
 
 @dataclass(frozen=True)
 class RingUnused:
-    """No worker that may still run has a key in the datasystem's ring."""
+    """Requires that no worker that may still run has a key in the datasystem's ring."""
 
     stopped_nodes: frozenset[str]  # their workers have ended, but their keys may not have expired yet
 

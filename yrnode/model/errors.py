@@ -25,7 +25,7 @@ class CommandFailed(Exception):
 
 
 class SeveralFailures(CommandFailed):
-    """With one line for each, such as for each host."""
+    """A failure with several lines, such as one for each host."""
 
     def __init__(self, *lines: str) -> None:
         super().__init__("; ".join(lines))

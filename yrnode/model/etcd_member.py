@@ -128,7 +128,10 @@ class EtcdMemberOperation(str, Enum):
 
 @dataclass(frozen=True)
 class EtcdMemberStep:
-    """`member_id`: the entry to change. `members`: the whole member list, for joining."""
+    """The next step towards the start of this node's member.
+
+    `member_id`: the entry to change. `members`: the whole member list, for joining.
+    """
 
     operation: EtcdMemberOperation
     cause: Cause

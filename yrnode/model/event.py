@@ -177,11 +177,13 @@ RECORD_EVENTS = {
 
 @dataclass(frozen=True)
 class Event(Extensible):
-    """`seq` orders events, also if the wall clock is changed. `at` is wall time in seconds.
+    """One thing that has happened on this node.
 
-    `culprit`, `culprit_node`: the component or the node that caused it, unless that is the target.
-    `incident`: its summary, in the events of an incident.
-    `subject`: the check of the node, the path of the mount, or the number of the NPU that has failed.
+    `seq` orders events, also if the wall clock is changed. `at` is wall time in seconds.
+
+    `culprit`, `culprit_node`: the component or the node that caused it, unless that is the target. `incident`: its
+    summary, in the events of an incident. `subject`: the check of the node, the path of the mount, or the number of
+    the NPU that has failed.
     """
 
     seq: Count

@@ -17,7 +17,10 @@ class FlagResult(OpenEnum):
 
 @dataclass(frozen=True)
 class FlagCheck:
-    """`detail`: one line without secrets that names the rejected flag, or why the flags were not checked."""
+    """Whether vLLM's parser accepts a rank's flags.
+
+    `detail`: one line without secrets that names the rejected flag, or why the flags were not checked.
+    """
 
     result: FlagResult
     detail: Text = ""

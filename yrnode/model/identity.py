@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class DaemonIdentity:
-    """`started_at` is wall time in seconds."""
+    """The node, cluster and version of this daemon. `started_at` is wall time in seconds."""
 
     node: str
     cluster: str
@@ -20,8 +20,11 @@ class DaemonIdentity:
 
 @dataclass(frozen=True)
 class Requester:
-    """`user`: a name for causes, "root". `identity`: for the one event that records the request, "root (uid 0, pid
-    71: yrnode stop worker)"."""
+    """The user who has sent a request.
+
+    `user`: a name for causes, "root". `identity`: for the one event that records the request, "root (uid 0, pid 71:
+    yrnode stop worker)".
+    """
 
     user: str
     identity: str

@@ -5,7 +5,7 @@ from typing import Any
 
 
 def parse_json(text: str | bytes) -> Any:
-    """Raises ValueError if it is invalid or nested too deeply."""
+    """Parse a JSON text. Raises ValueError if it is invalid or nested too deeply."""
     try:
         return json.loads(text)
     except RecursionError:
@@ -20,11 +20,11 @@ def parse_json_or(text: str | bytes, default: object) -> Any:
 
 
 def parse_object(text: str | bytes) -> dict[str, Any]:
-    """Empty if the text is not a JSON object."""
+    """Parse a JSON object. Any other text gives an empty one."""
     value = parse_json_or(text, None)
     return value if isinstance(value, dict) else {}
 
 
 def decode_body(body: bytes) -> Any:
-    """Its JSON, or else its text."""
+    """Return the JSON of a body, or else its text."""
     return parse_json_or(body, body.decode("utf-8", "replace"))

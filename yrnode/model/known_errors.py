@@ -13,7 +13,9 @@ OTHER_ERROR = "other"
 
 @dataclass(frozen=True)
 class KnownError:
-    """`codes`, separated by spaces, and the expression `text` identify it. `meaning`, `cure`: in English and Chinese.
+    """An error that yrnode recognizes in a rank's output, with its meaning and its fix.
+
+    `codes`, separated by spaces, and the expression `text` identify it. `meaning`, `cure`: in English and Chinese.
 
     `is_victim`: the fault of another rank causes it. `prevents_start`: a start that fails of it fails again.
     `is_hardware`: it shows a fault of the host. `host_cure`: replaces a cure that changes the group's settings, if

@@ -18,7 +18,7 @@ class Npu:
 
 @dataclass(frozen=True)
 class NpuReading:
-    """`devices` is empty if the tool gave no table. `at`: monotonic seconds."""
+    """The NPUs at one moment. `devices` is empty if the tool gave no table. `at`: monotonic seconds."""
 
     devices: tuple[Npu, ...]
     at: float

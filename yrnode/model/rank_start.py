@@ -14,7 +14,7 @@ Seconds = Annotated[float, Ge(0), Lt(END)]
 
 
 class StartPhase(OpenEnum):
-    """In their order. A start that compiles nothing has no compilation."""
+    """The phases of a rank's start, in their order. A start that compiles nothing has no compilation."""
 
     IMPORTS = "imports"
     WEIGHTS = "weights"
@@ -39,8 +39,11 @@ class StartMarker(Extensible):
 
 @dataclass(frozen=True)
 class RankStart(Extensible):
-    """`incident`: that of its group, if any. `position`: where it is, or where it ended. `phases`: their durations,
-    which add up to `duration_s`; empty if they are not known."""
+    """The progress and the outcome of one start of a rank.
+
+    `incident`: that of its group, if any. `position`: where it is, or where it ended. `phases`: their durations,
+    which add up to `duration_s`; empty if they are not known.
+    """
 
     instance: Name
     generation: Count = 0

@@ -78,7 +78,7 @@ def shorten_text(text: str, max_length: int) -> str:
 
 
 class Redactor:
-    """`known_secrets` are redacted wherever they occur: as they are, escaped or quoted."""
+    """Redacts secrets in texts. `known_secrets` are redacted wherever they occur: as they are, escaped or quoted."""
 
     def __init__(self, known_secrets: Iterable[str] = ()) -> None:
         forms = {form for value in known_secrets for form in _list_written_forms(value)}

@@ -84,14 +84,14 @@ class RenderedRevision:
 
     @cached_property
     def needed_by(self) -> Mapping[str, tuple[str, ...]]:
-        """By service: the groups that wait for it."""
+        """The groups that wait for each service."""
         return {name: target.needed_by for name, target in self.targets.items() if target.needed_by}
 
     def list_specs(self, target: str) -> list[ComponentSpec]:
         return [spec for spec in self.specs if spec.rollout_target == target]
 
     def list_nodes(self, target: str) -> tuple[str, ...]:
-        """For a target that is no group."""
+        """Return the nodes of a target that is not a group."""
         return self.targets[target].component_nodes[target] if target in self.targets else ()
 
 
@@ -145,7 +145,7 @@ class RevisionView:
 
     @cached_property
     def targets(self) -> Mapping[str, RolloutTarget]:
-        """Those of all rendered revisions. The description in the current one takes precedence."""
+        """The targets of all rendered revisions. The description in the current one takes precedence."""
         current = [self.rendered[self.current]] if self.current in self.rendered else []
         return {name: t for each in (*current, *self.rendered.values(), *current) for name, t in each.targets.items()}
 

@@ -9,7 +9,7 @@ from yrnode.model.cause import Cause
 
 
 class PatternKind(str, Enum):
-    """In the order in which they determine the advice."""
+    """What repeated incidents may have in common, in the order in which it determines the advice."""
 
     NEIGHBOUR = "neighbour"  # each came shortly after the same kind of event
     TIME_OF_DAY = "time-of-day"

@@ -33,9 +33,10 @@ class Machine(Extensible):
 
 @dataclass(frozen=True)
 class Replacement(Extensible):
-    """`new` gets all roles of `old`. `number`: counted from 1. `requested_by`: empty if it was automatic.
+    """One replacement, by which the node `new` gets all roles of `old`.
 
-    `revision`: the number of the one that was current. `machine`: `new` as it was then, for earlier revisions.
+    `number`: counted from 1. `requested_by`: empty if it was automatic. `revision`: the number of the one that was
+    current. `machine`: `new` as it was then, for earlier revisions.
     """
 
     number: Count
@@ -91,7 +92,10 @@ def find_successors(steps: Iterable[Replacement]) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class SpareSettings:
-    """`spares` of a revision, after the replacements. `machines`: by spare, in the order in which they are used."""
+    """The section `spares` of a revision, after the replacements.
+
+    `machines`: by spare, in the order in which they are used.
+    """
 
     machines: Mapping[str, Machine] = field(default_factory=dict)
     is_automatic: bool = False

@@ -109,7 +109,10 @@ class Effect(Enum):
 
 @dataclass(frozen=True)
 class ConfigChange:
-    """`key` as in the file, such as groups.serve.args.dtype. The values are redacted JSON, None if not set."""
+    """The change of one key between two revisions.
+
+    `key` as in the file, such as groups.serve.args.dtype. The values are redacted JSON, None if not set.
+    """
 
     key: str
     old_value: Any

@@ -10,8 +10,11 @@ from yrnode.model.layout import RouterLayout
 
 @dataclass(frozen=True)
 class Roles:
-    """`etcd`: empty if it is external. `groups`: the nodes of each serving group. `services`: those of each service
-    that a group needs."""
+    """The nodes of each role in the cluster.
+
+    `etcd`: empty if it is external. `groups`: the nodes of each serving group. `services`: those of each service that
+    a group needs.
+    """
 
     nodes: tuple[str, ...]
     etcd: tuple[str, ...]

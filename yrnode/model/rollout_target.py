@@ -76,7 +76,7 @@ class TargetStatus:
 
     @property
     def order(self) -> int:
-        """Its place in a rollout. A relay is removed before the part of it that is in the ranks."""
+        """The target's place in a rollout. A relay is removed before the part of it that is in the ranks."""
         ends_relay = self.tier is Tier.ROUTER and self._removes("router.relay")
         return (Tier.SERVICE if ends_relay or self.passes_stages_on else self.tier).order
 

@@ -37,8 +37,11 @@ class Desired(str, Enum):
 
 @dataclass(frozen=True)
 class DesiredBackend:
-    """`is_temporary`: it is absent only while a node does not answer, and needs no report to return. `substitutes`:
-    it may still answer, and is removed only while the router has one of these groups."""
+    """Whether the router should have a backend, and why.
+
+    `is_temporary`: it is absent only while a node does not answer, and needs no report to return. `substitutes`: it
+    may still answer, and is removed only while the router has one of these groups.
+    """
 
     state: Desired
     reason: str
@@ -48,7 +51,10 @@ class DesiredBackend:
 
 @dataclass(frozen=True)
 class BackendStatus:
-    """`listed`: by the router. `draining`: removed, but listed until its last request has finished."""
+    """The desired and the observed state of one backend.
+
+    `listed`: by the router. `draining`: removed, but listed until its last request has finished.
+    """
 
     backend: Backend
     desired: DesiredBackend

@@ -54,7 +54,7 @@ def redact_text(text: str) -> str:
 
 
 def redact_probable_secrets(text: str) -> str:
-    """These forms are hidden, but `apply` accepts a file with them."""
+    """Redact credentials in headers, and passwords with a slash. `apply` still accepts a file with these forms."""
     return _HEADER_CREDENTIALS.sub(rf"\1{REDACTED}", _PASSWORD_WITH_SLASH.sub(rf"\1{REDACTED}@", text))
 
 

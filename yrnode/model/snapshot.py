@@ -204,7 +204,7 @@ class GroupView:
 
     @property
     def remaining_nodes(self) -> tuple[str, ...]:
-        """Its nodes, except those whose ranks the generation has lost."""
+        """The group's nodes, except those whose ranks the generation has lost."""
         return self.record.recovery.list_remaining_nodes(self.nodes)
 
     def get_started_generation(self, member: ComponentView) -> int:
@@ -251,7 +251,7 @@ class NodeAbsence:
 
     @property
     def silent_s(self) -> float:
-        """For how long the node is known not to have answered."""
+        """The time for which the node is known not to have responded."""
         return self.probed_at - self.unchanged_since if self.connection is Connection.NO_ANSWER else 0.0
 
 
@@ -522,7 +522,7 @@ class NodeView:
 
     @property
     def deploy_stops(self) -> dict[str, OperatorRequest]:
-        """By node: the stops and drains that `yrnode deploy` has requested."""
+        """The stops and drains that `yrnode deploy` has requested, by node."""
         return {node: request for node, request in self.operator_requests.items() if request.is_deploy_stop}
 
     @property

@@ -226,11 +226,11 @@ class ComponentSpec:
 
     @property
     def arguments(self) -> tuple[str, ...]:
-        """For a rank: `serve`, the model and the flags."""
+        """The arguments after the program. For a rank, these are `serve`, the model and the flags."""
         return self.argv[self.program_length :]
 
     def get_params(self, check: CheckName, kind: type[P]) -> P:
-        """Those of this check, or none if the component does not have it."""
+        """Return the parameters of a check, which are empty if the component does not have it."""
         return next((spec.get_params(kind) for spec in self.checks if spec.name == check), cast(P, {}))
 
     @property

@@ -19,7 +19,7 @@ class StandbyState(str, Enum):
 
 @dataclass(frozen=True)
 class StandbyStatus:
-    """`memory_bytes`: resident, including libraries that it shares with the rank."""
+    """The state of one standby. `memory_bytes`: resident, including libraries that it shares with the rank."""
 
     state: StandbyState
     pid: int

@@ -98,7 +98,10 @@ class Flow:
 
 @dataclass(frozen=True)
 class Traffic:
-    """`rates`: per second, in the last `WINDOW_S`. `cache_usage`: of the engine with the fullest KV cache."""
+    """The present load of one or more engines.
+
+    `rates`: per second, in the last `WINDOW_S`. `cache_usage`: of the engine with the fullest KV cache.
+    """
 
     rates: Flow
     running: int
@@ -112,7 +115,7 @@ class Traffic:
 
 
 def sum_traffic(parts: Iterable[Traffic]) -> Traffic | None:
-    """None without any part."""
+    """Add up the traffic of several parts. Return None if there are none."""
     known = list(parts)
     if not known:
         return None

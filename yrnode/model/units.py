@@ -32,7 +32,7 @@ _SIZE = re.compile(rf"({_NUMBER.pattern}) *(?:([KMGT])I?B?|B)")
 
 
 def parse_duration(value: object) -> float:
-    """Like `parse_time_span`, for a setting, which may be a year at most."""
+    """Parse the duration of a setting, like `parse_time_span`, but up to a year."""
     seconds = parse_time_span(value)
     if seconds > _MAX_DURATION_S:
         raise ValueError(f"{value} is longer than a year; use a shorter duration")

@@ -25,7 +25,7 @@ _NUMBERS = re.compile(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", re.ASCII)
 
 @dataclass(frozen=True)
 class ClusterVersion(Extensible):
-    """At `reached_at`, all nodes ran this version or a later one. It never decreases."""
+    """The version that all nodes ran, or had passed, at `reached_at`. It never decreases."""
 
     version: Name = FIRST_VERSION
     reached_at: WallTime = 0.0

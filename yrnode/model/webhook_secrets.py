@@ -31,7 +31,7 @@ def redact_notify(data: Any, key: str = "notify", found: dict[str, str] | None =
 
 
 def find_notify_secrets(data: Any) -> dict[str, str]:
-    """By key, such as `notify.receivers.ops.url`."""
+    """Return the secrets below `notify`, by key, such as `notify.receivers.ops.url`."""
     found: dict[str, str] = {}
     redact_notify(data, found=found)
     return found

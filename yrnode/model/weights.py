@@ -7,7 +7,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class WeightSource:
-    """`path`: a local directory or file. `load_format`: vLLM's flag, which selects files of the directory."""
+    """Where the weights of a model are.
+
+    `path`: a local directory or file. `load_format`: vLLM's flag, which selects files of the directory.
+    """
 
     path: str
     load_format: str
@@ -15,8 +18,11 @@ class WeightSource:
 
 @dataclass(frozen=True)
 class WeightStatus:
-    """`resident_bytes`: None if the kernel does not report it. `limit_bytes`: how much the last start could read
-    ahead, None before the first one."""
+    """How much of a model is in the page cache.
+
+    `resident_bytes`: None if the kernel does not report it. `limit_bytes`: how much the last start could read ahead,
+    None before the first one.
+    """
 
     size_bytes: int = 0
     resident_bytes: int | None = None

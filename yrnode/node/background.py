@@ -104,7 +104,7 @@ class BackgroundTasks:
     def report_error(
         self, name: str, error: BaseException, next_step: str, event: EventType = EventType.TASK_FAILED
     ) -> None:
-        """For work that `run_forever` does not run."""
+        """Report an error of work that `run_forever` does not run. The same error is reported once in `REPEAT_S`."""
         now = time.monotonic()
         self._reported_at = {key: at for key, at in self._reported_at.items() if now - at < REPEAT_S}
         key = name, self.describe_error(error)
@@ -162,7 +162,7 @@ def report_error(name: str, error: BaseException, next_step: str, event: EventTy
 
 @contextlib.contextmanager
 def continue_after_error(name: str) -> Iterator[None]:
-    """For a step whose failure must not prevent the following ones."""
+    """Report and suppress the error of a step, so that the following ones still run."""
     try:
         yield
     except Exception as e:

@@ -25,7 +25,10 @@ def record_node_check(
     result: CheckResult,
     kind: Reason | None = Reason.CHECK_WARNING,
 ) -> None:
-    """While the check fails, it is a problem of this `kind`, if any. Its beginning and its end are events."""
+    """Add a result to the history of one of the node's checks.
+
+    While the check fails, it is a problem of this `kind`, if any. Its beginning and its end are events.
+    """
     previous = node_state.node_checks.get(name, CheckHistory())
     result = node_state.redact_result(result, previous.last_result)
     history = health.add_result(previous, result, time.monotonic(), _THRESHOLDS)

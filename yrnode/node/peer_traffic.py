@@ -47,7 +47,7 @@ class _FailedRequest(str):
 
 @dataclass(frozen=True)
 class _PeerRequest(Generic[T]):
-    """`kind`: the type of its response. With a `body`, it is a POST."""
+    """A request to the peer API of other nodes. `kind`: the type of its response. With a `body`, it is a POST."""
 
     path: str
     kind: type[T]
@@ -86,14 +86,14 @@ class PeerTraffic:
         self._recent: dict[str, _RecentResponses] = defaultdict(_RecentResponses)
 
     async def read_reports(self, cluster: Cluster, absent: Collection[str]) -> dict[str, NodeTraffic | str]:
-        """By other node with an API server or a relay: its report, or why there is none."""
+        """Return the traffic report of each other node with an API server or a relay, or why there is none."""
         relays = cluster.router.all_nodes if cluster.router and cluster.router.relay else ()
         others = (node for node in cluster.nodes if node != self._node)
         nodes = [n for n in others if n in relays or any(s.port for s in list_node_servers(cluster, n))]
         return await self._read_recent(cluster, nodes, absent, _TRAFFIC)
 
     async def read_npus(self, cluster: Cluster, absent: Collection[str]) -> dict[str, NodeNpus | str]:
-        """By other node with a rank: its report, or why there is none."""
+        """Return the NPU report of each other node with a rank, or why there is none."""
         nodes = [node for node in cluster.nodes if node != self._node and list_node_groups(cluster, node)]
         return await self._read_recent(cluster, nodes, absent, _NPUS)
 

@@ -56,8 +56,11 @@ class _SavedEtcdData(Extensible):
 
 @dataclass(frozen=True)
 class _SavedRequests(Extensible):
-    """`stopped_components`: the reason for each. `operator_requests` are parsed one by one: an invalid one does not
-    affect the others."""
+    """The operators' requests, as they are saved.
+
+    `stopped_components`: the reason for each. `operator_requests` are parsed one by one: an invalid one does not
+    affect the others.
+    """
 
     stopped_components: Mapping[Name, Any] = field(default_factory=dict)
     operator_requests: Mapping[Name, Any] = field(default_factory=dict)
@@ -98,7 +101,7 @@ class PersistedState:
         return {name: group.record for name, group in saved.items() if group and group.clean_generation}
 
     def save_etcd_data(self, etcd_data_id: str, restoring: bool) -> Future[None]:
-        """`restoring`: nodes may still be restoring records that etcd has lost."""
+        """Save the ID of etcd's data. `restoring`: nodes may still be restoring records that etcd has lost."""
         return self._write(self._dir / ETCD_DATA_FILE, _SavedEtcdData(etcd_data_id, restoring))
 
     def load_etcd_data(self) -> tuple[str, bool]:
@@ -107,7 +110,10 @@ class PersistedState:
         return saved.etcd_data_id, saved.restoring
 
     def save_requests(self, stopped: Mapping[str, Cause], requests: Mapping[str, OperatorRequest]) -> Future[None]:
-        """`stopped`: single components of this node. `requests`: those that all nodes share, by target."""
+        """Save the operators' requests.
+
+        `stopped`: single components of this node. `requests`: those that all nodes share, by target.
+        """
         reasons = {name: cause.message for name, cause in stopped.items()}
         dumped = {target: codec.dump_record(request) for target, request in requests.items()}
         return self._write(self._dir / REQUESTS_FILE, _SavedRequests(reasons, dumped))

@@ -21,7 +21,10 @@ PERMISSION_DENIED = 7
 
 
 class RejectedWrites(FailureCounter):
-    """They block restarts, so they are shown sooner than other failures, and with the commands that help."""
+    """Counts the writes that etcd rejects.
+
+    They block restarts, so they are shown sooner than other failures, and with the commands that help.
+    """
 
     def __init__(self) -> None:
         super().__init__(ABANDONED_S)
@@ -51,5 +54,5 @@ class RejectedWrites(FailureCounter):
 
 
 def build_grant_commands(etcdctl: str, prefixes: Sequence[str]) -> tuple[str, ...]:
-    """`etcdctl`: the beginning of each command."""
+    """Return the commands that grant a role access to the prefixes. `etcdctl`: the beginning of each command."""
     return tuple(f"{etcdctl} role grant-permission ROLE --prefix readwrite {prefix}" for prefix in prefixes)

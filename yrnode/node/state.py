@@ -56,7 +56,7 @@ class NodeState(NodeView):
         return cause if unchanged else replace(cause, message=message, detail=detail)
 
     def redact_result(self, result: CheckResult, previous: CheckResult) -> CheckResult:
-        """`previous` is redacted already: an equal detail is not searched again."""
+        """Redact the detail of a result, unless it equals that of `previous`, which is redacted already."""
         return result if result.detail == previous.detail else replace(result, detail=self.redact(result.detail))
 
     # components: the instance, reported by ComponentRunner
@@ -66,7 +66,7 @@ class NodeState(NodeView):
         self._set(view)
 
     def record_launch(self, name: str, instance: str, pid: int | None, started_ticks: int) -> None:
-        """Also called when a launcher has started the main process, which changes the PID."""
+        """Record a new instance, or the new PID after a launcher has started the main process."""
         self._set(replace(self.components[name], instance=instance, pid=pid, started_ticks=started_ticks))
 
     def record_exit(self, name: str, cause: Cause, at: float) -> None:
@@ -90,7 +90,7 @@ class NodeState(NodeView):
         return self._set(replace(self.components[name], memory=memory))
 
     def record_full_stop(self, name: str) -> None:
-        """No process of the instance is left."""
+        """Record that no process of the instance is left."""
         self._set(replace(self.components[name], fully_stopped=True))
 
     def set_cause(self, name: str, cause: Cause | None) -> None:
@@ -149,7 +149,7 @@ class NodeState(NodeView):
             self._set(replace(view, checks=checks, deadline=deadline))
 
     def record_mount_outage(self, outage: MountOutage) -> None:
-        """When it has ended, start deadlines are extended by its duration."""
+        """Record the outage of a mount. When it has ended, start deadlines are extended by its duration."""
         self.mount_outages = {**self.mount_outages, outage.key: outage}
         for view in (self.components[name] for name in outage.components if name in self.components):
             if outage.ended_at is not None and view.deadline is not None and view.state is ComponentState.STARTING:
@@ -213,11 +213,11 @@ class NodeState(NodeView):
         self._set_group(view)
 
     def record_clean_generation(self, name: str, generation: int) -> None:
-        """This node has published that it is clean for a generation."""
+        """Record that this node is clean for a generation."""
         self._set_group(replace(self.groups[name], clean_generation=generation))
 
     def set_write_pending(self, action: Write, pending: bool) -> None:
-        """While a write to etcd is pending, no other one is decided for the same name."""
+        """Record whether a write to etcd is pending. Meanwhile no other one is decided for the same name."""
         if isinstance(action, WriteRecords | PublishPhase):
             self._set_group(replace(self.groups[action.name], write_pending=pending))
         elif pending:

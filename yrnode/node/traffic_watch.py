@@ -30,7 +30,7 @@ Reports = Mapping[str, Mapping[str, Traffic]]
 
 @derive_once
 def _list_server_nodes(cluster: Cluster) -> dict[str, list[str]]:
-    """By group."""
+    """Return the nodes that run each group's API servers."""
     return {name: list(dict.fromkeys(b.node for b in list_group_backends(cluster, name))) for name in cluster.groups}
 
 

@@ -71,7 +71,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
 
 
 def find_component_faults(snapshot: Snapshot) -> dict[str, Problem]:
-    """By component: the most serious fault that its own state and checks show."""
+    """Return for each component the most serious fault that its own state and checks show."""
     found = {}
     for name, component in snapshot.components.items():
         fault = (
@@ -242,7 +242,10 @@ def _find_warning(component: ComponentView, snapshot: Snapshot) -> Problem | Non
 
 
 def find_stuck_starts(snapshot: Snapshot) -> dict[str, Problem]:
-    """By group or single component. A group has one, because its ranks wait for each other."""
+    """Return the stuck starts, by group or single component.
+
+    A group has at most one, because its ranks wait for each other.
+    """
     found: dict[str, Problem] = {}
     for component in snapshot.components.values():
         gate = stuck_starts.find_failing_gate(component, snapshot.now)
@@ -265,7 +268,10 @@ def _find_waiting_engines(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _find_failed_service(snapshot: Snapshot) -> Iterator[Problem]:
-    """It names no culprit. While a group is not ready, that explains the failure, unless it restarts as a remedy."""
+    """Yield a problem while requests through the router fail, or a remedy for that is under way.
+
+    It names no culprit. While a group is not ready, that explains the failure, unless it restarts as a remedy.
+    """
     state = snapshot.ladder
     is_down = _is_service_down(snapshot)
     if is_down or (state.steps and ROUTER in snapshot.components):

@@ -16,7 +16,10 @@ from yrnode.policy.routing import ladder
 
 
 def find_withheld_restarts(snapshot: Snapshot) -> dict[str, Cause]:
-    """By the target of `yrnode restart`, which is also the component of the cause."""
+    """Return the causes of the withheld restarts, by the target of `yrnode restart`.
+
+    That target is also the component of its cause.
+    """
     if not snapshot.settings.only_exits:
         return {}
     usual = replace(snapshot, settings=replace(snapshot.settings, only_exits=False))

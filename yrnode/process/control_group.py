@@ -23,7 +23,7 @@ _LIMIT_FILES = {
 
 @dataclass(frozen=True)
 class ResourceLimit:
-    """In bytes or tasks. Older kernels report no `peak`."""
+    """One limit of a control group and its use, in bytes or tasks. Older kernels report no `peak`."""
 
     directory: Path
     maximum: int
@@ -32,7 +32,10 @@ class ResourceLimit:
 
 
 class ControlGroup:
-    """`root`: where /proc and /sys are. A counter that the kernel does not have is 0."""
+    """Reads the limits and counters of this process's control group.
+
+    `root`: where /proc and /sys are. A counter that the kernel does not have is 0.
+    """
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._directories = {controller: _list_directories(root, controller) for controller in _LIMIT_FILES}
@@ -84,7 +87,7 @@ def _list_directories(root: Path, controller: str) -> list[Path]:
 
 
 def _read_number(path: Path) -> int | None:
-    """None for a missing file, and for "no limit"."""
+    """Return the number in a file, or None if the file is missing or means "no limit"."""
     text = read_text(path).strip()
     return int(text) if text.isdigit() and int(text) < _UNLIMITED else None
 

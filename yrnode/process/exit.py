@@ -16,7 +16,7 @@ class ProcessExit:
     signal: int | None = None
 
     def __str__(self) -> str:
-        """As a predicate: "was killed by SIGKILL"."""
+        """Describe the end as a predicate: "was killed by SIGKILL"."""
         if self.signal is not None:
             try:
                 return f"was killed by {signal.Signals(self.signal).name}"

@@ -34,7 +34,7 @@ class ExitWatcher:
             self._timer = self._loop.call_later(0, self._poll)
 
     def _has_own_pid(self) -> bool:
-        """False once another process has reaped it. The pid may then be that of a later process."""
+        """Whether the pid still belongs to the process. Once that has been reaped, a later one may have it."""
         return process_table.find_process(self.process.pid, self.process.start_ticks) is not None
 
     def _poll(self) -> None:

@@ -88,7 +88,7 @@ def get_record_path(run_dir: Path, component: str) -> Path:
 
 
 def load_record(path: Path) -> InstanceRecord | None:
-    """None if there is no file, UnreadableFile if it is damaged."""
+    """Load an instance's record, or return None if there is no file. Raises UnreadableFile if it is damaged."""
     data = json_file.read_json(path)
     if data is None:
         return None

@@ -155,7 +155,10 @@ def _copy_bytes(fd: int, start: int, copy_fd: int, max_bytes: int) -> int | None
 
 
 def _keep_end(fd: int, info: os.stat_result, newest: Path) -> int:
-    """Without room for a copy: keep the end in memory, truncate the log, and use the room that this makes."""
+    """Rotate a log without room for a copy, and return the number of lost bytes.
+
+    Its end is kept in memory, and written into the room that the truncation makes.
+    """
     end = os.pread(fd, TAIL_BYTES, max(0, info.st_size - TAIL_BYTES))
     os.ftruncate(fd, 0)
     lost_bytes = max(0, get_used_bytes(info) - len(end))

@@ -147,5 +147,5 @@ def is_same_file(link: str, path: Path) -> bool:
 
 
 def _shows_environment(pid: int) -> bool:
-    """False if it is not readable, or was overwritten, as programs do that set a process title."""
+    """Whether the environment of a process is readable. Programs that set a process title overwrite it."""
     return bool(process_table.read_environment(pid).strip(b"\0"))

@@ -76,7 +76,7 @@ def walk_files(top: Path | str, max_entries: int = 100_000) -> Iterator[str]:
 
 
 def read_text(path: Path | str) -> str:
-    """Empty if the file cannot be read."""
+    """Return the text of a file, or an empty string if it cannot be read."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()
@@ -93,7 +93,7 @@ def list_directory(path: Path | str) -> list[str]:
 
 
 def find_status(path: Path | str, *, follow_symlinks: bool = False) -> os.stat_result | None:
-    """None if the file does not exist or cannot be reached."""
+    """Return the status of a file, or None if it does not exist or cannot be reached."""
     try:
         return os.stat(path, follow_symlinks=follow_symlinks)
     except OSError:

@@ -20,7 +20,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def open_pidfd(pid: int) -> int | None:
-    """None if the kernel or a filter of system calls provides none. ProcessLookupError if the process is gone."""
+    """Open a pidfd, or return None if the kernel or a filter of system calls provides none.
+
+    Raises ProcessLookupError if the process is gone.
+    """
     try:
         return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else _call_kernel(_PIDFD_OPEN, pid, 0)
     except ProcessLookupError:

@@ -97,7 +97,7 @@ def read_process(pid: int) -> ProcessInfo | None:
 
 
 def find_process(pid: int, start_ticks: int) -> ProcessInfo | None:
-    """This very process, also as a zombie. None if it is gone, even if its pid was reused."""
+    """Return this very process, also as a zombie. Return None if it is gone, even if its pid was reused."""
     process = read_process(pid)
     return process if process is not None and process.start_ticks == start_ticks else None
 
@@ -198,7 +198,7 @@ def _is_program(pid: int) -> bool:
 
 
 def read_environment(pid: int) -> bytes:
-    """Empty if the process has ended or cannot be read."""
+    """Return the raw environment of a process, which is empty if it has ended or cannot be read."""
     try:
         return read_proc_file(f"/proc/{pid}/environ")
     except OSError:
@@ -226,7 +226,10 @@ def read_resident_bytes(pid: int) -> int:
 
 
 def describe_process(pid: int | None) -> str:
-    """For messages: "pid 4711 (python3 server.py)". None, 0 or -1: the kernel does not show the process."""
+    """Name a process for messages: "pid 4711 (python3 server.py)".
+
+    A pid of None, 0 or -1 means that the kernel does not show the process.
+    """
     if pid is None or pid <= 0:
         return "a process that cannot be seen from here"
     return f"pid {pid} ({format_command(pid) or 'unknown command'})"

@@ -13,7 +13,7 @@ _MAIN = Path(__file__).resolve().parents[1] / "__main__.py"
 
 
 def build_yrnode_command(*arguments: str) -> list[str]:
-    """`yrnode ARGUMENTS…`, run by this installation."""
+    """Return the command line that runs `yrnode ARGUMENTS…` from this installation."""
     return build_script_command(_MAIN, *arguments)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 
 def spawn_process(argv: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
-    """`options`: those of Popen."""
+    """Start a program with no signal blocked. `options`: those of Popen."""
     if sys.version_info[:3] < (3, 11, 5):
         # These versions block all threads until a child of vfork runs its program. With a group they use fork.
         options.setdefault("group", os.getegid())

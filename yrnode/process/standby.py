@@ -78,7 +78,10 @@ class Standby:
         self.end_process("its record was lost")
 
     def start_process(self, rank: ComponentSpec, python: tuple[str, ...], module: str, script: str) -> None:
-        """`python`: the command that starts the rank's interpreter. Raises LaunchError or OSError."""
+        """Launch the standby of a rank.
+
+        `python`: the command that starts the rank's interpreter. Raises LaunchError or OSError.
+        """
         # Passed as text: the rank's user may be unable to read yrnode's files. The blanks reserve room in /proc.
         source = Path(standby_program.__file__).read_text()
         template = Path(standby_program.__file__).with_name("standby_template.py").read_text()
@@ -101,7 +104,7 @@ class Standby:
         self.record.save(self._record_path)
 
     def read_status(self) -> StandbyStatus | None:
-        """None without a process. Cleans up after one that has exited."""
+        """Return the standby's status, or None without a process. Clean up after one that has exited."""
         if self.record is None:
             return None
         process = self.record.main.find_process() if self.record.main else None
@@ -124,7 +127,7 @@ class Standby:
         return f"its {' and '.join(changed)} changed" if changed else ""
 
     def end_process(self, reason: str) -> None:
-        """With SIGKILL, because it has nothing to finish."""
+        """End the standby with SIGKILL, because it has nothing to finish."""
         if self.record is not None:
             log.info("%s standby stopped: %s", self._rank, reason)
             self._kill_processes()
@@ -200,7 +203,7 @@ def _derive_spec(rank: ComponentSpec) -> ComponentSpec:
 
 
 def _compute_digests(rank: ComponentSpec) -> dict[str, str]:
-    """Of everything that a process gets at its start and that the request does not replace."""
+    """Hash everything that a process gets at its start and that the request does not replace."""
     settings = {
         "program": rank.program,
         "environment": (sorted(rank.env.items()), sorted(rank.files.items())),

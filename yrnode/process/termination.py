@@ -70,7 +70,7 @@ async def kill_processes(processes: list[ProcessInfo], find: FindProcesses, time
 
 
 def kill_until_gone(find: FindProcesses) -> None:
-    """Like `kill_processes`, for a thread. Blocks for up to KILL_TIMEOUT_S."""
+    """Kill processes like `kill_processes`, but from a thread. It blocks for up to KILL_TIMEOUT_S."""
     deadline = time.monotonic() + KILL_TIMEOUT_S
     while signal_processes(find(), signal.SIGKILL) and time.monotonic() < deadline:
         time.sleep(_MIN_POLL_S)

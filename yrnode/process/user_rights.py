@@ -18,10 +18,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 @contextmanager
 def use_rights_of(account: Account | None) -> Iterator[None]:
-    """In the block this thread uses files as the account does. None changes nothing.
+    """Let this thread use files with the rights of the account inside the block.
 
-    Other threads keep their rights, but a thread that is started in the block does not. The block must not await:
-    other tasks of the event loop would run with these rights.
+    None changes nothing. Other threads keep their rights, but a thread that is started in the block does not. The
+    block must not await: other tasks of the event loop would run with these rights.
     """
     if account is None or os.geteuid() != 0:
         yield

@@ -63,7 +63,7 @@ def decode_as(kind: type[T], value: bytes) -> T:
 
 
 def decode_if_valid(kind: type[T], kv: KeyValue | None) -> T | None:
-    """None if the key is absent, or its value is invalid or newer."""
+    """Decode the value of a key. Return None if the key is absent, or its value is invalid or newer."""
     try:
         return decode_as(kind, kv.value) if kv else None
     except InvalidValueError:

@@ -23,12 +23,14 @@ class Credentials:
     password: str = field(default="", repr=False)
 
     def client_context(self) -> ReloadingContext | None:
-        """For connections to etcd; None without a CA."""
+        """The TLS context for connections to etcd, or None without a CA."""
         return None if self.ca is None else ReloadingContext(ssl.PROTOCOL_TLS_CLIENT, self)
 
     def server_context(self) -> ReloadingContext | None:
-        """For a port that other members connect to. Like etcd's peer port, it requires a certificate of the same
-        CA."""
+        """The TLS context for a port that other members connect to.
+
+        Like etcd's peer port, it requires a certificate of the same CA.
+        """
         return None if self.ca is None else ReloadingContext(ssl.PROTOCOL_TLS_SERVER, self)
 
     def load_context(self, protocol: int = ssl.PROTOCOL_TLS_CLIENT) -> ssl.SSLContext:
@@ -52,7 +54,10 @@ class ReloadingContext(ssl.SSLContext):
         self._loaded: ssl.SSLContext | None = None
 
     async def reload(self) -> None:
-        """Only the first call raises OSError. Later, files that are being replaced or do not answer are not used."""
+        """Load the certificates, or load them again.
+
+        Only the first call raises OSError. Later, files that are being replaced or do not answer are not used.
+        """
         if self._loaded is None:
             await self._lane.run(self._load)
         else:

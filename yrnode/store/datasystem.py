@@ -31,7 +31,7 @@ _FIXED_SIZES = {1: 8, 5: 4}
 
 
 class DatasystemKeys:
-    """`cluster_name` is the worker's flag of that name."""
+    """The prefixes of the datasystem's keys. `cluster_name` is the worker's flag of that name."""
 
     def __init__(self, cluster_name: str = "") -> None:
         name = f"/{check_name(cluster_name)}" if cluster_name else ""
@@ -61,7 +61,10 @@ def parse_worker_state(registration: bytes) -> str:
 
 @dataclass(frozen=True)
 class RingMember:
-    """`key_suffix`: a key that ends with it belongs to this worker. Empty in versions without such keys."""
+    """One worker in the datasystem's ring.
+
+    `key_suffix`: a key that ends with it belongs to this worker. Empty in versions without such keys.
+    """
 
     state: str = "ACTIVE"
     key_suffix: str = ""
@@ -72,7 +75,7 @@ class RingMember:
 
 
 def parse_ring(value: bytes) -> dict[str, RingMember]:
-    """Like `parse_topology`, for the older format. Every listed worker counts as active."""
+    """Parse the older format of the ring, like `parse_topology`. Every listed worker counts as active."""
     ids = {address: _get_bytes(member, _ID).decode() for address, member in _list_members(value)}
     return {address: RingMember(key_suffix=uuid and f";{uuid}") for address, uuid in ids.items()}
 

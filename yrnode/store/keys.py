@@ -46,7 +46,10 @@ class ClusterKeys:
         return self.phase_reports(group) + check_name(node)
 
     def operator_request(self, target: str) -> str:
-        """`target` is a node, a group or a component such as `rank/prefill/0`, so it may have slashes."""
+        """Return the key of the request for a node, a group or a component.
+
+        `target` may have slashes, as in `rank/prefill/0`.
+        """
         if not target:
             raise ValueError("a request needs a target")
         return self.operator_requests + target

@@ -75,9 +75,10 @@ def absent(key: str) -> Compare:
 
 
 def not_put_since(prefix: str, store_version: int) -> Compare:
-    """No key under the prefix was put after this store version. Keys may have been deleted.
+    """Return the comparison that no key under the prefix was put after this store version.
 
-    It is one comparison for any number of keys, because etcd accepts only 128 in a transaction.
+    Keys may have been deleted. It is one comparison for any number of keys, because etcd accepts only 128 in a
+    transaction.
     """
     return Compare(prefix, "MOD", "LESS", store_version + 1, prefix=True)
 
@@ -116,7 +117,10 @@ Op = Put | Delete | Get
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """`succeeded`: every comparison held. `results`: one entry for each executed operation, empty except for Get."""
+    """The result of a transaction.
+
+    `succeeded`: every comparison held. `results`: one entry for each executed operation, empty except for Get.
+    """
 
     succeeded: bool
     store_version: int

@@ -65,7 +65,10 @@ class RevisionStore:
         await self.store.put(self.keys.acceptances + node, revision_id.encode())
 
     async def list_acceptances(self) -> dict[str, str]:
-        """By node: the last revision that it has accepted without findings. Its registration may be older."""
+        """Return for each node the last revision that it has accepted without findings.
+
+        Its registration may be older.
+        """
         prefix = self.keys.acceptances
         return {
             kv.key.removeprefix(prefix): kv.value.decode(errors="replace")

@@ -19,7 +19,10 @@ T = TypeVar("T")
 
 
 class SavedFile(Generic[T]):
-    """`subject`: its content, for a warning when writes begin to fail. Without it, the caller reports that."""
+    """Loads and saves one value in a JSON file.
+
+    `subject`: its content, for a warning when writes begin to fail. Without it, the caller reports that.
+    """
 
     def __init__(self, path: Path, kind: type[T], subject: str = "") -> None:
         self._path = path

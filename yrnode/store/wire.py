@@ -49,7 +49,7 @@ def get(key: str, *, keys_only: bool = False) -> Request[KeyValue | None]:
 
 
 def listing(prefix: str, store_version: int) -> Request[Listing]:
-    """`store_version` 0: the present one."""
+    """Build the request that lists a prefix at a store version, or at the present one if that is 0."""
 
     def parse(response: Json) -> Listing:
         return Listing(prefix, store_version or _parse_store_version(response), _parse_key_values(response))
@@ -120,7 +120,10 @@ def log_in(user: str, password: str) -> Request[str]:
 
 
 def watch(prefix: str, store_version: int) -> WatchRequest:
-    """`parse` is for one message of the response. etcd sends all events of a store version in one message."""
+    """Build the request that watches a prefix from a store version on.
+
+    Its `parse` is for one message of the response. etcd sends all events of a store version in one message.
+    """
     body = {"create_request": {**_select_keys(prefix, prefix=True), "start_revision": str(store_version)}}
     return Request("watch", body, lambda message: tuple(_parse_event(event) for event in message.get("events", ())))
 

@@ -43,7 +43,7 @@ def parse_event(line: bytes | str) -> Event:
 
 
 def format_event_line(event: Event, *, for_first_version: bool) -> bytes:
-    """`for_first_version`: yrnode 0.1.0 may have to read it."""
+    """Return an event's line in the file. `for_first_version`: yrnode 0.1.0 may have to read it."""
     reason = next((reason for reason in Reason if reason == event.reason), event.reason)
     data = replace(event, reason=reason).to_dict(SUBSTITUTES if for_first_version else None)
     valid = json.loads(encode_valid(Event, {**data, FORMAT_KEY: FORMAT}))
@@ -75,7 +75,10 @@ def read_events(path: Path, count: int) -> list[Event]:
 
 
 def read_selected_events(path: Path, count: int, is_selected: EventFilter) -> list[Event]:
-    """As `read_events`, however old they are. The other lines are not parsed, which would take seconds."""
+    """Return the latest selected events, however old they are.
+
+    The other lines are not parsed, which would take seconds.
+    """
     lines: deque[bytes] = deque(maxlen=count)
     for part in (get_rotated_path(path), path):
         with contextlib.suppress(OSError), part.open("rb") as file:

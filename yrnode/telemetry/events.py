@@ -31,7 +31,9 @@ IDLE_PERIOD_S = 0.5
 
 
 class EventLog:
-    """To be used from the event loop's thread only. Never raises or waits because of a disk.
+    """Records this node's events, and passes them on to subscribers.
+
+    To be used from the event loop's thread only. Never raises or waits because of a disk.
 
     `path`: the events file, None for memory only. It and its predecessor have at most `max_bytes` each. `keep`: the
     number of events in memory. The sequence numbers continue those of the file, with a gap after a crash.

@@ -390,8 +390,10 @@ class Gauges:
 
 
 def find_awaited_nodes(group: GroupView, snapshot: Snapshot) -> Mapping[str, bool]:
-    """For each node of the group, whether the start of the group waits for it. Components that an operator keeps
-    stopped are not awaited."""
+    """Return for each node of the group whether the group's start waits for it.
+
+    Components that an operator keeps stopped are not awaited.
+    """
     awaited = dict.fromkeys((*group.nodes, *group.record.nodes), False)
     if group.record.state is GroupState.STOPPING and group.should_run:
         reports = snapshot.cluster.phase_reports(group.name)

@@ -122,7 +122,9 @@ class _FileOutput:
 
 
 class _Handler(logging.Handler):
-    """Never raises, and blocks for at most `WRITE_TIMEOUT_MS`: a reader that has stopped must not stop the daemon.
+    """Writes log records to the journal or to `fd`.
+
+    Never raises, and blocks for at most `WRITE_TIMEOUT_MS`: a reader that has stopped must not stop the daemon.
 
     With a journal, `fd` only gets the records that the journal does not accept, with their priority in front.
     """

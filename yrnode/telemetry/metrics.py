@@ -77,7 +77,7 @@ class Metrics:
         self._restarts.labels(self._node, component, tier, reason.value).inc()
 
     def count_leftovers(self, component: str, tier: str, kind: str, count: int) -> None:
-        """May be called from any thread."""
+        """Count removed leftovers. Any thread may call this."""
         self._leftovers.labels(self._node, component, tier, kind).inc(count)
 
     def observe_restarts(self, steps: Sequence[restart_timing.RestartStep], snapshot: Snapshot) -> None:

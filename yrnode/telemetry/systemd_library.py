@@ -40,7 +40,7 @@ class SystemdLibrary:
         self._sendv = sendv
 
     def send_notification(self, address: str, message: bytes) -> bool:
-        """`address`: that of NOTIFY_SOCKET."""
+        """Send a message to systemd, whose NOTIFY_SOCKET has this `address`. Return whether it was sent."""
         return self._notify is not None and _call_without_waiting(address, self._notify, message.decode())
 
     def send_record(self, address: str, fields: Mapping[str, str]) -> bool:
@@ -71,7 +71,10 @@ def _call_without_waiting(address: str, send: Callable[..., object], *arguments:
 
 
 def _has_room(address: str) -> bool:
-    """Raises OSError without a receiver, for which the library would report success."""
+    """Whether the socket takes a datagram without blocking.
+
+    Raises OSError without a receiver, for which the library would report success.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
         probe.connect(address)
         poll = select.poll()

@@ -118,7 +118,10 @@ def _run_call(future: Future[T], function: Callable[[], T]) -> None:
 
 
 def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T | None:
-    """For commands, which have no event loop. Return None if the call has not ended in time."""
+    """Call a function in a thread, and return None if it has not ended in time.
+
+    It is for commands, which have no event loop.
+    """
     future = POOL.submit(function)
     return future.result() if wait([future], timeout_s).done else None
 

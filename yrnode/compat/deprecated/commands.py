@@ -17,7 +17,7 @@ HIDDEN_COMMANDS = {
 
 
 def parse_arguments(parser: argparse.ArgumentParser, argv: Sequence[str]) -> argparse.Namespace:
-    """Like `parser.parse_args`, and print one notice if old names are used."""
+    """Parse the arguments like `parser.parse_args`, and print one notice if old names are used."""
     command = parser.get_default("verb")
     used = {command: f"yrnode {names.COMMANDS[command]}"} if command in names.COMMANDS else {}
     actions = {action.dest: action for action in parser._actions}

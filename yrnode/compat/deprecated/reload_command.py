@@ -13,7 +13,7 @@ _TIMEOUT_S = 60.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """It has only the common options."""
+    """Add nothing: this command has only the common options."""
 
 
 def run(args: argparse.Namespace) -> int:

@@ -6,7 +6,7 @@ from yrnode.compat.deprecated import names
 
 
 def add_component_variables(marks: dict[str, str]) -> dict[str, str]:
-    """`marks`: the variables that yrnode gives to every component."""
+    """Add the old names to `marks`, the variables that yrnode gives to every component."""
     token = marks["YRNODE_TOKEN"]
     # `yrnode render` has a placeholder for the token.
     generations = token.split(".")[:2] if "." in token else [token, token]

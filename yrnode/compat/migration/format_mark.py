@@ -43,7 +43,7 @@ def reject_later_format(state_dir: Path) -> None:
 
 
 def read_file(path: Path) -> bytes:
-    """Empty if it cannot be read, or is not a regular file: a pipe might never end."""
+    """Return the content of a regular file, or nothing if it cannot be read. A pipe might never end."""
     with contextlib.suppress(OSError):
         return path.read_bytes() if path.is_file() else b""
     return b""

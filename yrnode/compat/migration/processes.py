@@ -57,7 +57,7 @@ def find_old_processes(owner: InstanceOwner) -> dict[str, list[int]]:
 
 
 def load_instance_records(owner: InstanceOwner) -> dict[Path, dict[str, Any]]:
-    """Those of format 1 in `run_dir`, also if release 750b868 has renamed them as unreadable."""
+    """Return the records of format 1 in `run_dir`, also if release 750b868 has renamed them as unreadable."""
     paths = (owner.run_dir / name for name in list_directory(owner.run_dir) if ".json" in name)
     records = {path: parse_object(read_file(path)) for path in paths}
     return {path: old for path, old in records.items() if old.get("home") == str(owner.state_dir)}
@@ -71,7 +71,10 @@ def _convert_record(old: dict[str, Any]) -> InstanceRecord:
 
 
 def _find_marked_processes(owner: InstanceOwner, table: ProcessTable) -> dict[str, list[ProcessInfo]]:
-    """By component. Processes of later releases have the same variables, and a token."""
+    """Return by component the processes with the marks of format 1.
+
+    Processes of later releases have the same variables, and a token.
+    """
     home = b"YRNODE_HOME=" + os.fsencode(owner.state_dir)
     running = [p for p in table.processes if not p.has_exited and p.pid != os.getpid()]
     marks = table.read_marks(running, list_component_users(owner.state_dir))

@@ -140,7 +140,10 @@ def _back_up(state_dir: Path, paths: list[Path]) -> None:
 
 
 def _remove_instance_records(owner: InstanceOwner) -> None:
-    """Their processes have ended. The shared memory that they have left is removed as soon as it is not mapped."""
+    """Remove the instance records of format 1, whose processes have ended.
+
+    The shared memory that they have left is removed as soon as it is not mapped.
+    """
     instances = load_instance_records(owner)
     for path, old in instances.items():
         _remove_memory(owner.run_dir, old, old.get("began"), old.get("shm"))

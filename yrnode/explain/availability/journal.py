@@ -20,8 +20,11 @@ _SEVERITY = {level: rank for rank, level in enumerate(ServingLevel)}
 
 @dataclass(frozen=True)
 class Observation:
-    """`began_at`: the last sign of life, if that was earlier. `may_follow`: the stop or fault before it explains it,
-    as that of a start does."""
+    """The level of service that this node sees now, and its cause.
+
+    `began_at`: the last sign of life, if that was earlier. `may_follow`: the stop or fault before it explains it, as
+    that of a start does.
+    """
 
     level: ServingLevel
     evidence: int = 0
@@ -32,7 +35,10 @@ class Observation:
 
 
 def add_observation(journal: Timeline, observation: Observation, now: float, synced_at: float) -> Timeline:
-    """`synced_at`: when the cluster state was last known to be complete; `now` while it is."""
+    """Return the journal extended until now.
+
+    `synced_at`: when the cluster state was last known to be complete; `now` while it is.
+    """
     last = journal[-1] if journal and now - journal[-1].until <= MAX_GAP_S else None
     new = _create_interval(observation, journal if last else (), now)
     if not journal and new.level is ServingLevel.UNKNOWN:
@@ -130,7 +136,10 @@ def _belongs_to_fault(earlier: Interval, fault: Interval, began_at: float) -> bo
 
 
 def _correct_interval(interval: Interval, fault: Interval) -> Interval:
-    """It gains no evidence: another node may have seen more at that time."""
+    """Return the interval with the level and the cause of a fault that was detected later.
+
+    It gains no evidence: another node may have seen more at that time.
+    """
     if interval.level is ServingLevel.UNKNOWN and fault.level is ServingLevel.REDUCED:
         # The loss of one replica does not show that another one has served.
         return interval

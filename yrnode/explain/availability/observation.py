@@ -80,7 +80,7 @@ def _create_unknown(headline: Headline) -> Observation:
 
 
 def _observe_router(overview: Overview, snapshot: Snapshot) -> Observation | None:
-    """While reports are missing, the probes and the test of a router's node show whether requests are answered."""
+    """Derive the level of service from the probes and the test of a router's node, while reports are missing."""
     if (lost_at := snapshot.routers_lost_at) is not None:
         cause = IntervalCause(Reason.NODE_LOST.value, "neither a router nor etcd responds", (ROUTER,))
         return Observation(ServingLevel.NOT_SERVING, SUSPECTED, lost_at, cause=cause, may_follow=True)
@@ -118,7 +118,10 @@ def _list_missing_parts(overview: Overview, snapshot: Snapshot) -> Parts:
 
 
 def _weigh_outage(outage: Observation, snapshot: Snapshot) -> Observation:
-    """To a node that is cut off, all others seem to have failed. They may serve without it."""
+    """Decide how far an observed outage can be believed.
+
+    To a node that is cut off, all others seem to have failed. They may serve without it.
+    """
     if not snapshot.cluster_synced:
         is_credible = _is_needed(snapshot) or _is_in_contact(snapshot)
         return (
@@ -136,7 +139,10 @@ def _weigh_outage(outage: Observation, snapshot: Snapshot) -> Observation:
 
 
 def _is_in_contact(snapshot: Snapshot) -> bool:
-    """Without etcd, a node probes the routers of the others, and a router's node also the replicas."""
+    """Whether another machine responds to this node's probes.
+
+    Without etcd, a node probes the routers of the others, and a router's node also the replicas.
+    """
     connections = {*snapshot.router_connections.values()}
     connections |= {failure.connection for failure in snapshot.replica_failures if failure.node != snapshot.node_name}
     return not connections.isdisjoint((Connection.ACCEPTED, Connection.REFUSED))
@@ -181,7 +187,7 @@ def _explain_parts(
 
 
 def _list_router_nodes(name: str, snapshot: Snapshot) -> list[str]:
-    """There are none if the part is a group."""
+    """Return the nodes of the routers that a part of the headline stands for. A group has none."""
     return [node for node in snapshot.router_layout.nodes if name in (ROUTER, f"{ROUTER} on {node}")]
 
 

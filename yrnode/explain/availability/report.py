@@ -26,7 +26,10 @@ def select_window(timeline: Timeline, since: float, until: float) -> Timeline:
 
 
 def _plan_first_start(timeline: Timeline) -> Timeline:
-    """Until all nodes have started for the first time, what is missing without an incident is no fault."""
+    """Mark the reduced service during the cluster's first start as planned.
+
+    Until all nodes have started for the first time, what is missing without an incident is not a fault.
+    """
     first = list(
         takewhile(lambda i: i.level is not ServingLevel.SERVING and not (i.cause and i.cause.incident), timeline)
     )

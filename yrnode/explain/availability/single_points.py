@@ -36,7 +36,10 @@ class RiskEffect(str, Enum):
 
 @dataclass(frozen=True)
 class RiskText:
-    """`{name}`: the groups or the service. `{down}`: what does not work now."""
+    """The texts about one kind of single point of failure.
+
+    Their placeholders are `{name}` for the groups or the service, and `{down}` for what does not work now.
+    """
 
     effect: RiskEffect
     reason: str

@@ -105,7 +105,7 @@ def limit_timeline(timeline: Timeline) -> Timeline:
 
 
 def _estimate_bytes(interval: Interval) -> int:
-    """Never too few."""
+    """Return an upper bound of an interval's stored size."""
     cause = interval.cause
     if cause is None:
         return _INTERVAL_BYTES

@@ -25,7 +25,10 @@ def add_stall(evidence: FeatureEvidence, rank: ComponentView, now: float) -> Fea
 
 
 def find_stalled_groups(snapshot: Snapshot) -> Iterator[Problem]:
-    """These problems are not published, so no restart and no routing depends on them."""
+    """Yield a problem for each group of this node that stalls on a lost worker.
+
+    These problems are not published, so no restart and no routing depends on them.
+    """
     if not (lost := ", ".join(list_workers_lost_with_etcd(snapshot))):
         return
     stalled = {rank.restart_unit: rank.name for rank in snapshot.components.values() if _is_stalled(rank, snapshot)}

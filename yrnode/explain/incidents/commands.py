@@ -61,7 +61,7 @@ def choose_apply_command(snapshot: Snapshot) -> str:
 
 
 def _list_surviving_nodes(snapshot: Snapshot) -> list[str]:
-    """Without the spares, which cannot start a new etcd."""
+    """Return the nodes that could start a new etcd. Spares cannot."""
     excluded = {*snapshot.revisions.spares.machines, *snapshot.etcd_search.lost_members, *snapshot.cluster.fences}
     return sorted(snapshot.names.nodes - excluded)
 

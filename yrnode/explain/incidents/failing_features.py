@@ -29,7 +29,10 @@ FORGET_S = 600.0
 
 
 def add_error(evidence: FeatureEvidence, error: FeatureError, now: float, *, is_early: bool) -> FeatureEvidence:
-    """`is_early`: it was logged in the start of the instance, or in its first tests."""
+    """Count an error of a feature, and decide whether it is lasting.
+
+    `is_early`: it was logged in the start of the instance, or in its first tests.
+    """
     if error.is_expected_when_full and evidence.works:
         return evidence
     counted = replace(
@@ -52,7 +55,10 @@ def _is_repeated(evidence: FeatureEvidence) -> bool:
 
 
 def add_hits(evidence: FeatureEvidence, hits: float, now: float) -> FeatureEvidence:
-    """`hits`: since the start. New ones prove the feature if the next reading of the log has no failed load."""
+    """Add a reading of the cache hits since the start.
+
+    New ones prove the feature if the next reading of the log has no failed load.
+    """
     # Old blocks still have hits while every save fails.
     has_failed_save = evidence.last_at > evidence.refuted_at and now - evidence.last_at < NEXT_SAVE_S
     if now - evidence.refuted_at < SETTLE_S or (has_failed_save and _is_repeated(evidence)):

@@ -26,7 +26,10 @@ def complete_action(action: WriteRecords | PublishPhase, snapshot: Snapshot) -> 
 
 
 def _find_incident(action: WriteRecords, group: GroupView, snapshot: Snapshot) -> Incident | None:
-    """None leaves the record as it was decided, with the incident of the previous one."""
+    """Return the incident for a record that is about to be written.
+
+    None leaves the record as it was decided, with the incident of the previous one.
+    """
     match action.operation:
         case GroupOperation.RESTART | GroupOperation.FAIL:
             cause = action.record.cause
@@ -48,7 +51,10 @@ def _join_incident(record: GroupRecord, first: str, incident: Incident) -> Group
 
 
 def decide_action(group: GroupView, snapshot: Snapshot) -> WriteRecords | PublishPhase | None:
-    """For a group without another action: open or close its incident, or publish the same phase with other faults."""
+    """Open or close a group's incident, or publish the same phase with other faults.
+
+    It is called for a group without another action.
+    """
     action = group_incident.decide_close(group, snapshot) or group_incident.decide_open(group, snapshot)
     if action is not None and not protocol.describe_mismatch(snapshot):
         return action if decision.may_write(group, snapshot) else None

@@ -21,7 +21,7 @@ from yrnode.policy.components import phase
 
 
 def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> dict[str, str]:
-    """By node: its phase in the present generation, `unhealthy` if a rank does not work, or `unknown`."""
+    """Return each node's phase in the present generation, `unhealthy` if a rank does not work, or `unknown`."""
     record = operator_requests.get_group_record(group, snapshot)
     view = snapshot.groups.get(group)
     reports = dict(snapshot.cluster.phase_reports(group)) if snapshot.cluster_synced else {}
@@ -68,14 +68,20 @@ def evaluate_group(
 
 
 def _is_lost_with_etcd(nodes: Collection[str], snapshot: Snapshot, problems: Sequence[Problem]) -> bool:
-    """While a group of this node fails, an unknown replica on a silent machine would hide the outage."""
+    """Whether a replica on these nodes counts as lost together with etcd.
+
+    While a group of this node fails, an unknown replica on a silent machine would hide the outage.
+    """
     lost = set(snapshot.etcd_search.lost_members)
     may_be_cut_off = len(lost) > 1 and lost.issuperset(snapshot.other_nodes)
     return not lost.isdisjoint(nodes) and not may_be_cut_off and any(problem.interrupts for problem in problems)
 
 
 def _evaluate_missing_record(nodes: Collection[str], snapshot: Snapshot) -> HeadlinePart:
-    """After a loss of etcd's data, only the group's own nodes could restore it."""
+    """Return the condition of a group without a record.
+
+    After a loss of etcd's data, only the group's own nodes could restore it.
+    """
     fenced = snapshot.cluster.fences.keys() & nodes
     off = [absence.since for node, absence in snapshot.absent_nodes.items() if node in fenced]
     return HeadlinePart(Condition.UNREACHABLE, min(off)) if off else HeadlinePart(Condition.STARTING)
@@ -100,7 +106,7 @@ def _may_be_over(
 def _evaluate_phases(
     name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot, problems: Sequence[Problem]
 ) -> HeadlinePart:
-    """For a group that no incident interrupts."""
+    """Return the condition of a group that no incident interrupts, from the phases of its nodes."""
     unknown = [node for node, value in phases.items() if value == Condition.UNKNOWN.value]
     absences = [snapshot.absent_nodes[node] for node in unknown if node in snapshot.absent_nodes]
     lost = [absence.since for absence in absences if name in absence.unreachable_groups]

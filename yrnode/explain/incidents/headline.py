@@ -41,7 +41,10 @@ _STATES = {
 
 @dataclass(frozen=True)
 class Headline:
-    """`parts`: those that are the reason for the state. `since`: monotonic seconds, if its beginning is known."""
+    """Whether the cluster serves, and why not.
+
+    `parts`: those that are the reason for the state. `since`: monotonic seconds, if its beginning is known.
+    """
 
     state: ServingState
     parts: Mapping[str, HeadlinePart]
@@ -58,7 +61,10 @@ def list_required_groups(groups: Mapping[str, HeadlinePart], layout: RouterLayou
 
 
 def _list_required_parts(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> list[str]:
-    """Without a router, every group is required. While one model serves, another that is being added is not."""
+    """Return the parts without which the cluster does not serve.
+
+    Without a router, every group is required. While one model serves, another that is being added is not.
+    """
     layout = snapshot.router_layout
     required = [*list_required_groups(parts, layout), ROUTER] if layout.nodes else list(parts)
     working = [name for name in required if parts[name].condition in WORKING]
@@ -69,7 +75,7 @@ def _list_required_parts(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) 
 
 
 def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> Headline:
-    """`parts`: the serving groups and the router."""
+    """Derive the headline from its `parts`, which are the serving groups and the router."""
     layout = snapshot.router_layout
     required = _list_required_parts(parts, snapshot)
     for state, conditions in _STATES.items():

@@ -47,7 +47,7 @@ def list_published_losses(snapshot: Snapshot) -> Iterator[IncidentSummary]:
 def find_new_losses(
     last_seen: Mapping[str, NodeRegistration], incidents: Sequence[IncidentSummary], snapshot: Snapshot
 ) -> Iterator[IncidentSummary]:
-    """`last_seen`: a node that this daemon has never seen may only be late."""
+    """Yield an incident for each machine that has been lost. A node that is not in `last_seen` may only be late."""
     absences = dict(snapshot.absent_nodes)
     if find_witness(snapshot) != snapshot.node_name:
         absences = {n: a for n, a in absences.items() if snapshot.now - a.unchanged_since >= WITNESS_TIMEOUT_S}
@@ -74,7 +74,10 @@ def find_new_losses(
 def _list_lost_roles(
     node: str, registration: NodeRegistration, absence: NodeAbsence, snapshot: Snapshot
 ) -> tuple[Affected, ...]:
-    """None after planned work, and none if only the daemon may be gone."""
+    """Return the roles that were lost with a node.
+
+    There are none after planned work, or if only the daemon may be gone.
+    """
     groups = [name for name, layout in snapshot.group_layouts.items() if layout.rank_count and node in layout.nodes]
     records = {name: snapshot.cluster.records[name].record for name in groups if name in snapshot.cluster.records}
     is_shut_down = any(
@@ -119,7 +122,7 @@ def find_successor(node: str, snapshot: Snapshot) -> str:
 
 
 def list_missing_roles(node: str, groups: Parts, routers: Parts, snapshot: Snapshot) -> tuple[Affected, ...]:
-    """Those that do not serve again yet, and that no operator has stopped or removed."""
+    """Return the roles of a lost node that do not serve again yet, and that no operator has stopped or removed."""
     roles = snapshot.lost_machines[node].affected
     # An etcd that returns still has the last reports of a node that has died with it.
     may_be_stale = node != snapshot.node_name and snapshot.now - snapshot.etcd_status_since < LEASE_TTL_S

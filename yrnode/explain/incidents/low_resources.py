@@ -19,7 +19,10 @@ HYSTERESIS = 0.05
 
 @dataclass(frozen=True)
 class ResourceRule:
-    """`threshold`: the share of the limit from which it is reported."""
+    """When a resource counts as low, and how to fix that.
+
+    `threshold`: the share of the limit from which it is reported.
+    """
 
     noun: str
     threshold: float
@@ -66,7 +69,7 @@ def mark_low(uses: Iterable[ResourceUse], previous: Iterable[ResourceUse], now: 
 
 
 def list_present_uses(snapshot: Snapshot) -> list[ResourceUse]:
-    """Without those of instances that have ended since the last reading."""
+    """Return the uses of resources, except those of instances that have ended since the last reading."""
     uses = (*snapshot.resources, *snapshot.disk_uses)
     if not uses:
         return []

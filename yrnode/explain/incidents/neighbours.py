@@ -45,7 +45,7 @@ class Neighbour:
 
 
 def is_needed_for_repetitions(target: str, kind: str) -> bool:
-    """These events are kept for longer than the others."""
+    """Whether the search for repeated faults reads such an event, which is therefore kept for longer."""
     return kind in _KEPT_EVENTS or (kind, target) == (EventType.CHECK_FAILED, NODE)
 
 

@@ -60,7 +60,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
 
 
 def collect_health(snapshot: Snapshot) -> dict[str, NodeHealth]:
-    """By node: the present health of this one, and what the others have published, unless that may be outdated."""
+    """Return the present health of this node, and what each other one has published, unless that may be outdated."""
     nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
     return {name: node.health for name, node in nodes.items()} | {snapshot.node_name: build_health(snapshot)}
 

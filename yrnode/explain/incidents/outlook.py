@@ -29,7 +29,10 @@ SLOW_STOP_S = 90.0
 
 @dataclass(frozen=True)
 class Advice:
-    """`kind`: of the cause that it is for. `values`: of the placeholders, for translations."""
+    """What an operator should do about a cause.
+
+    `kind`: of the cause that it is for. `values`: of the placeholders, for translations.
+    """
 
     kind: Reason
     action_needed: bool
@@ -41,7 +44,10 @@ class Advice:
 
 @dataclass(frozen=True)
 class Outlook:
-    """`last_attempt`: why a start has failed since the incident began. `remaining_s`: None if it cannot be known."""
+    """What an incident waits for, and when it is expected to end.
+
+    `last_attempt`: why a start has failed since the incident began. `remaining_s`: None if it cannot be known.
+    """
 
     advice: Advice
     obstacle: Problem | None
@@ -98,7 +104,10 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
 
 
 def _select_explaining_cause(last_attempt: Cause | None, culprit: Cause) -> Cause:
-    """Only the first failure of an incident is compared with the logs of all ranks."""
+    """Choose between the incident's root cause and the failure of its last attempt.
+
+    Only the first failure of an incident is compared with the logs of all ranks.
+    """
     if last_attempt is None:
         return culprit
     is_symptom = last_attempt.is_symptom or is_victim(last_attempt.error)
@@ -175,7 +184,10 @@ def advise_on_problem(problem: Problem, problems: Sequence[Problem], snapshot: S
 
 
 def create_advice(cause: Cause, snapshot: Snapshot, target: str, *, has_served: bool = False) -> Advice:
-    """`target`: the group or component that has to serve again. `has_served`: with its settings, on that host."""
+    """Return the advice for a cause.
+
+    `target`: the group or component that has to serve again. `has_served`: with its settings, on that host.
+    """
     if cause.reason is Reason.ETCD_UNAVAILABLE and snapshot.etcd_search.lost_members and not snapshot.etcd_available:
         cause = Cause(Reason.ETCD_MEMBERS_LOST, "", node=", ".join(snapshot.etcd_search.lost_members))
     # Only for a value in etcd, such as a kind of a later version: a test requires advice for the known ones.

@@ -27,7 +27,7 @@ _EXPECTED_AT_START = (Reason.ETCD_UNAVAILABLE, Reason.DAEMON_ABSENT)
 
 @dataclass(frozen=True)
 class Overview:
-    """`groups`: with the cache. `routers`: by node."""
+    """The state of the whole cluster, as it is shown. `groups`: with the cache. `routers`: by node."""
 
     headline: Headline
     groups: Mapping[str, HeadlinePart]

@@ -14,7 +14,7 @@ from yrnode.policy.routing.backends import find_fault
 
 
 class Condition(str, Enum):
-    """Of a group or of the router."""
+    """The condition of a group or of the router."""
 
     READY = "ready"
     STARTING = "starting"  # for the first time, or after a shutdown

@@ -150,7 +150,10 @@ def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _find_ignored_keys(snapshot: Snapshot) -> Iterator[Problem]:
-    """Those of a target or a node that has left the cluster file are no fault."""
+    """Yield a problem if etcd has damaged keys.
+
+    Those of a target or a node that has left the cluster file are not a fault.
+    """
     keys = [key for key in snapshot.cluster.invalid_values if "/requests/" not in key and "/nodes/" not in key]
     if keys and snapshot.cluster_synced and snapshot.cluster.etcd_data_id:
         cause = Cause(Reason.DEGRADED, f"yrnode ignores damaged keys in etcd: {len(keys)}", min(keys))

@@ -38,7 +38,10 @@ SAME_OCCASION_S = 60.0
 
 
 def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, Repetition]:
-    """By incident, oldest first. `snapshot`: only for the layout of the cluster."""
+    """Return what each incident has in common with earlier ones, oldest first.
+
+    `snapshot` only provides the layout of the cluster.
+    """
     neighbours = collect_neighbours(events)
     repetitions = {}
     earlier: dict[Affected, list[Occurrence]] = defaultdict(list)
@@ -92,7 +95,10 @@ def _create_fault_pattern(compared: Sequence[Occurrence]) -> Pattern:
 
 
 def _is_significant(count: int, total: int, share: float) -> bool:
-    """`share`: the probability that an unrelated incident matches the last one."""
+    """Whether `count` matches among `total` incidents are unlikely to be chance.
+
+    `share`: the probability that an unrelated incident matches the last one.
+    """
     if count < MIN_COUNT or share >= 1:
         return False
     others = total - 1

@@ -40,8 +40,11 @@ _FAILURE_RANK = 3
 
 @dataclass(frozen=True)
 class Routers:
-    """`parts`: for the headline. `unrouted`: the ready replicas that the clients' router lacks. `problems`: those
-    that no node reports."""
+    """The conditions of all routers.
+
+    `parts`: for the headline. `unrouted`: the ready replicas that the clients' router lacks. `problems`: those that
+    no node reports.
+    """
 
     by_node: Mapping[str, HeadlinePart]
     parts: Mapping[str, HeadlinePart]
@@ -104,7 +107,10 @@ def _evaluate_router(
     groups: Mapping[str, HeadlinePart],
     incident: IncidentSummary | None,
 ) -> HeadlinePart:
-    """`health`: of the router's node. A router counts as ready if it passes requests to the groups that are."""
+    """Return the condition of one node's router.
+
+    `health`: of the router's node. A router counts as ready if it passes requests to the groups that are.
+    """
     layout = snapshot.router_layout
     if health is None or health.routed_groups is None:
         return _evaluate_unreported_router(node, snapshot, health, groups)
@@ -153,7 +159,7 @@ def _evaluate_unreported_router(
 
 
 def _evaluate_problem(problem: Problem, snapshot: Snapshot) -> HeadlinePart:
-    """For a router that has this problem, and passes no requests."""
+    """Return the condition of a router that has this problem, and passes no requests."""
     since = snapshot.to_monotonic(problem.since)
     if problem.cause.reason is Reason.OPERATOR:
         return HeadlinePart(Condition.STOPPED, since, problem.cause.detail)
@@ -163,7 +169,7 @@ def _evaluate_problem(problem: Problem, snapshot: Snapshot) -> HeadlinePart:
 
 
 def _is_first_start(snapshot: Snapshot) -> bool:
-    """No router starts before the cluster has a revision."""
+    """Whether the cluster has no revision yet, without which no router starts."""
     return snapshot.revisions.is_provisional and snapshot.cluster.current_revision is None
 
 
@@ -195,7 +201,10 @@ def _find_unrouted_replicas(
 
 
 def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
-    """Those whose router lacks a ready group although enough are ready. Until then, it may wait with its start."""
+    """Return the nodes whose router lacks a ready group although enough are ready.
+
+    Until then, it may wait with its start.
+    """
     layout = snapshot.router_layout
     present = routers.list_present_routers(snapshot).items()
     lacking = {node: _list_lacking_groups(found.health, snapshot) for node, found in present}
@@ -207,7 +216,10 @@ def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
 
 
 def _list_lacking_groups(health: NodeHealth, snapshot: Snapshot) -> set[str]:
-    """During a rollout the routers differ, and each needs only the groups of its own revision."""
+    """Return the groups that a node's router needs and does not have.
+
+    During a rollout the routers differ, and each needs only the groups of its own revision.
+    """
     reported = health.revisions.components.get(ROUTER)
     own = snapshot.revisions.get_router_layout(reported.rollout.revision) if reported else None
     return set((own or snapshot.router_layout).groups) - set(health.routed_groups or ())
@@ -247,7 +259,10 @@ def holds_address(node: str, snapshot: Snapshot) -> bool:
 
 
 def _evaluate_keepalived(health: NodeHealth) -> HeadlinePart:
-    """For a router that serves. Without keepalived, the clients of `router.address` do not reach it."""
+    """Return the condition of a serving router by its keepalived.
+
+    Without that, the clients of `router.address` do not reach it.
+    """
     reported = health.revisions.components.get(KEEPALIVED)
     if reported is not None and not reported.should_run:
         return HeadlinePart(Condition.STOPPED, None, f"{KEEPALIVED} is stopped")

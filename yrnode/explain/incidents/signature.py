@@ -35,7 +35,9 @@ REQUEST_ERRORS = frozenset({"start-rejected", "npu-memory", "npu-exception", "np
 
 @dataclass(frozen=True)
 class Signature:
-    """`key`: equal for the same fault. `text`: the exception, or else the message.
+    """The parts of a cause that stay the same if the fault occurs again.
+
+    `key`: equal for the same fault. `text`: the exception, or else the message.
 
     `is_crash`: a process that had started well has failed with an error that a request can cause. `device`: None
     unless the error is one of a device, and then its number, if the error has it.
@@ -68,7 +70,10 @@ def compute_signature(cause: Cause) -> Signature:
 
 
 def _has_failed_while_serving(cause: Cause) -> bool:
-    """Without an error from the log, the exception in the detail of a check may be that of the probe."""
+    """Whether the cause is that of a process that had started well.
+
+    Without an error from the log, the exception in the detail of a check may be that of the probe.
+    """
     if cause.reason in (Reason.CHECK_FAILED, Reason.HUNG):
         return bool(cause.error)
     return cause.reason in (Reason.EXITED, Reason.ENGINE_FAULT)

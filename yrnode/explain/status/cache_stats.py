@@ -99,7 +99,10 @@ class RankCacheHistory:
         """Oldest first."""
 
     def add_sample(self, process: object, counts: CacheCounts, now: float) -> None:
-        """`process`: any value that identifies the rank's process. The counters of another one begin at 0."""
+        """Add a reading of the rank's counters.
+
+        `process`: any value that identifies the rank's process. The counters of another one begin at 0.
+        """
         samples = self.samples
         if samples and (process != self._process or counts.subtract(samples[-1].counts) is None):
             samples.clear()
@@ -165,8 +168,10 @@ def classify_breaker(report: BreakerReport) -> BreakerState:
 
 
 def classify_cache_use(window: CacheCounts | None, external: bool, worker_s: float | None) -> CacheUse:
-    """`external`: the rank reads from an external cache. `worker_s`: how long its worker has run; None if not
-    ready."""
+    """Return what the counts of a time window show about the rank's use of the external cache.
+
+    `external`: the rank reads from an external cache. `worker_s`: how long its worker has run; None if not ready.
+    """
     if window is None:
         return CacheUse.NO_DATA
     if window.queries <= 0:

@@ -30,8 +30,11 @@ ACTIVITIES = {
 
 @dataclass(frozen=True)
 class OperationProgress:
-    """`operation`: start, stop or clean. `typical_s` is only known for starts. `activity`: what a starting rank
-    does. `percent`: how much of that is done."""
+    """How far a start, a stop or a cleanup has come.
+
+    `operation`: start, stop or clean. `typical_s` is only known for starts. `activity`: what a starting rank does.
+    `percent`: how much of that is done.
+    """
 
     operation: str
     elapsed_s: float

@@ -17,7 +17,10 @@ from yrnode.policy.ranks import cache_users
 
 @dataclass(frozen=True)
 class PostponedWork:
-    """`reason`: a condition, such as "etcd unreachable". `since`: monotonic seconds, if known. `effects`: lines."""
+    """Why starts and restarts are postponed, and which ones.
+
+    `reason`: a condition, such as "etcd unreachable". `since`: monotonic seconds, if known. `effects`: lines.
+    """
 
     reason: str
     since: float | None

@@ -13,7 +13,10 @@ from yrnode.model.traffic import MAX_GAP_S
 def count_lost_requests(
     roles: Sequence[Affected], at: float, snapshot: Snapshot, holds_address: bool = False
 ) -> int | None:
-    """By the last readings before `at`. None if they lack a group, or if the share of a router is not known."""
+    """Count the requests that were in flight on the failed roles, by the last readings before `at`.
+
+    Return None if the readings lack a group, or if the share of a router is not known.
+    """
     layout = snapshot.router_layout
     groups = {role.name for role in roles if not role.node}
     if any(role.node and role.name in (ROUTER, RELAY) for role in roles):

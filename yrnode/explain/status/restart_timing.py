@@ -46,7 +46,7 @@ class Timeline:
     def begin(
         self, subject: str, first_sign_at: float, decided_at: float | None, phases: tuple[str, ...]
     ) -> Timeline:
-        """`decided_at` is None if another node decided."""
+        """Return the timeline of a restart that has been decided. `decided_at` is None if another node decided."""
         reached = self.reached if decided_at is None else {**self.reached, "detected": decided_at}
         return Timeline(subject, first_sign_at, phases, reached)
 

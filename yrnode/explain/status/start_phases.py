@@ -48,7 +48,7 @@ def select_comparable(start: RankStart, earlier: Sequence[RankStart]) -> list[Ra
 
 
 def compute_typical_phases(starts: Sequence[RankStart]) -> dict[StartPhase, float]:
-    """For each phase that one of the starts had. For the other starts it counts as 0 s."""
+    """Return the typical time of each phase that one of the starts had. For the other starts it counts as 0 s."""
     return {
         phase: compute_typical_time([start.phases.get(phase, 0.0) for start in starts]) or 0.0
         for phase in StartPhase

@@ -15,7 +15,7 @@ MAX_AGE_S = 25.0
 
 @dataclass(frozen=True)
 class TrafficSample:
-    """`counts`: between two readings, in monotonic seconds. The gauges are those of the second one."""
+    """The traffic between two readings, whose times are monotonic seconds. The gauges are those of the second one."""
 
     since: float
     until: float

@@ -22,7 +22,9 @@ MIN_QUEUE = 2
 def find_uneven_replicas(
     traffic: Mapping[str, Traffic], snapshot: Snapshot, recorded: Collection[str] = ()
 ) -> Iterator[Cause]:
-    """Only replicas in a router are compared.
+    """Yield a cause for each replica that is idle or slow compared with the others.
+
+    Only replicas in a router are compared.
 
     `traffic`: of the groups whose ranks have all been read. `recorded`: a relay's records decide about their speed.
     """
@@ -50,7 +52,7 @@ def _find_idle(name: str, own: Traffic, others: Mapping[str, Traffic]) -> Cause 
 
 
 def _find_slow(name: str, own: Flow, equals: Mapping[str, Flow]) -> Cause | None:
-    """It must be slower than each equal that has at least about as much to do."""
+    """Return a cause if the replica is slower than each equal one that has at least about as much to do."""
     timed = {other: rates for other, rates in equals.items() if _is_timed(rates)}
     times = {other: r.token_gaps_s / r.token_gaps for other, r in timed.items() if _has_like_load(own, r)}
     if not times or not _is_timed(own):

@@ -17,7 +17,7 @@ def list_affected_groups(stopping_groups: Collection[str], snapshot: Snapshot) -
 
 
 def describe_worker_stop(groups: Sequence[str], nodes: Collection[str], snapshot: Snapshot) -> list[str]:
-    """`nodes`: those whose workers stop."""
+    """Describe what the groups notice while the workers of these nodes are stopped."""
     lacking = list_groups_without_breaker(snapshot)
     by_effect: dict[str, list[str]] = {}
     for name in groups:

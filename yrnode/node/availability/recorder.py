@@ -77,7 +77,10 @@ class _LocalHistory:
 
 
 class AvailabilityRecorder:
-    """`add_observation` is called on each reconcile, and `synchronize` once per `SYNC_PERIOD_S`."""
+    """Keeps this node's history of the availability.
+
+    `add_observation` is called on each reconcile, and `synchronize` once per `SYNC_PERIOD_S`.
+    """
 
     def __init__(
         self,
@@ -131,7 +134,7 @@ class AvailabilityRecorder:
                     await self._read()
 
     def build_timeline(self) -> Timeline:
-        """On this node's wall clock."""
+        """Return the timeline on this node's wall clock."""
         return shift_timeline(self._local.build_timeline(), -self._offset_s)
 
     @property
@@ -140,7 +143,10 @@ class AvailabilityRecorder:
 
     @property
     def _outline(self) -> object:
-        """It changes with everything but the passing of time. An interval counts once it has a length."""
+        """A summary of the history that changes with everything but the passing of time.
+
+        An interval counts once it has a length.
+        """
         recent = (interval for interval in self._local.journal[-3:] if round(interval.duration_s, 2))
         return [(i.since, i.level, i.cause) for i in (*self._local.outages, *recent)], self._offset_s
 
@@ -182,7 +188,11 @@ class AvailabilityRecorder:
         return self._downtime_log.save_record(local.convert_time(self._recorded_at), observed_at, has_ended=has_ended)
 
     def _write_file(self, local: _LocalHistory, offset_s: float) -> None:
-        """In a thread, since a long timeline takes time to build. The check of `state_dir` reports a full disk."""
+        """Save the history.
+
+        This runs in a thread, since a long timeline takes time to build. The check of `state_dir` reports a full
+        disk.
+        """
         self._file.write(replace(local.copy, intervals=local.build_timeline(), offset_s=offset_s))
 
     def _is_exchange_due(self, snapshot: Snapshot) -> bool:
@@ -208,7 +218,10 @@ class AvailabilityRecorder:
         return self._may_take_over(snapshot) or self._shared_outline != self._select_outline(snapshot)
 
     def _select_outline(self, snapshot: Snapshot) -> object:
-        """Only the recorder writes after a change of its own journal."""
+        """Return a value that changes when a write to etcd may be due.
+
+        Only the recorder writes after a change of its own journal.
+        """
         is_recorder = self._stored.history.recorder == snapshot.node_name
         return self._stored.mod_revision, self._is_aligned, is_recorder and self._outline
 
@@ -251,7 +264,7 @@ class AvailabilityRecorder:
         self._keep_clock_ahead()
 
     def _keep_clock_ahead(self) -> None:
-        """No history ends in the future, whatever was done to a clock meanwhile."""
+        """Advance the history's clock if it has fallen behind, so that no history ends in the future."""
         behind_s = self._local.copy.until - time.monotonic() - self._local.epoch_s
         if behind_s >= sharing.MIN_SKEW_S:
             self._local = replace(self._local, epoch_s=self._local.epoch_s + behind_s)

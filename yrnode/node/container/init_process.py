@@ -64,8 +64,10 @@ class _Daemon:
 
 
 class InitProcess:
-    """`argv`: the command line of the daemon, with an absolute path. `watchdog_s`: how long its main loop may
-    hang."""
+    """Runs the daemon as its child, and restarts it.
+
+    `argv`: the command line of the daemon, with an absolute path. `watchdog_s`: how long its main loop may hang.
+    """
 
     def __init__(self, argv: Sequence[str], watchdog_s: float = WATCHDOG_S) -> None:
         self._argv = list(argv)
@@ -125,8 +127,10 @@ class InitProcess:
             self._request_stop()
 
     def _become_daemon(self) -> NoReturn:
-        """Runs in the child. In a session of its own it does not get Ctrl-C from the terminal, which this process
-        forwards."""
+        """Execute the daemon in the forked child.
+
+        In a session of its own it does not get Ctrl-C from the terminal, which this process forwards.
+        """
         try:
             os.setsid()
             inherited = {name: value for name, value in os.environ.items() if name not in _SYSTEMD_VARIABLES}
@@ -209,7 +213,10 @@ class InitProcess:
                 self._handle_daemon_exit(daemon, os.waitstatus_to_exitcode(status))
 
     def _handle_daemon_exit(self, daemon: _Daemon, code: int) -> None:
-        """`code`: the exit code, or the negative number of a signal."""
+        """Schedule a restart of the daemon, or decide to exit.
+
+        `code`: the exit code, or the negative number of a signal.
+        """
         now = time.monotonic()
         if code == EXIT_DETACHED or now - daemon.started_at >= STABLE_RUNTIME_S:
             self._failures = 0

@@ -23,7 +23,10 @@ PERIOD_S = 15.0
 
 
 def start_address_checks(cluster: Cluster, store: Store, state: NodeState, events: EventLog) -> asyncio.Task[None]:
-    """Must be called after the components were adopted, and before the first request to etcd."""
+    """Start the task that checks this node's address.
+
+    Must be called after the components were adopted, and before the first request to etcd.
+    """
 
     async def check_regularly() -> None:
         while True:

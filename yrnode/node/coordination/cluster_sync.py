@@ -92,7 +92,10 @@ class ClockOffsets:
         self._offsets[node] = max(self._samples[node])
 
     def get_offsets(self) -> dict[str, float]:
-        """By node. A delayed key makes a clock appear to be behind, so the highest sample is the best one."""
+        """Return the clock offset of each node.
+
+        A delayed key makes a clock appear to be behind, so the highest sample is the best one.
+        """
         return dict(self._offsets)
 
 
@@ -225,7 +228,10 @@ class ClusterSync:
         background.run_in_background(self._tasks, f"{action.operation.value} {action.name}", work)
 
     async def write_now(self, action: Write) -> str:
-        """For an operator who waits. Return why etcd has not confirmed the write, or an empty string."""
+        """Write at once, for an operator who waits.
+
+        Return why etcd has not confirmed the write, or an empty string.
+        """
         try:
             await self._write_keys(action, self.node_state.cluster)
         except WriteConflict:

@@ -37,7 +37,10 @@ TEST_PERIOD_S = 0.3
 
 
 class EngineMonitor:
-    """For one generation of one group. Each decision is that of `policy/ranks/engine_recovery.py`."""
+    """Polls and instructs the engines of one generation of one group.
+
+    `policy/ranks/engine_recovery.py` makes the decisions.
+    """
 
     def __init__(
         self, name: str, node_state: NodeState, get_cluster: Callable[[], Cluster], checks: CheckContext
@@ -61,7 +64,7 @@ class EngineMonitor:
 
     @property
     def _canary(self) -> CheckSpec:
-        """Of this node's first rank. Its settings change without a restart."""
+        """The canary check of this node's first rank. Its settings change without a restart."""
         members = (self._node_state.components[name] for name in self._node_state.groups[self._name].members)
         return next(check for member in members for check in member.spec.checks if check.name == "canary")
 
@@ -137,7 +140,10 @@ class EngineMonitor:
         return status and replace(status, exception=redact(status.exception), error=redact(status.error))
 
     def _send_test_request(self, group: GroupView, snapshot: Snapshot) -> None:
-        """Before an attempt it makes idle engines notice the fault. After one it shows whether they work."""
+        """Send a test request to a healthy engine, if one is due.
+
+        Before an attempt it makes idle engines notice the fault. After one it shows whether they work.
+        """
         healthy = [rank for rank, s in self._poll.statuses.items() if s and s.state is EngineState.HEALTHY]
         is_attempted = bool(group.record.recovery.request_id)
         test = self._final_test

@@ -149,7 +149,10 @@ class EtcdFinder:
         self.update_endpoints()
 
     async def find_successor(self) -> Cause | None:
-        """Before this node's member starts, which could otherwise become a second cluster."""
+        """Return a cause if another etcd has replaced this one.
+
+        Call it before this node's member starts, which could otherwise become a second cluster.
+        """
         if not self._state.etcd_available:
             await self.search_nodes()
         self.update_endpoints()

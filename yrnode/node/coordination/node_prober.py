@@ -36,7 +36,10 @@ def get_open_port(cluster: Cluster, server: Server) -> int:
 
 
 def _list_other_ports(cluster: Cluster, node: str) -> set[int]:
-    """For a node without ranks. Its components may outlive its daemon, and a firewall may drop the unused ports."""
+    """Return the ports to probe on a node without ranks.
+
+    Its components may outlive its daemon, and a firewall may drop the unused ports.
+    """
     ports = {cluster.etcd.client_port}
     if cluster.datasystem.enabled:
         ports.add(cluster.datasystem.port)
@@ -54,7 +57,7 @@ class NodeProber:
         self._router_answered_at = time.monotonic()
 
     def is_needed(self) -> bool:
-        """Not while all nodes report, and no result of an earlier probe is left."""
+        """Whether a node does not report, or a result of an earlier probe is left."""
         state = self._state
         has_results = state.router_connections or state.routers_lost_at is not None
         return bool(state.absent_nodes or not state.cluster_synced or has_results)

@@ -65,7 +65,7 @@ MIN_TEXT_PERIOD_S = 10.0
 
 @dataclass
 class NodeRegistrar:
-    """`lease`: of all keys that this node publishes."""
+    """Keeps this node registered in etcd. All keys that the node publishes share its `lease`."""
 
     store: Store
     node_state: NodeState
@@ -224,7 +224,10 @@ class NodeRegistrar:
         record_node_check(state, self.events, NAME_CHECK, fail(f"{problem}; {advice}"), Reason.NODE_CONFLICT)
 
     async def close(self, *, revoke: bool = True) -> None:
-        """With `revoke` the other nodes see the end of this one at once, otherwise when the lease expires."""
+        """End the registration.
+
+        With `revoke` the other nodes see the end of this one at once, otherwise when the lease expires.
+        """
         self._closed = True
         await background.cancel_tasks(*self._tasks)
         state = self.node_state
@@ -244,12 +247,18 @@ class NodeRegistrar:
 
 
 def _decode_holder(kv: KeyValue | None) -> NodeRegistration | None:
-    """None if the name is free. A key without a lease or with an invalid value is not a daemon's."""
+    """Return the daemon that holds a name, or None if it is free.
+
+    A key without a lease or with an invalid value is not a daemon's.
+    """
     return codec.decode_if_valid(NodeRegistration, kv) if kv and kv.lease else None
 
 
 def compute_owner_id(state_dir: Path) -> str:
-    """Nothing of it is saved, so a machine with a copy of this disk has another ID."""
+    """Identify this `state_dir` on this boot.
+
+    Nothing of the ID is saved, so a machine with a copy of the disk has another one.
+    """
     directory = state_dir.stat()
     return f"{process_table.read_boot_id()}/{directory.st_dev}/{directory.st_ino}"
 

@@ -19,7 +19,10 @@ from yrnode.programs.vllm.spec.rank_spec import create_model_server
 
 
 def list_ready_prefill_servers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:
-    """Those that a router would use. `cluster`: each group as in the revision that it runs."""
+    """Return the prefill servers that a router would use for the group.
+
+    `cluster`: each group as in the revision that it runs.
+    """
     backends = list_prefill_backends(cluster, group)
     paired = pair_stages(node_state.create_snapshot(time.monotonic())).get(group)
     return _select_ready(node_state, cluster, [b for b in backends if paired is None or b.group in paired])

@@ -139,12 +139,12 @@ class _Node:
         return self.library.get_running_cluster()
 
     def add_part(self, part: Part) -> Part:
-        """It is closed with the node."""
+        """Return the part, and close it with the node."""
         self.stack.push_async_callback(part.close)
         return part
 
     def add_tasks(self, *tasks: asyncio.Task[None]) -> None:
-        """They are cancelled with the node."""
+        """Cancel these tasks when the node closes."""
         self.stack.push_async_callback(background.cancel_tasks, *tasks)
 
 

@@ -51,7 +51,7 @@ class RecoveryRequest:
 
 
 class EtcdRecovery:
-    """Raises UsageError or RequestRejected."""
+    """Handles `recover-etcd` requests, one at a time. A request may raise UsageError or RequestRejected."""
 
     def __init__(self, sync: RevisionSync, cluster_sync: ClusterSync, finder: EtcdFinder) -> None:
         self._sync = sync

@@ -70,13 +70,13 @@ class NodeHandle:
         return self.supervisor.revisions.library.get_running_cluster()
 
     async def collect_traffic(self) -> dict[str, NodeTraffic | str]:
-        """By node: its report, or why there is none."""
+        """Return for each node its traffic report, or why there is none."""
         absent = self.supervisor.node_state.absent_nodes
         others = await self.peer_traffic.read_reports(self.get_running_cluster(), absent)
         return {self.identity.node: self.report_traffic(), **others}
 
     def report_traffic(self) -> NodeTraffic:
-        """Of this node alone."""
+        """Return the traffic of this node alone."""
         now = time.monotonic()
         open_requests = sum_open_requests(usage.busiest_clients for usage in self.supervisor.node_state.relay_usage)
         return replace(
@@ -89,13 +89,13 @@ class NodeHandle:
         )
 
     async def collect_npus(self) -> dict[str, NodeNpus | str]:
-        """By node: its report, or why there is none."""
+        """Return for each node its report of the NPUs, or why there is none."""
         absent = self.supervisor.node_state.absent_nodes
         others = await self.peer_traffic.read_npus(self.get_running_cluster(), absent)
         return {self.identity.node: self.report_npus(), **others}
 
     def report_npus(self) -> NodeNpus:
-        """Of this node alone."""
+        """Return the NPUs of this node alone."""
         reading = self.supervisor.node_state.npus
         return NodeNpus(reading.devices, min(time.monotonic() - reading.at, DAY_S)) if reading else NodeNpus()
 
@@ -224,7 +224,7 @@ class NodeHandle:
         return await build_evidence(query, self.metrics.requests, self.supervisor.revisions.library.loaded, snapshot)
 
     async def request_etcd_recovery(self, request: RecoveryRequest, requester: Requester) -> EtcdRecoveryJson:
-        """It is completed also if the client disconnects."""
+        """Carry out a `recover-etcd` request. It is completed also if the client disconnects."""
         self._require_control()
         return await asyncio.shield(self.etcd_recovery.handle_request(request, requester))
 

@@ -70,7 +70,7 @@ def _set_start_deadlines(node_state: NodeState) -> None:
 
 
 def _detect_killed_node(node_state: NodeState, runners: Runners, events: EventLog) -> None:
-    """If all components ended together with the previous daemon, that is one fault, and none of them caused it."""
+    """Record one fault if all components ended together with the previous daemon. None of them caused it."""
     instances = {name: runner.instance for name, runner in runners.items() if runner.instance is not None}
     # The ranks of a group are not independent: when one exits, the others follow.
     independent = {instance.spec.group or name for name, instance in instances.items()}

@@ -54,7 +54,10 @@ class CheckRecord:
     """A tool without an answer may stay blocked in the driver, so it is started ever more rarely."""
 
     def add_result(self, found: list[Finding], reported: Iterable[Finding]) -> None:
-        """`reported`: the present problems, which a new revision does not make acceptable."""
+        """Record the findings of one run of the check.
+
+        `reported`: the present problems, which a new revision does not make acceptable.
+        """
         self.misses = self.misses + 1 if any(finding.is_unchecked for finding in found) else 0
         self.timeouts = self.timeouts + 1 if any(finding.timed_out for finding in found) else 0
         self.skipped_runs = 2**self.timeouts - 2
@@ -84,7 +87,7 @@ class CheckRecord:
 
 @dataclass
 class HostWatch:
-    """`create_context`: for a revision."""
+    """Repeats the host checks, and reports what has changed. `create_context` gets a revision."""
 
     state: NodeState
     events: EventLog
@@ -117,7 +120,10 @@ class HostWatch:
         self._due_at = time.monotonic() + (SHORT_PERIOD_S if is_first or self._failing else PERIOD_S)
 
     def _set_failing(self, revisions: set[str]) -> None:
-        """When starts begin to fail or succeed again, a tool that had no answer is tried at once."""
+        """Record the revisions whose starts fail.
+
+        When that changes, a tool that has timed out is tried again at once.
+        """
         for revision in revisions ^ self._failing:
             for record in self._records.get(revision, {}).values():
                 record.skipped_runs = 0
@@ -144,7 +150,7 @@ class HostWatch:
         return faults if is_failing else [], changes
 
     def _record_npus(self, devices: tuple[Npu, ...]) -> None:
-        """Runs in the thread of a check."""
+        """Keep the latest reading of the NPUs. This runs in the thread of a check."""
         self._npus = NpuReading(devices, time.monotonic())
 
     def _report_findings(self, faults: list[Finding], changes: list[Finding]) -> None:

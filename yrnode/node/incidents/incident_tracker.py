@@ -120,7 +120,7 @@ class IncidentTracker:
         )
 
     def _update_repetitions(self, snapshot: Snapshot) -> None:
-        """Only an event about an incident can change them, so the status has nothing to compute."""
+        """Search for repeated faults again after an event about an incident, so the status has nothing to compute."""
         new = [
             e for e in self._events.list_events_after(self._last_seq) if is_needed_for_repetitions(e.target, e.type)
         ]
@@ -155,7 +155,10 @@ class IncidentTracker:
             self._events.emit(name, event, Cause(first.reason, text, first.detail), incident=summary)
 
     def _list_restart_phases(self, target: Affected, since: float) -> dict[str, float]:
-        """After a failed attempt, those of the last one count. An incident has its own first and last phase."""
+        """Return when the target reached each phase of its restart.
+
+        After a failed attempt, the last one counts. An incident has its own first and last phase.
+        """
         timelines = self._timelines.components if target.node else self._timelines.groups
         if target.node not in ("", self._node_state.node_name) or target.name not in timelines:
             return {}

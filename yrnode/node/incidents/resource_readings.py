@@ -48,7 +48,10 @@ class _Member:
 def read_resources(
     instances: Sequence[ComponentView], control_group: ControlGroup, root: Path = Path("/")
 ) -> list[ResourceUse]:
-    """For each component and for the node, the fullest limit of each kind. `root`: where the host's figures are."""
+    """Return the fullest limit of each kind, for each component and for the node.
+
+    `root`: where the host's figures are.
+    """
     processes = [process for process in process_table.list_processes() if not process.has_exited]
     members = list(_read_members(instances, processes))
     max_maps = _read_setting(root, "vm/max_map_count")

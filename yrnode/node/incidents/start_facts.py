@@ -29,7 +29,10 @@ def read_start_facts(spec: ComponentSpec) -> StartFacts:
 
 
 def _read_packages(spec: ComponentSpec) -> dict[str, str]:
-    """Those of vLLM, PyTorch and the datasystem are first, because only the first changes are shown."""
+    """Return the versions of the installed packages.
+
+    vLLM, PyTorch and the datasystem come first, because only the first changes are shown.
+    """
     entries = [name for path in list_package_dirs(spec) for name in list_directory(path) if name.endswith(_METADATA)]
     versions: dict[str, str] = {}
     for entry in sorted(entries, key=lambda name: not name.startswith(("vllm", "torch", "openyuanrong"))):

@@ -54,7 +54,10 @@ _KERNEL_FAULTS = (
 
 
 class CounterHistory:
-    """`times`: when each increment of a counter was seen, in monotonic seconds. Its first value has no known time."""
+    """Records when a counter of the system rises.
+
+    `times`: when each increment of a counter was seen, in monotonic seconds. Its first value has no known time.
+    """
 
     def __init__(self, read: Callable[[], int]) -> None:
         self._read = read
@@ -174,7 +177,10 @@ class SystemDetails:
             await asyncio.sleep(REPORT_PAUSE_S)
 
     def _describe_other_oom_kills(self) -> list[str]:
-        """Those that explain no failure. In a container there is no kernel log that would show them."""
+        """Describe the recent OOM kills that explain no failure.
+
+        In a container there is no kernel log that would show them.
+        """
         count = sum(time.monotonic() - at <= KERNEL_LOG_S for at in self._oom_kills.times)
         if not count:
             return []
@@ -201,7 +207,7 @@ def _is_near(at: float, failed_at: float) -> bool:
 
 
 def _get_exit_time(view: ComponentView) -> float | None:
-    """When the main process or an engine process has exited, whichever was first."""
+    """Return when the main process or an engine process has exited, whichever was first."""
     engines = view.checks.get("processes")
     return min(filter(None, (view.exited_at, engines.failing_since if engines else None)), default=None)
 
@@ -231,7 +237,7 @@ def read_kernel_faults(last_s: float) -> list[str]:
 
 
 def _read_kernel_buffer(last_s: float) -> list[str]:
-    """For a host or container without a journal. The newest line is the first."""
+    """Return the recent lines of `dmesg`, newest first, for a host or container without a journal."""
     since = time.monotonic() - last_s
     stamps = map(_UPTIME.match, reversed(run_command(["dmesg"]).output.splitlines()[-MAX_KERNEL_LINES:]))
     return [stamp.string for stamp in stamps if stamp and float(stamp[1]) >= since]

@@ -60,7 +60,7 @@ class _DeliveryFile:
         self.log = self._file.load() or DeliveryLog()
 
     def get_unchanged_s(self, receiver: str, now: float) -> float:
-        """Since this daemon has last seen an attempt of any node."""
+        """Return the time since this daemon has last seen an attempt of any node."""
         return now - self._changed_at.get(receiver, -math.inf)
 
     def update_log(self, new: DeliveryLog) -> None:
@@ -80,7 +80,10 @@ class _DeliveryFile:
 
 @dataclass
 class Notifier:
-    """`get_cluster`: the current revision. Decisions are in `policy/cluster/notifications.py`."""
+    """Sends the notifications while this node is the active sender.
+
+    `get_cluster`: the current revision. Decisions are in `policy/cluster/notifications.py`.
+    """
 
     node_state: NodeState
     events: EventLog
@@ -106,7 +109,7 @@ class Notifier:
         ]
 
     def _is_used(self) -> bool:
-        """Also until the settings of an earlier revision are forgotten."""
+        """Whether notifications are configured, or the settings of an earlier revision are not yet forgotten."""
         return bool(self.get_cluster().notify or self._clients or self._links or self._setup_problems)
 
     async def _update(self) -> None:
@@ -268,7 +271,10 @@ class Notifier:
                 )
 
     async def describe_receivers(self, *, test: bool) -> NotifyJson:
-        """With `test`, first send a test message to each receiver. RequestRejected without the key `notify`."""
+        """Describe each receiver, with `test` after sending it a test message.
+
+        Raises RequestRejected without the key `notify`.
+        """
         cluster = self.get_cluster()
         if cluster.notify is None:
             raise RequestRejected("notify: the current revision has no notify section; add it, and run yrnode apply")

@@ -28,7 +28,7 @@ MAX_CONNECTIONS = 32
 
 @dataclass(frozen=True)
 class SenderAddresses:
-    """`by_node`: the addresses of all senders."""
+    """Where this node and the other senders listen. `by_node`: the addresses of all senders."""
 
     cluster: str
     node: str
@@ -37,7 +37,7 @@ class SenderAddresses:
 
 
 class SenderLinks:
-    """`receive`: is called with each report of another sender."""
+    """Exchanges reports with the other senders, and calls `receive` with each of theirs."""
 
     def __init__(self, addresses: SenderAddresses, receive: Callable[[SenderReport], None]) -> None:
         self.addresses = addresses
@@ -71,7 +71,10 @@ class SenderLinks:
                 writer.write(self._line)
 
     def restart_waits(self, now: float) -> None:
-        """After this daemon did not run: the others were not silent, but their reports were not read."""
+        """Count the silence of the other senders from now on.
+
+        While this daemon did not run, they were not silent, but their reports were not read.
+        """
         self.contacts = {node: replace(contact, at=now) for node, contact in self.contacts.items()}
 
     def _accept(self, _: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

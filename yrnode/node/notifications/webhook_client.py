@@ -36,7 +36,7 @@ _MIN_TOKEN_LENGTH = 8
 
 
 class DeliveryFailed(Exception):
-    """`pause_s`: for how long the receiver accepts no further message."""
+    """A receiver has not accepted a message. `pause_s`: for how long the receiver accepts no further message."""
 
     def __init__(self, message: str, pause_s: float = 0.0) -> None:
         super().__init__(message)
@@ -61,7 +61,7 @@ class _Destination:
 
 
 class WebhookClient:
-    """For one receiver. `proxy`: that of the cluster file."""
+    """Sends messages to one receiver. `proxy`: that of the cluster file."""
 
     def __init__(self, receiver: Receiver, proxy: str | None) -> None:
         self.receiver = receiver
@@ -78,7 +78,7 @@ class WebhookClient:
         return ""
 
     async def send_message(self, notification: Notification) -> None:
-        """Raises DeliveryFailed."""
+        """Post the notification in the receiver's format. Raises DeliveryFailed."""
         destination = await self._load_destination()
         provider = WEBHOOK_FORMATS[self.receiver.kind]
         request = provider.build_request(notification, destination.secret, time.time())
@@ -141,12 +141,12 @@ def _read_secret(file: Path | None) -> str:
 
 @functools.cache
 def _create_tls_context() -> ssl.SSLContext:
-    """With the system's CAs, which aiohttp's own context lacks: see `cli/run.py`."""
+    """Create a context with the system's CAs, which aiohttp's own context lacks: see `cli/run.py`."""
     return ssl.create_default_context()
 
 
 def _find_proxy(url: str) -> str | None:
-    """From the daemon's environment."""
+    """Return the proxy that the daemon's environment sets for the URL, if any."""
     from urllib import request
 
     parts = urlsplit(url)

@@ -17,7 +17,7 @@ CUT_MARK = "…"
 
 @dataclass(frozen=True)
 class WebhookRequest:
-    """`query`: is added to that of the URL."""
+    """The HTTP request for one message. `query` is added to that of the URL."""
 
     body: bytes
     query: Mapping[str, str] = field(default_factory=dict)
@@ -26,9 +26,12 @@ class WebhookRequest:
 
 @dataclass(frozen=True)
 class WebhookFormat:
-    """`build_request`: gets the signing key, which may be empty, and the wall time. `result_keys`: for each key that
-    may have the code of the result, that of its message. `rate_codes`: the results for too many messages.
-    `rate_pause_s`: how long the provider then rejects messages, if it names no time."""
+    """How one chat provider takes messages and reports errors.
+
+    `build_request`: gets the signing key, which may be empty, and the wall time. `result_keys`: for each key that may
+    have the code of the result, that of its message. `rate_codes`: the results for too many messages. `rate_pause_s`:
+    how long the provider then rejects messages, if it names no time.
+    """
 
     build_request: Callable[[Notification, str, float], WebhookRequest]
     result_keys: Mapping[str, str] = field(default_factory=dict)
@@ -51,7 +54,10 @@ def _break_mentions(text: str) -> str:
 
 
 def _break_markup(text: str) -> str:
-    """These providers read tags and links in plain text too, and have no escape that all their clients undo."""
+    """Make mentions, tags and links harmless.
+
+    These providers read tags and links in plain text too, and have no escape that all their clients undo.
+    """
     return _break_mentions(text).replace("<", "\N{FULLWIDTH LESS-THAN SIGN}").replace("](", "] (")
 
 

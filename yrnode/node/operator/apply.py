@@ -137,7 +137,10 @@ async def apply_revision(
 
 
 async def _check_storage(sync: RevisionSync, new: LoadedRevision, file: str) -> list[str]:
-    """Raises UsageError. Secrets that an earlier release has stored in etcd already only give a warning."""
+    """Raise UsageError if the revision must not be stored in etcd.
+
+    Secrets that an earlier release has stored there already only give a warning, which is returned.
+    """
     current = sync.library.current
     problem = await asyncio.to_thread(find_storage_problem, new.revision, new.cluster, current.cluster)
     if not problem:
@@ -250,7 +253,7 @@ def reject_redacted_secrets(renderer: Renderer, current: Revision, new: Revision
 
 
 def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False) -> None:
-    """`is_stopped`: nothing runs on this node."""
+    """Raise UsageError if a key changes that cannot change now. `is_stopped`: nothing runs on this node."""
     if never := list_changed_keys(old, new, Effect.NEVER):
         raise UsageError(f"{file}: {never[0]} can never change: that would be a different cluster")
     keys = list_fixed_changes(old, new)

@@ -51,7 +51,10 @@ _SIGNALS = {
 
 
 class FaultInjector:
-    """`get_instance`: the present instance of a component, None once it is being stopped."""
+    """Carries out drills on this node's components.
+
+    `get_instance`: the present instance of a component, None once it is being stopped.
+    """
 
     def __init__(
         self, node_state: NodeState, events: EventLog, get_instance: Callable[[str], Instance | None]

@@ -19,7 +19,10 @@ ATTEMPTS = 3
 
 
 async def reject_unsafe_members(old: Cluster, new: Cluster, file: str, snapshot: Snapshot) -> None:
-    """It is compared with etcd's own member list, because an earlier change may not be complete."""
+    """Raise UsageError if `etcd.nodes` changes unsafely.
+
+    It is compared with etcd's own member list, because an earlier change may not be complete.
+    """
     nodes = list_etcd_nodes(new)
     if list_etcd_nodes(old) == nodes:
         return

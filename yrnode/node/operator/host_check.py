@@ -30,7 +30,11 @@ STATE_TIMEOUT_S = 5.0
 def create_context(
     cluster: Cluster, node: str, *, is_here: bool = True, is_trial: bool = False, is_draft: bool = False
 ) -> PreflightContext:
-    """`is_draft`: nobody has reviewed the file, so its commands do not run. UsageError if the cluster cannot run."""
+    """Build the context of the host checks.
+
+    `is_draft`: the file has not been reviewed, so its commands do not run. Raises UsageError if the cluster cannot
+    run.
+    """
     host = _create_host(_omit_missing_certificates(cluster) if is_trial else cluster, node, is_here, is_draft)
     reject_later_format(host.directories.state_dir)
     is_running = is_here and (_is_daemon_running(host) or is_node_running(host))
@@ -38,7 +42,7 @@ def create_context(
 
 
 def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick: bool) -> list[Finding]:
-    """`compare_nodes`: is used if a daemon runs."""
+    """Run all checks of this host, and `compare_nodes` if a daemon runs."""
     findings = run_all_checks(context, compare_nodes if _is_daemon_running(context.host) else None)
     if problem := describe_old_processes(context.host.owner):
         findings.append(Finding.blocker("earlier yrnode", problem))
@@ -53,7 +57,10 @@ def check_node(context: PreflightContext, compare_nodes: HostCheck, *, is_quick:
 
 
 def _has_run_open(host: Host) -> bool:
-    """False if this user cannot read the node's state."""
+    """Whether the cluster has run here with `router.guard` off by default.
+
+    False if this user cannot read the node's state.
+    """
     read = partial(guards_by_default, host.directories.state_dir)
     try:
         return threads.call_with_timeout(read, STATE_TIMEOUT_S) is False
@@ -62,7 +69,10 @@ def _has_run_open(host: Host) -> bool:
 
 
 def _omit_missing_certificates(cluster: Cluster) -> Cluster:
-    """Those of yrnode's own etcd are created only for the switch. The check of etcd's access then advises that."""
+    """Return the cluster without TLS for yrnode's own etcd, if its certificates do not exist yet.
+
+    They are created only for the switch. The check of etcd's access then advises that.
+    """
     tls = cluster.etcd.tls
     if cluster.etcd.external or tls is None or tls.directory is None or os.path.exists(tls.directory):
         return cluster
@@ -70,7 +80,10 @@ def _omit_missing_certificates(cluster: Cluster) -> Cluster:
 
 
 def _create_host(cluster: Cluster, node: str, is_here: bool, is_draft: bool) -> Host:
-    """Only the node itself needs the certificates, and scripts such as those of CANN. One error names all missing."""
+    """Build the host, or raise one UsageError that names all that is missing.
+
+    Only the node itself needs the certificates, and scripts such as those of CANN.
+    """
     errors: list[str] = []
     on_node = cluster.env_scripts if is_draft else cluster.env_from
     sources = on_node if is_here else components.list_present_scripts(cluster)

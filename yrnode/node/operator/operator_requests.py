@@ -165,7 +165,7 @@ def _stop_groups(
 
 
 def _start_groups(node_state: NodeState, request: ResolvedRequest, cause: Cause, drain_s: float) -> None:
-    """For a start or a restart."""
+    """Record the requests that start or restart the groups."""
     drained = impacts.list_groups_to_drain(request) if drain_s else []
     rollouts = impacts.list_start_rollouts(request)
     restarted = [name for name in request.groups if impacts.begins_generation(name, request) and name not in rollouts]

@@ -101,7 +101,10 @@ def _choose_spare(request: ReplaceRequest, snapshot: Snapshot) -> str:
 
 
 def _list_interrupted_groups(old: str, groups: list[str], snapshot: Snapshot) -> list[str]:
-    """Those that serve now. After the loss of its node, a group only does so if it has given up the ranks there."""
+    """Return the groups that serve now, and that the replacement interrupts.
+
+    After the loss of its node, a group only serves if it has given up the ranks there.
+    """
     records = snapshot.cluster.records
     vacated = [name for name in groups if name in records and old in records[name].record.recovery.vacated_nodes]
     own = [name for name in (groups if old in snapshot.cluster.nodes else vacated) if may_serve(name, snapshot)]

@@ -34,7 +34,10 @@ _POOL = threads.ThreadPool()
 
 @dataclass
 class ModelReading:
-    """`handled_starts`, `started_at`: as of the beginning of the last `task`."""
+    """The state of reading one model ahead.
+
+    `handled_starts` and `started_at` are as of the beginning of the last `task`.
+    """
 
     status: WeightStatus = field(default_factory=WeightStatus)
     task: asyncio.Task[None] | None = None

@@ -69,7 +69,10 @@ def read_resident_share(fd: int, offset: int, length: int) -> float:
 
 
 def _reports_residency(fd: int, size: int) -> bool:
-    """If a user may not write a file, the kernel reports every page as resident, even far behind its end."""
+    """Whether the kernel reports the file's resident pages truthfully.
+
+    If a user may not write a file, the kernel reports every page as resident, even far behind its end.
+    """
     return not read_resident_share(fd, size + 1024**3, 1)
 
 

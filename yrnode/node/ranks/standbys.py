@@ -51,7 +51,7 @@ class Standbys:
         return bool(self._standbys) or any(view.spec.standby for view in self._node_state.components.values())
 
     def prepare_hand_over(self, spec: ComponentSpec) -> HandOver | None:
-        """For the start of a component, which uses up its standby."""
+        """Return the hand-over to the component's standby, if it has one. This start uses up the standby."""
         if not spec.standby:
             return None
         self._add_standbys()
@@ -117,7 +117,7 @@ class Standbys:
             log.warning("%s has no standby: %s; its next start is an ordinary one", rank, problem)
 
     async def close(self) -> None:
-        """Unless the node shuts down, the standbys keep running for the next daemon."""
+        """Stop observing the standbys. Unless the node shuts down, they keep running for the next daemon."""
         await background.cancel_tasks(self._task)
         if self._node_state.shutting_down:
             self._add_standbys()

@@ -148,7 +148,10 @@ def _build_router_layout(state: NodeState) -> RouterLayout:
 
 
 def _list_component_nodes(revisions: RevisionView) -> dict[str, tuple[str, ...]]:
-    """As in the revision of each target. If only its own nodes know that one, as in the current revision."""
+    """Return the nodes of each component, as in the revision of its target.
+
+    If only the target's own nodes have that revision, the current one counts.
+    """
     targets = dict(revisions.rendered[revisions.current].targets)
     for name, revision in revisions.assigned.items():
         target = revisions.rendered[revision].targets.get(name) if revision in revisions.rendered else None
@@ -235,7 +238,7 @@ def install_revision(state: NodeState, target: str, revision: str, now: float) -
 
 
 def install_saved_revisions(state: NodeState, installed: Mapping[str, str], now: float) -> None:
-    """At the start: create the components that an earlier daemon may have left running, so that they are adopted."""
+    """Create the components that an earlier daemon may have left running, so that this one adopts them."""
     revisions = state.revisions
     current = (spec.rollout_target for spec in revisions.rendered[revisions.current].specs)
     for target in dict.fromkeys((*installed, *current)):

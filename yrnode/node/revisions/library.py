@@ -140,7 +140,10 @@ class RevisionLibrary:
         self.use_revisions(prepared)
 
     def _save_texts(self, prepared: RevisionSet, file_hashes: tuple[str, ...]) -> None:
-        """Also remove old ones, except the text of this node's file, which would count as an edit otherwise."""
+        """Save the new text and remove old ones.
+
+        That of this node's file stays, because the file would count as edited otherwise.
+        """
         old = self.current
         new = prepared.loaded[prepared.current]
         self.files.save_text(new.revision)

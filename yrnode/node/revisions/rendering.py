@@ -36,7 +36,10 @@ from yrnode.programs.specs import build_specs, collect_client_keys
 
 @dataclass(frozen=True)
 class LoadedRevision:
-    """`engine_env`: after the scripts of `env_from`, or without them if there is an `error`."""
+    """A revision with its parsed cluster file.
+
+    `engine_env`: after the scripts of `env_from`, or without them if there is an `error`.
+    """
 
     revision: Revision
     cluster: Cluster
@@ -44,7 +47,10 @@ class LoadedRevision:
     error: str = ""
 
     def select_settings(self, current: LoadedRevision) -> RevisionSettings:
-        """They are compared as by the yrnode that has applied `current`, so an upgrade makes no rollout pending."""
+        """Return the settings that a rollout compares.
+
+        They are compared as by the yrnode that has applied `current`, so an upgrade makes no rollout pending.
+        """
         merged = merge_current_keys(self.cluster, current.cluster)
         if is_before(current.revision.version, SECOND_VERSION):
             merged = fill_first_defaults(merged)
@@ -53,7 +59,10 @@ class LoadedRevision:
 
 @dataclass(frozen=True)
 class Renderer:
-    """`file`: this node's cluster file, where relative paths begin. `caller_env`: yrnode's own environment."""
+    """Parses and renders revisions for one node.
+
+    `file`: this node's cluster file, where relative paths begin. `caller_env`: yrnode's own environment.
+    """
 
     file: str
     node: str
@@ -62,7 +71,7 @@ class Renderer:
     replacements: Replacements = field(default_factory=Replacements)
 
     def parse_file(self, revision: Revision, name: str, *, is_stored: bool = True) -> ClusterFile:
-        """`name`: for messages. Raises UsageError."""
+        """Parse the text of a revision, which messages call `name`. Raises UsageError."""
         if revision.reading not in READINGS:
             raise UsageError(f"{name}: it needs the parsing rules of yrnode {revision.reading}")
         base = Path(self.file).absolute().parent
@@ -89,7 +98,7 @@ class Renderer:
         return assign_hash_seeds(placed, revision.hash_seeds)
 
     def parse_revision(self, revision: Revision) -> Cluster:
-        """Raises UsageError."""
+        """Return the cluster of a revision, as this node runs it. Raises UsageError."""
         return self.keep_state_dir(self.parse_placed(revision, name_revision(revision.id)))
 
     def mark_replacements(self, new: Revision, present: Cluster, name: str) -> Revision:
@@ -107,7 +116,7 @@ class Renderer:
         return tuple(list_effective(written, revision, self.replacements))
 
     def keep_state_dir(self, cluster: Cluster) -> Cluster:
-        """`state_dir` stays where the daemon has found it."""
+        """Return the cluster with this node's `state_dir` where the daemon has found it."""
         has_node = self.node in cluster.nodes
         if not has_node or layout.get_node_directories(cluster, self.node).state_dir == self.state_dir:
             return cluster
@@ -135,7 +144,10 @@ class Renderer:
     def render_revision(
         self, loaded: LoadedRevision, current: LoadedRevision, others: Iterable[LoadedRevision] = ()
     ) -> RenderedRevision:
-        """`others`: further revisions that may have this node. UsageError if the components cannot be built."""
+        """Build the layouts of a revision, and this node's components.
+
+        `others`: further revisions that may have this node. Raises UsageError if the components cannot be built.
+        """
         known = (loaded, current, *others)
         own = next((each for each in known if self.node in each.cluster.active_nodes), None)
         rendered = replace(render_layouts(loaded, current), replacements=self.list_replacements(loaded.revision))

@@ -189,7 +189,10 @@ class RevisionSync:
         return revision
 
     def _copy_guard(self, revision: Revision) -> Revision:
-        """This node's own file does not show whether the cluster has run with an open entry."""
+        """Copy `guards_entry` from the current revision.
+
+        This node's own file does not show whether the cluster has run with an open endpoint.
+        """
         stored = self.node_state.cluster.current_revision
         return replace(revision, guards_entry=(stored or self.library.current.revision).guards_entry)
 

@@ -39,8 +39,11 @@ WaitForMount = Callable[[str, Path], None]
 
 @dataclass(frozen=True)
 class LocalConfig:
-    """`saved.current` is empty if `current` is only the file. `cluster`: the newest revision that has this node, for
-    its address and directories."""
+    """The configuration that this node has on its own disk.
+
+    `saved.current` is empty if `current` is only the file. `cluster`: the newest revision that has this node, for its
+    address and directories.
+    """
 
     renderer: Renderer
     saved: SavedRevisions
@@ -56,7 +59,10 @@ class LocalConfig:
 def find_local_config(
     config: str | None, node: str | None, wait_for_mount: WaitForMount = lambda *_: None
 ) -> LocalConfig:
-    """For `--config` and `--node`. Runs no script. UsageError if the file is invalid and no revision is saved."""
+    """Find the configuration for `--config` and `--node`, without running a script.
+
+    Raises UsageError if the file is invalid and no revision is saved.
+    """
     file = find_file(config)
     try:
         found = read_cluster_file(file)

@@ -49,7 +49,10 @@ log = logging.getLogger("yrnode.node")
 
 
 def list_proven_services(revisions: RevisionView, revision: str) -> list[str]:
-    """Those that have run here with the settings of `revision`. If one cannot start now, the host is at fault."""
+    """Return the services that have run here with the settings of `revision`.
+
+    If one cannot start now, the host is at fault.
+    """
     return [
         name
         for name, rollout in revisions.rollouts.items()
@@ -60,7 +63,10 @@ def list_proven_services(revisions: RevisionView, revision: str) -> list[str]:
 
 
 class RevisionValidator:
-    """`on_accepted`: called after all checks of a new revision. `file_hashes`: of this node's cluster file."""
+    """Checks each new revision on this node, and watches its cluster file.
+
+    `on_accepted`: called after all checks of a new revision. `file_hashes`: of this node's cluster file.
+    """
 
     def __init__(
         self, library: RevisionLibrary, events: EventLog, on_accepted: Callable[[PreflightContext], None]
@@ -122,7 +128,7 @@ class RevisionValidator:
             self._on_accepted(context)
 
     def create_context(self, revision: str) -> PreflightContext | None:
-        """None if this node runs nothing in the revision."""
+        """Return the context for the host checks of a revision, or None if this node runs nothing in it."""
         library = self._library
         rendered = self._state.revisions.rendered.get(revision)
         loaded = library.loaded.get(revision)
@@ -160,7 +166,7 @@ class RevisionValidator:
             self._record_check(replace(self._state.revisions.check, flags=flags))
 
     def _list_new_models(self, revision: str, groups: Iterable[str]) -> dict[str, str]:
-        """By group: the model that it has in the revision, if it runs another model or seed."""
+        """Return the model in this revision of each group that runs another model or seed now."""
         loaded = self._library.loaded
         if revision not in loaded:
             return {}
@@ -260,9 +266,9 @@ def get_models(revisions: Mapping[str, str], loaded: Mapping[str, LoadedRevision
 
 
 def read_change_times(models: Mapping[str, str]) -> dict[str, float]:
-    """When the files of the models were last changed. Older KV blocks may be from other weights.
+    """Return by group when the files of its model were last changed.
 
-    `models` and the result are by group. A model that is no local path is left out. Blocks.
+    Older KV blocks may be from other weights. A model that is not a local path is left out. The call blocks.
     """
     times = {group: max(_list_change_times(Path(model)), default=0.0) for group, model in models.items()}
     return {group: min(time, END - 1) for group, time in times.items() if time > 0}

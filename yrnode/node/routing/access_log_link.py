@@ -20,7 +20,10 @@ def build_log_settings(cluster: Cluster, snapshot: Snapshot) -> AccessLogSetting
 
 
 def record_dropped_lines(state: NodeState, reports: Sequence[RelayReport]) -> None:
-    """Those that the disk has not taken are also a problem. A flood is not one that an operator could fix."""
+    """Record the lines that the relay has dropped.
+
+    Only those that the disk has not taken are a problem, because an operator cannot fix a flood.
+    """
     drops = [report["dropped_lines"] for report in reports if "dropped_lines" in report]
     counts = {"flood": sum(each["flood"] for each in drops), "disk": sum(each["disk"] for each in drops)}
     new_lines = counts["disk"] - state.dropped_access_lines.get("disk", counts["disk"])

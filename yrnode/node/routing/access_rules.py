@@ -16,7 +16,10 @@ from yrnode.relay.protocol.messages import NO_KEY, AccessRules, GroupKeys
 
 
 def build_access_rules(cluster: Cluster, snapshot: Snapshot) -> AccessRules | None:
-    """`cluster`: with the revisions that run. Return None if the guard lacks its keys because a script has failed."""
+    """Return the rules for the relay's guard, or None if it lacks its keys because a script has failed.
+
+    `cluster`: with the revisions that run.
+    """
     router = cluster.router
     own = snapshot.revisions.of_router
     if router is None or own is None:

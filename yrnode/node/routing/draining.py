@@ -62,7 +62,10 @@ MAX_DRAIN_TIMEOUT_S = 86400.0
 
 @dataclass(frozen=True)
 class Drain:
-    """`target`: this node or a group, which then stops or restarts. `seq`, `reason`: of the request."""
+    """One drain that an operator has requested.
+
+    `target`: this node or a group, which then stops or restarts. `seq`, `reason`: of the request.
+    """
 
     target: str
     seq: int
@@ -231,7 +234,7 @@ class Draining:
         return _sum_counts([awaited, await count_unfinished_requests(http, rank.url, REQUEST_TIMEOUT_S)])
 
     def _list_lost_nodes(self) -> list[str]:
-        """Their ranks would never report that they are idle."""
+        """Return the nodes that do not respond. Their ranks would never report that they are idle."""
         absent = self._node_state.absent_nodes.items()
         return [node for node, absence in absent if absence.connection is Connection.NO_ANSWER]
 
@@ -325,7 +328,7 @@ async def _read_groups(
 
 
 async def _read_server(http: aiohttp.ClientSession, url: str) -> EngineReading | None:
-    """None if the server may only be busy. One that does not run transfers nothing."""
+    """Read a server's metrics, or return None if it may only be busy. One that does not run transfers nothing."""
     try:
         [reading] = await read_engines(http, url, (), REQUEST_TIMEOUT_S)
     except aiohttp.ClientConnectorError as e:

@@ -35,7 +35,7 @@ class TrafficQuery:
 async def build_evidence(
     query: TrafficQuery, recent: RecentRequests, loaded: Mapping[str, LoadedRevision], snapshot: Snapshot
 ) -> RelayEvidence:
-    """`loaded`: the revisions by their ID."""
+    """Compare the updated groups with their past and their replicas. `loaded`: the revisions by their ID."""
     if not recent.is_recorded:
         return RelayEvidence(snapshot.node_name, {}, f"its relay does not run, or is older than {SIXTH_VERSION}")
     # With many replicas, the comparison takes longer than the event loop may pause.

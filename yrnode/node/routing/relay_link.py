@@ -82,7 +82,7 @@ class RelayLink:
             self.state.wake.set()
 
     def record_reports(self, reports: Sequence[RelayReport]) -> None:
-        """Those of all processes. There are none after the end of the relay."""
+        """Record the reports of all processes of the relay. There are none after its end."""
         state = self.state
         # An error in what only describes the traffic must not fail the relay's check.
         with state.catch("request records"):

@@ -22,7 +22,10 @@ VLLM_ROUTER_TIMEOUT_S = 1800
 
 
 def build_routes(cluster: Cluster, backends: Collection[Backend] | None) -> RelayRoutes:
-    """`cluster`: with the revisions that run. `backends`: see `NodeView.relay_backends`."""
+    """Return the models and ranks that the relay routes to.
+
+    `cluster`: with the revisions that run. `backends`: see `NodeView.relay_backends`.
+    """
     routes = _describe_groups(cluster)
     if backends is None:
         return routes

@@ -18,10 +18,10 @@ from yrnode.programs.router.router_spec import create_client
 
 
 class RouterAccess:
-    """`clients`: by node. None are there if the routers have no API for backends.
+    """Holds the routers' API clients and their backends.
 
-    `former_backends`: by URL, those of other revisions, which the router must not keep. `secret`: the
-    credential of this node.
+    `clients`: by node; empty if the routers have no API for backends. `former_backends`: by URL, those of other
+    revisions, which the router must not keep. `secret`: the credential of this node.
     """
 
     def __init__(self, library: RevisionLibrary, http: aiohttp.ClientSession, secret: str = "") -> None:
@@ -67,7 +67,10 @@ class RouterAccess:
 
 
 def list_live_clients(access: RouterAccess, state: NodeView) -> list[RouterClient]:
-    """Without the routers that are known to send no requests. A request to a lost machine takes its whole timeout."""
+    """Return the clients of the routers that may send requests.
+
+    A request to a lost machine takes its whole timeout.
+    """
     own = state.components.get(ROUTER)
     down = {node for node, connection in state.router_connections.items() if connection is Connection.NO_ANSWER}
     if own is not None and own.state not in RUNNING:
@@ -85,7 +88,10 @@ def list_lagging_routers(access: RouterAccess, state: NodeView, groups: Collecti
 
 
 def _select_clients(access: RouterAccess, state: NodeView) -> dict[str, RouterClient]:
-    """During a rollout, some nodes may run `kind: relay`, which has no API, or differ from this one in TLS."""
+    """Return the clients that fit their routers.
+
+    During a rollout, some nodes may run `kind: relay`, which has no API, or differ from this one in TLS.
+    """
     return {node: client for node, client in access.clients.items() if not _runs_other_api(node, state)}
 
 

@@ -90,7 +90,7 @@ class ObservedBackends:
 
 @dataclass(frozen=True)
 class Retry:
-    """When a change is requested again if the router does not list it by then (monotonic seconds)."""
+    """The next request of a change, if the router does not list it by `at` (monotonic seconds)."""
 
     at: float = 0.0
     attempts: int = 0
@@ -142,7 +142,10 @@ class RouterReconciler:
             self._node_state.wake.set()
 
     def _follow_changes_of_others(self, listed: frozenset[str]) -> None:
-        """Without a decision, the router keeps what an earlier daemon, a rank's own node or an operator has left."""
+        """Update the known backends with what others have added or removed.
+
+        Without a decision, the router keeps what an earlier daemon, a rank's own node or an operator has left.
+        """
         observed = self._observed
         kept = frozenset() if self._adopted else self._node_state.known_backends - (observed.serving - listed)
         # A new instance of the sample proxy lists all backends.

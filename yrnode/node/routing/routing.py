@@ -61,7 +61,7 @@ class Routing:
             self._save_backends()
 
     def _save_backends(self) -> None:
-        """After a reboot, the router may have to start without etcd."""
+        """Save the known backends, because after a reboot the router may have to start without etcd."""
         self._saved_backends = self._node_state.known_backends
         save = self._groups.persisted_state.save_backends(self._saved_backends)
         self._groups.follow_save(ROUTER, save, "cannot save its backends: {}; retrying", self._save_backends)

@@ -101,7 +101,7 @@ class SharedAddress:
         return (url.hostname, url.port) if url.hostname and url.port else None
 
     async def wait_for_hand_over(self) -> None:
-        """Before the router stops: wait until another node answers at the address, if one can."""
+        """Wait until another node responds at the address, if one can. The router stops afterwards."""
         state = self._node_state
         address = self._find_address()
         if address is None or not list_other_serving_routers(state.node_name, state.create_snapshot(0.0)):

@@ -56,7 +56,7 @@ class DirectoryMonitor:
         self._task = background.start_periodic_task("directories", self._read_watchers, PERIOD_S)
 
     def _list_directories(self) -> dict[str, tuple[Path, tuple[str, ...]]]:
-        """By key: the path, and the components that use it."""
+        """Return each directory by its key, with its path and the components that use it."""
         own = self._own
         state = self._node_state
         found = {key: (getattr(own, key), tuple(state.components)) for key in ("state_dir", "run_dir", "log_dir")}
@@ -87,7 +87,7 @@ class DirectoryMonitor:
         return {key: components for key, (_, components) in directories.items()}
 
     def _check_space(self, key: str, path: Path) -> CheckResult:
-        """Runs in a thread."""
+        """Read the disk's usage, and test whether the directory can be written. This runs in a thread."""
         with contextlib.suppress(OSError):
             # It may not exist before the first start.
             make_passable(path)

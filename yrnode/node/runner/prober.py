@@ -31,8 +31,11 @@ STALL_THRESHOLD_S = 0.5
 
 @dataclass
 class Prober:
-    """`report`: receives (instance, check, result). `get_histories`: the present state of the checks.
-    `offset_s`: see `scheduling`."""
+    """Runs the checks of one instance.
+
+    `report`: receives (instance, check, result). `get_histories`: the present state of the checks. `offset_s`: see
+    `scheduling`.
+    """
 
     instance: Instance
     context: CheckContext
@@ -86,7 +89,7 @@ class Prober:
                 await check.close()
 
     def _may_run(self, spec: CheckSpec) -> bool:
-        """Not before a launcher has started the main process, and the checks that it depends on have passed."""
+        """Whether the main process has started, and the checks that this one depends on have passed."""
         histories = self.get_histories()
         return self.instance.pid is not None and all(histories[name].passed for name in spec.depends_on)
 

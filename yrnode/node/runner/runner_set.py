@@ -13,7 +13,7 @@ from yrnode.programs.registry import PROGRAMS
 
 
 class RunnerSet(dict[str, ComponentRunner]):
-    """By component."""
+    """The runners of this node, by component."""
 
     def __init__(self, context: RunnerContext, hook_context: HookContext) -> None:
         super().__init__()

@@ -37,8 +37,11 @@ class SavedStarts(Extensible):
 
 
 class StartTimeHistory:
-    """`update_times` writes the file, so it should run in a thread. A damaged file counts as empty: its content is
-    only used for estimates."""
+    """Keeps the durations of recent starts in a file.
+
+    `update_times` writes the file, so it should run in a thread. A damaged file counts as empty: its content is only
+    used for estimates.
+    """
 
     def __init__(self, path: Path) -> None:
         self._file = SavedFile(path, dict[str, SavedStarts], "how long starts take")
@@ -76,7 +79,7 @@ class StartTimeHistory:
         return StartTimes(_select_known(components), _select_known(groups), {}, _select_known(stops), outdated)
 
     def _get_duration(self, group: GroupView) -> float | None:
-        """None also for a group that started before this daemon: the time of its start is not known."""
+        """Return how long the group took to become ready. That is unknown if it started before this daemon."""
         is_known = group.record.state is GroupState.RUNNING and group.record_read_at > self._created_at
         # After a recovery inside the engines, `ready_since` is the end of that recovery.
         is_known = is_known and not group.record.recovery.count
@@ -99,5 +102,5 @@ def _select_known(times: Mapping[str, float | None]) -> dict[str, float]:
 
 
 def compute_command_digest(spec: ComponentSpec) -> str:
-    """Without what later versions of yrnode change, so that an upgrade keeps the saved times."""
+    """Hash the command without what later versions of yrnode change, so that an upgrade keeps the saved times."""
     return hashlib.sha256("\0".join(spec.select_command(FIRST_VERSION).argv).encode()).hexdigest()[:12]

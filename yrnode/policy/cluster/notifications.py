@@ -95,7 +95,11 @@ def renew_term(term: SenderTerm, node: str, reached: Collection[str], wall: floa
 
 
 def is_due(delivery: Delivery, situation: Situation, revision: str, unchanged_s: float) -> bool:
-    """`unchanged_s`: since the last attempt. Situations in between are skipped, and the latest one is sent."""
+    """Whether the situation should be sent now.
+
+    Only the latest situation is sent, and those in between are skipped. `unchanged_s`: the time since the last
+    attempt.
+    """
     if unchanged_s < max(MIN_INTERVAL_S, delivery.pause_s):
         return False
     if delivery.is_confirmed:
@@ -125,7 +129,7 @@ def begin_attempt(delivery: Delivery, situation: Situation, node: str, revision:
 
 
 def end_attempt(delivery: Delivery, error: str, pause_s: float, wall: float) -> Delivery:
-    """`error`: empty if the receiver has accepted the message."""
+    """Return the delivery with the result of an attempt. `error`: empty if the receiver has accepted the message."""
     at = _advance(delivery.updated_at, wall)
     if error:
         failed_on = (*delivery.failed_on, delivery.node)
@@ -134,7 +138,7 @@ def end_attempt(delivery: Delivery, error: str, pause_s: float, wall: float) -> 
 
 
 def reset_failures(delivery: Delivery, wall: float) -> Delivery:
-    """After the receiver has accepted a test, a message that has failed is sent again."""
+    """Forget the failed attempts after the receiver has accepted a test, so that the failed message is sent again."""
     if not delivery.failed_on:
         return delivery
     return replace(delivery, updated_at=_advance(delivery.updated_at, wall), failed_on=(), pause_s=0.0)

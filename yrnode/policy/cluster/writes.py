@@ -22,7 +22,10 @@ def write_records(
     snapshot: Snapshot,
     coupled_records: Mapping[str, GroupRecord] | None = None,
 ) -> WriteRecords:
-    """Of several nodes that decide on the same records, only one succeeds."""
+    """Build a compare-and-swap write of the group's records.
+
+    If several nodes decide on the same records, only one succeeds.
+    """
     cluster = snapshot.cluster
     coupled_records = coupled_records or {}
     conditions: list[Condition] = [require_record(name, cluster) for name in (group.name, *coupled_records)]

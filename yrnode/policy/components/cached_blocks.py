@@ -25,7 +25,10 @@ MAX_KINDS = 16
 
 @dataclass(frozen=True)
 class Collision:
-    """`writer`: the group that still writes these blocks, or none if they are only left in the cache."""
+    """Cached blocks that have a group's keys, but are wrong for it.
+
+    `writer`: the group that still writes these blocks, or none if they are only left in the cache.
+    """
 
     kind: BlockKind
     writer: str = ""
@@ -186,7 +189,7 @@ def _list_requested_kinds(reader: str, snapshot: Snapshot) -> Iterator[Collision
 
 @derive_once
 def _list_left_kinds(snapshot: Snapshot) -> list[Collision]:
-    """Also those of groups that no longer exist."""
+    """Return the kinds of blocks that earlier generations have left in the cache, also of removed groups."""
     records = (get_group_record(name, snapshot) for name in sorted({*snapshot.cluster.records, *snapshot.groups}))
     kinds = (kind for record in records if record for kind in record.left_blocks)
     return [Collision(kind) for kind in kinds if _is_cached(kind, snapshot)]
@@ -220,7 +223,7 @@ def _get_cache_generation(snapshot: Snapshot) -> int:
 
 @derive_once
 def collect_weights_times(snapshot: Snapshot, revision: str) -> dict[str, float]:
-    """By group: when a file of its model was last changed, as the node of rank 0 reports it."""
+    """Return by group when a file of its model was last changed, as the node of rank 0 reports it."""
     checks = (snapshot.revisions.check, *(node.health.revisions.check for node in snapshot.cluster.nodes.values()))
     times = (time for check in checks if check.revision == revision for time in check.weights_changed_at.items())
     return dict(sorted(times))

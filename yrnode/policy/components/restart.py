@@ -27,7 +27,11 @@ HOST_CHECK = "host"
 
 @dataclass(frozen=True)
 class RestartDecision:
-    """`cause`: with what follows from it. `delay_s`: until the restart, or None if an operator has to act."""
+    """Whether and when a failed component or group restarts.
+
+    `cause`: the failure, with what follows from it. `delay_s`: the time until the restart, or None if an operator has
+    to act.
+    """
 
     cause: Cause
     failure_count: int
@@ -59,7 +63,11 @@ def limit_group_delay(group: GroupView, max_delay_s: float) -> float:
 def decide_restart(
     cause: Cause, failure_count: int, max_delay_s: float, snapshot: Snapshot, exemption: str = ""
 ) -> RestartDecision:
-    """`failure_count`: before this failure. `exemption`: why this one does not count, such as "it was a drill"."""
+    """Count a failure, and decide whether and when the restart follows.
+
+    `failure_count`: the count before this failure. `exemption`: why this one does not count, such as "it was a
+    drill".
+    """
     if cause.reason not in COUNTED_REASONS:
         return RestartDecision(cause, failure_count, RETRY_DELAY_S if cause.reason in HOST_PROBLEMS else 0.0)
     count = min(failure_count + 1, END - 1)

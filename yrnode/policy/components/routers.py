@@ -33,7 +33,7 @@ def _are_enough(routed: tuple[str, ...], layout: RouterLayout) -> bool:
 
 
 def list_other_serving_routers(node: str, snapshot: Snapshot) -> list[str]:
-    """Those that can answer in place of the router of this node."""
+    """Return the nodes whose routers can serve in place of this node's router."""
     others = (other for other in list_serving_routers(snapshot) if other != node)
     return [other for other in others if is_ready(snapshot.cluster.nodes[other])]
 
@@ -74,7 +74,7 @@ def get_entrance(snapshot: Snapshot) -> str:
 
 
 def list_parts(snapshot: Snapshot) -> list[ComponentView]:
-    """This node's router, and its relay."""
+    """Return this node's router and its relay, as far as it has them."""
     return [snapshot.components[name] for name in (ROUTER, RELAY) if name in snapshot.components]
 
 

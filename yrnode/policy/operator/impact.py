@@ -26,8 +26,11 @@ from yrnode.policy.revisions.start_request import create_start_rollout
 
 @dataclass(frozen=True)
 class Impact:
-    """`groups`: what a request is for. `components`: what starts or stops here, in this order. `coupled_groups`:
-    other groups that restart too."""
+    """The groups and components that an operator's request affects.
+
+    `groups`: those that it is for. `components`: what starts or stops here, in this order. `coupled_groups`: other
+    groups that restart too.
+    """
 
     groups: tuple[str, ...]
     components: tuple[str, ...]
@@ -82,7 +85,7 @@ def compute_impact(request: ResolvedRequest) -> Impact:
 
 
 def _list_affected_components(request: ResolvedRequest) -> list[ComponentView]:
-    """Those of the target that start or stop on this node."""
+    """Return the components of the target that start or stop on this node."""
     snapshot = request.snapshot
     members = (name for group in snapshot.groups.values() if group.name in request.groups for name in group.members)
     names = {*request.singles, *members}
@@ -172,7 +175,10 @@ def list_coupled_groups(name: str, snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def list_start_rollouts(request: ResolvedRequest) -> dict[str, RolloutRequest]:
-    """By stopped group that starts with another revision. The start of a node changes no revision."""
+    """Return a rollout for each stopped group that starts with another revision.
+
+    The start of a node changes no revision.
+    """
     groups = request.groups if request.verb is START and not request.is_node else ()
     return {name: rollout for name in groups if (rollout := create_start_rollout(name, request.snapshot))}
 

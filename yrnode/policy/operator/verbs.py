@@ -20,7 +20,11 @@ LOCAL_TARGETS = "local"
 
 @dataclass(frozen=True)
 class Verb:
-    """`starts`, `stops`: components. `pauses`: False if it ends a pause. `takes_node`: a node may be its target."""
+    """A kind of operator's request, such as `stop`, and what it does.
+
+    `starts`, `stops`: whether it does that to components. `pauses`: False if it ends a pause. `takes_node`: a node
+    may be its target.
+    """
 
     name: str
     starts: bool = False
@@ -41,8 +45,11 @@ VERBS = {verb.name: verb for verb in (START, STOP, RESTART, PAUSE, RESUME, FENCE
 
 @dataclass(frozen=True)
 class ResolvedRequest:
-    """`groups`, `singles`: the groups and the single components that start or stop. `pause_targets`: what a pause or
-    resume is recorded for."""
+    """An operator's request, with the parts that its target stands for.
+
+    `groups`, `singles`: the groups and the single components that start or stop. `pause_targets`: what a pause or
+    resume is recorded for.
+    """
 
     verb: Verb
     target: str
@@ -71,7 +78,7 @@ class ResolvedRequest:
 
 
 def resolve_request(name: str, target: str, snapshot: Snapshot) -> ResolvedRequest:
-    """`name`: of the verb. UsageError for an unknown target."""
+    """Resolve the verb `name` and its target. Raises UsageError for an unknown target."""
     verb = VERBS[name]
     if verb is FENCE:
         _validate_fence(target, snapshot)

@@ -28,7 +28,7 @@ def list_own_groups_without_breaker(snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def list_groups_without_breaker(snapshot: Snapshot) -> list[str]:
-    """Those with such a rank on any node that reports."""
+    """Return the groups that use the cache without a circuit breaker, on any node that reports."""
     found = set(list_own_groups_without_breaker(snapshot))
     earlier_nodes = set()
     for name, node in snapshot.cluster.nodes.items():

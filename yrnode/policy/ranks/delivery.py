@@ -41,7 +41,10 @@ START_FAULT_S = 10.0
 
 @dataclass(frozen=True)
 class Symptom:
-    """`cause`: of the restart when it has lasted for `limit_s`, unless one of the `checks` only observes."""
+    """A sign that a rank does not deliver, and how long it has lasted.
+
+    `cause`: that of the restart after `limit_s`, unless one of the `checks` only observes.
+    """
 
     message: str
     cause: Cause
@@ -214,7 +217,10 @@ def _find_failed_health(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
 
 
 def _find_failing_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
-    """Only tests succeed. That is a fault of the rank if clients were served until then."""
+    """Return a symptom if the rank fails its clients, while only tests succeed.
+
+    That is a fault of the rank if clients were served until then.
+    """
     progress = _get_progress(rank)
     # Without a result of the canary, the errors may be those of a full queue.
     if "failing_s" not in progress or not (rank.get_result("canary").status is CheckStatus.OK or _is_untested(rank)):

@@ -37,7 +37,7 @@ Step = EngineRecovery | Cause | None
 
 
 def decide_step(group: GroupView, failure: Cause | None, snapshot: Snapshot) -> Step:
-    """`failure`: what would restart a group without fault tolerance."""
+    """Decide the next step of the group's recovery. `failure`: what would restart a group without fault tolerance."""
     step = _choose_step(group, failure, snapshot)
     if not snapshot.settings.only_exits or not isinstance(step, Cause) or step.reason is not Reason.ENGINE_FAULT:
         return step

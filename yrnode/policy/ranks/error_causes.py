@@ -30,7 +30,7 @@ def classify_host_problem(cause: Cause) -> Cause:
 
 
 def classify_rank_error(cause: Cause) -> Cause:
-    """Also add the name of the error, from which the culprit and the advice follow."""
+    """Classify a rank's failure, and add the name of its error, from which the culprit and the advice follow."""
     cause = classify_host_problem(cause)
     if any(cause.reason is reason for reason, *_ in _HOST_ERRORS):
         return replace(cause, error=PORT_IN_USE.name if cause.reason is Reason.PORT_IN_USE else OTHER_ERROR)

@@ -27,7 +27,7 @@ RECOVERY_SETTLED_S = 30.0
 
 @dataclass(frozen=True)
 class Excuse:
-    """`limit_s`: how long the rank may fail to deliver."""
+    """The reason and the length of a rank's grace period. `limit_s`: how long the rank may fail to deliver."""
 
     reason: str
     limit_s: float

@@ -10,7 +10,7 @@ from yrnode.policy.ranks.failed_handoffs import find_failed_handoff
 
 
 def list_rank_faults(group: str, snapshot: Snapshot) -> list[Cause]:
-    """Those of this node are first. They are also known without etcd."""
+    """Return the faults of the group's ranks. Those of this node come first, and are also known without etcd."""
     members = snapshot.list_members(snapshot.groups[group]) if group in snapshot.groups else []
     own = [rank.cause for rank in members if rank.state is ComponentState.UNHEALTHY and rank.cause]
     if snapshot.router_layout.hands_off:

@@ -28,7 +28,7 @@ class WeightUse:
 
 
 def list_weight_uses(snapshot: Snapshot) -> dict[WeightSource, WeightUse]:
-    """During a rollout, a group has the model of its next generation."""
+    """Return which groups need which weights. During a rollout, a group has the model of its next generation."""
     uses: dict[WeightSource, WeightUse] = {}
     for name, group in snapshot.groups.items():
         rendered = snapshot.revisions.rendered.get(snapshot.revisions.assigned.get(name, ""))

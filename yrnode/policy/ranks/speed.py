@@ -23,7 +23,10 @@ class Timing:
 
 @dataclass(frozen=True)
 class SpeedHistory:
-    """`timings`: the latest ones of each level of load. A level has twice the load of the previous one."""
+    """The durations of a rank's recent test requests.
+
+    `timings`: the latest ones of each level of load. A level has twice the load of the previous one.
+    """
 
     timings: Mapping[int, tuple[float, ...]] = field(default_factory=dict)
 

@@ -24,7 +24,10 @@ def find_end_reason(rank: str, snapshot: Snapshot) -> str:
 
 
 def may_start_standby(rank: str, snapshot: Snapshot) -> bool:
-    """Only when all ranks of the group on this node are ready, because the imports would slow their start."""
+    """Whether the rank's standby may start.
+
+    All ranks of the group on this node must be ready, because the imports would slow their start.
+    """
     if find_end_reason(rank, snapshot):
         return False
     group = snapshot.groups[snapshot.components[rank].restart_unit]

@@ -16,7 +16,10 @@ from yrnode.policy.revisions.joined_groups import get_group_rollout
 
 
 def assign_revisions(snapshot: Snapshot) -> dict[str, str]:
-    """By target. A group has the revision of its record, and a new one has the current revision."""
+    """Return the revision that each target should run.
+
+    A group has the revision of its record, and a new one has the current revision.
+    """
     revisions = snapshot.revisions
     assigned = {
         name: _assign_component_target(name, target, snapshot)
@@ -40,7 +43,10 @@ def assign_revisions(snapshot: Snapshot) -> dict[str, str]:
 
 
 def choose_router_revision(assigned: Mapping[str, str], snapshot: Snapshot) -> str:
-    """Of several routers, only their own nodes record the revisions. The others follow the first that reports."""
+    """Return the revision of the router.
+
+    With several routers, only their own nodes record it, and the other nodes follow the first that reports.
+    """
     revisions = snapshot.revisions
     if ROUTER in assigned or not revisions.has_router_on_each_node:
         return assigned.get(ROUTER, revisions.current)

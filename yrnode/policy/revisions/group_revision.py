@@ -41,14 +41,17 @@ from yrnode.policy.revisions.withdrawal import must_withdraw
 
 @dataclass(frozen=True)
 class RevisionChange:
-    """`rollouts`: by group, the state in its next generation."""
+    """A restart that changes the revisions of groups. `rollouts`: by group, the state in its next generation."""
 
     cause: Cause
     rollouts: Mapping[str, RolloutState]
 
 
 def decide_change(group: GroupView, update: WriteRecords | None, snapshot: Snapshot) -> RevisionChange | None:
-    """`update`: what is due for the group's record apart from revisions."""
+    """Return the change of revisions that is due for the group, or None.
+
+    `update`: what is due for the group's record apart from revisions.
+    """
     restart = update if update and update.operation in (GroupOperation.RESTART, GroupOperation.FAIL) else None
     change = _roll_out(group, restart, snapshot) or _return_to_good(group, restart, snapshot)
     change = change or _follow_current(group, snapshot)

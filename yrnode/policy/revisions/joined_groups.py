@@ -88,7 +88,10 @@ def _find_reasons(
 
 
 def _must_change_together(name: str, peer: str, get_next: Callable[[str], str], snapshot: Snapshot) -> bool:
-    """Without replicas, that is one outage instead of two. With them it is needed only if their blocks change."""
+    """Whether a group and its peer must change their revisions in one transaction.
+
+    Without replicas, that is one outage instead of two. With them it is needed only if their blocks change.
+    """
     if not _changes(snapshot, peer, get_next(peer)):
         return False
     if name not in snapshot.router_layout.replicas and peer not in snapshot.router_layout.replicas:

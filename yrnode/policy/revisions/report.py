@@ -67,7 +67,7 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
 
 
 def collect_revision_reports(snapshot: Snapshot) -> dict[str, RevisionReport]:
-    """By present node."""
+    """Return the revision report of each present node."""
     nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
     reports = {name: node.health.revisions for name, node in nodes.items()}
     return reports | {snapshot.node_name: build_revision_report(snapshot)}
@@ -85,7 +85,7 @@ def list_mount_warnings(snapshot: Snapshot) -> list[str]:
 
 
 def list_target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
-    """In the order of their tiers."""
+    """Return the rollout status of every target, in the order of their tiers."""
     revisions = snapshot.revisions
     own = build_revision_report(snapshot).components
     statuses: list[TargetStatus] = []

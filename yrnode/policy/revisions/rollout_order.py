@@ -26,7 +26,10 @@ class RolloutOrder:
 
 
 def order_pending_targets(statuses: Sequence[TargetStatus], replicas: Collection[str]) -> RolloutOrder:
-    """`replicas`: the groups that another one can stand in for."""
+    """Decide in which order the pending targets are rolled out, and which ones are skipped.
+
+    `replicas`: the groups that another one can stand in for.
+    """
     failed = [status for status in statuses if status.has_returned]
     returned = _list_names(failed)
     pending = [status for status in statuses if status.is_pending and status.name not in returned]
@@ -37,7 +40,10 @@ def order_pending_targets(statuses: Sequence[TargetStatus], replicas: Collection
 
 
 def order_named_targets(statuses: Sequence[TargetStatus], names: Iterable[str]) -> list[TargetStatus]:
-    """In the operator's order. A removed group is included, so that its rejection tells what to do."""
+    """Return the changed targets among the names, in the operator's order.
+
+    A removed group is included, so that its rejection explains what to do.
+    """
     changed = sorted((status for status in statuses if status.is_pending or status.is_removed), key=_get_position)
     return [status for name in dict.fromkeys(names) for status in changed if status.name == name]
 
@@ -65,7 +71,7 @@ def _list_changes(status: TargetStatus) -> list[tuple[str, object]]:
 
 
 def _is_busy(status: TargetStatus, *, is_needed: bool) -> bool:
-    """`is_needed`: it has to serve while another group restarts."""
+    """Whether the rollout has to wait for this target. `is_needed`: it has to serve while another group restarts."""
     if status.fenced_nodes:
         return False
     if status.progress is not RolloutProgress.STARTING:

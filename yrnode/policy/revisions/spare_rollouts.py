@@ -15,7 +15,10 @@ def is_idle_spare(snapshot: Snapshot) -> bool:
 
 
 def copy_rollouts(snapshot: Snapshot) -> dict[str, RolloutState]:
-    """By target. During a rollout, the state before it counts."""
+    """Return the rollout state of each target, as the other nodes report it.
+
+    During a rollout, the state before it counts.
+    """
     revisions = snapshot.revisions
     targets = revisions.rendered[revisions.current].targets
     copied: dict[str, RolloutState] = {}

@@ -20,7 +20,10 @@ from yrnode.policy.revisions.report import collect_revision_reports, list_mount_
 
 
 def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None:
-    """None if the group keeps its revision. RequestRejected if groups that serve would have to restart too."""
+    """Return the rollout that comes with the start of a stopped group, or None if it keeps its revision.
+
+    Raises RequestRejected if groups that serve would have to restart too.
+    """
     revisions = snapshot.revisions
     running = get_group_rollout(name, snapshot).revision
     layout = revisions.get_layout(revisions.current, name)

@@ -73,7 +73,10 @@ class RelayRecords:
     """The inference requests of a relay, sorted by group once for all updates."""
 
     def __init__(self, requests: Iterable[SampledRequest], running: RunningRequests) -> None:
-        """`requests`: the latest ended ones, oldest first. Of the running ones, only the rejections count."""
+        """Index the requests and their rejections by group.
+
+        `requests`: the latest ended ones, oldest first. Of the running ones, only the rejections count.
+        """
         self.running = running
         self.requests = [request for request in requests if request.record.is_inference]
         firsts = ((request, first) for request in self.requests for first in request.record.attempts[:1])
@@ -169,7 +172,7 @@ class _GroupRecords:
 
     @cached_property
     def old(self) -> list[list[RequestRecord]]:
-        """Those of each old replica."""
+        """The records of each old replica."""
         return [self.select(name, self.is_old) for name in self.update.old_replicas]
 
 
@@ -327,7 +330,10 @@ def _list_new_errors(
 
 
 def _list_failures(records: Iterable[RequestRecord]) -> list[Rejection]:
-    """No other replica may have accepted them, so the failed attempt stands for both."""
+    """Return the failed first attempts as rejections.
+
+    No other replica may have accepted them, so the failed attempt stands for both.
+    """
     firsts = ((record, record.attempts[0]) for record in records)
     failed = ((record, first) for record, first in firsts if first.outcome in (REJECTED, RANK_ERROR))
     return [Rejection(SampledRequest(record, 0.0), first, first) for record, first in failed]

@@ -49,7 +49,10 @@ def awaits_joined_groups(group: GroupView, snapshot: Snapshot) -> bool:
 
 
 def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: Snapshot) -> Cause | None:
-    """`update`: the restart or failure of the group that is due, if any."""
+    """Return why the group's new revision has failed, or None.
+
+    `update`: the restart or failure of the group that is due, if any.
+    """
     if found := wrong_answers.find_failed_trial(group, snapshot) or find_stuck_trial(group, snapshot):
         return found
     members = snapshot.list_remaining_members(group)
@@ -84,7 +87,7 @@ def _get_reported_failure(group: GroupView, snapshot: Snapshot) -> str:
 
 
 def find_component_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
-    """For a component that restarts alone."""
+    """Return why the new revision of a component that restarts alone has failed, or None."""
     if failed := _find_failed_start(component, snapshot):
         return failed
     cause = component.stop_cause or component.cleanup_blocker
@@ -99,7 +102,10 @@ def find_component_failure(component: ComponentView, snapshot: Snapshot) -> Caus
 
 
 def _find_failed_start(component: ComponentView, snapshot: Snapshot) -> Cause | None:
-    """With `restarts.only_exits` such a start is not repeated, but its revision still returns."""
+    """Return the cause of a failed start that `restarts.only_exits` does not repeat.
+
+    Its revision still rolls back.
+    """
     if component.state is not ComponentState.STARTING or snapshot.revisions.is_outdated(
         component.spec.rollout_target
     ):

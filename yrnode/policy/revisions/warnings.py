@@ -41,14 +41,17 @@ def list_warnings(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
 
 
 def list_pending_warnings(snapshot: Snapshot) -> list[str]:
-    """For `apply`: those about the models of all pending groups."""
+    """Return the warnings that `apply` shows about the models of all pending groups."""
     pending = dict.fromkeys(status.name for status in list_target_statuses(snapshot) if status.is_pending)
     plans = (plan_rollout(name, snapshot) for name in pending)
     return list(dict.fromkeys(warning for plan in plans for warning in _list_model_warnings(plan, snapshot)))
 
 
 def list_all_weights_warnings(snapshot: Snapshot) -> list[str]:
-    """For `apply`, also of an unchanged file: those about changed weights that get no new hash seed."""
+    """Return the warnings about changed weights that get no new hash seed.
+
+    `apply` shows them also for an unchanged file.
+    """
     current = snapshot.revisions.current
     return [warning for name in snapshot.group_layouts for warning in list_weights_warnings(name, current, snapshot)]
 

@@ -83,7 +83,10 @@ def _decide_withdrawal(name: str, rollout: RolloutRequest, snapshot: Snapshot) -
 
 
 def _decide_rollback_withdrawal(name: str, restart: RestartRequest, snapshot: Snapshot) -> PublishRequest | None:
-    """After the drain, the group would restart without the request too, but with the same revision."""
+    """Withdraw a rollback that is still draining, if no other replica serves.
+
+    After the drain, the group would restart without the request too, but with the same revision.
+    """
     if not _may_withdraw(name, snapshot) or snapshot.groups[name].restart_request is not None:
         return None
     has_substitutes = list_substitutes((name, *restart.coupled_groups), snapshot)

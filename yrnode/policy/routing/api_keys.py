@@ -10,7 +10,7 @@ from yrnode.policy.cluster.operator_requests import get_group_record
 
 
 def choose_key_sources(snapshot: Snapshot) -> dict[str, str]:
-    """For each replica that stays down, choose the replica whose keys count instead of its own.
+    """Choose for each replica that stays down the replica whose keys count instead of its own.
 
     That is one which runs, or else the one with the latest revision.
     """

@@ -16,7 +16,7 @@ _AFTER_THE_END = (Phase.STOPPED, Phase.CLEAN, Phase.STARTING)
 
 
 def has_ended(group: str, nodes: Collection[str], snapshot: Snapshot) -> bool:
-    """`nodes`: those on which the rank has processes."""
+    """Whether all processes of a rank are known to have ended. `nodes`: those on which the rank has processes."""
     record = get_group_record(group, snapshot)
     layout = snapshot.group_layouts.get(group)
     if record is None or layout is None or not snapshot.cluster_synced or not snapshot.records_restored:

@@ -31,7 +31,7 @@ class Work:
 
     @cached_property
     def kind(self) -> tuple[object, ...]:
-        """Only requests of one kind are compared."""
+        """The features that two requests must share to be compared."""
         request = self.request
         size_class = int(math.log(max(SMALL_SIZE, request.size), SIZE_FACTOR))
         return request.api, request.model, request.is_stream, self.attempt.cached_size > 0, size_class
@@ -76,7 +76,7 @@ class Work:
 
     @property
     def queue_share(self) -> float:
-        """Its place in the rank's queue, as a share of the capacity. It is 0 if the rank had room."""
+        """The request's place in the rank's queue, as a share of the capacity. It is 0 if the rank had room."""
         attempt = self.attempt
         return max(0, attempt.load + 1 - attempt.capacity) / attempt.capacity if attempt.capacity else 0.0
 

@@ -162,7 +162,10 @@ class PoorResponseFinder:
     def _select_reference(
         self, subject: _Subject, own: Sequence[RequestRecord], ranks: Iterable[str]
     ) -> list[RequestRecord]:
-        """With prefill and decode, a request is comparable only if the other stage has the same ranks."""
+        """Return the records of other ranks with which the subject's own are compared.
+
+        With prefill and decode, a request is comparable only if the other stage has the same ranks.
+        """
         ranks = set(ranks)
         allowed = ranks.union(rank for record in own for rank in _list_ranks(record)) - set(subject.ranks)
         began_at = min((record.time for record in own), default=math.inf) - COMPARISON_PERIOD_S
@@ -208,7 +211,10 @@ def _list_subjects(evidence: ReplicaEvidence) -> Iterator[_Subject]:
 def _list_replicas(
     ranks: Mapping[str, Sequence[str]], settings: Mapping[str, object], group: str = ""
 ) -> Iterator[_Subject]:
-    """`ranks` and `settings`: those of each replica. Without `group`, the replicas are groups."""
+    """Yield each replica with those that it can be compared with.
+
+    `ranks` and `settings`: those of each replica. Without `group`, the replicas are groups.
+    """
     for name in ranks if len(ranks) > 1 else ():
         equals = {other: ranks[other] for other in ranks if other != name and settings[other] == settings[name]}
         unequals = {other: ranks[other] for other in ranks if settings[other] != settings[name]}

@@ -34,7 +34,7 @@ class Rejection:
 
     @property
     def identity(self) -> str:
-        """It is equal for equal requests to one relay. Only a request that was compared has a digest."""
+        """A key that is equal for equal requests to one relay. Only a request that was compared has a digest."""
         record = self.request.record
         return record.digest or f"{record.conversation} {record.size}"
 

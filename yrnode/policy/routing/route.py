@@ -19,8 +19,11 @@ from yrnode.policy.routing.stage_pairs import pair_stages
 
 
 def find_route(snapshot: Snapshot) -> RequestRoute | None:
-    """For the router's node. None while a request cannot succeed for a known reason: it is not tested then, because
-    each request that fails at decode holds blocks of prefill. Of several models, it is for the first that serves."""
+    """Return the route that the router's node tests.
+
+    With several models, it is that of the first one that serves. Return None while a request cannot succeed for a
+    known reason, because each request that fails at decode holds blocks of prefill.
+    """
     routes = list_routes(snapshot)
     remedied = find_remedied_model(snapshot)
     if remedied and not any(route.groups[0] in remedied for route in routes):
@@ -37,7 +40,10 @@ def find_remedied_model(snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def list_tested_routes(snapshot: Snapshot) -> list[RequestRoute]:
-    """With an earlier API key or a failed handoff, the router would fail its test, and no restart would help."""
+    """Return the routes on which the router is tested.
+
+    With an earlier API key or a failed handoff, it would fail its test, and no restart would help.
+    """
     routes = [] if snapshot.has_outdated_router else list_routes(snapshot)
     return [route for route in routes if not any(_fails_handoff(name, snapshot) for name in route.groups)]
 

@@ -44,7 +44,10 @@ def may_be_cut_off(snapshot: Snapshot) -> bool:
 
 
 def may_hold_address(routed: tuple[str, ...] | None, snapshot: Snapshot) -> bool | None:
-    """None if nothing changes. While no router serves, one keeps the address, so that clients get errors at once."""
+    """Whether this node may hold the address, or None if nothing changes.
+
+    While no router serves, one keeps the address, so that clients get errors at once.
+    """
     if find_router_problem(snapshot):
         return False
     if routed is None:

@@ -23,7 +23,10 @@ MAX_LOST_SHARE = 0.25
 
 @dataclass(frozen=True)
 class PlannedReplacement:
-    """`new`: empty if no spare is usable. `due_at`: monotonic seconds. `obstacle`: why it is not automatic."""
+    """The pending replacement of a lost node by a spare.
+
+    `new`: empty if no spare is usable. `due_at`: monotonic seconds. `obstacle`: why it is not automatic.
+    """
 
     old: str
     new: str
@@ -141,5 +144,5 @@ def _get_due_time(old: str, snapshot: Snapshot) -> float:
 
 
 def _get_loss_time(absence: NodeAbsence) -> float:
-    """Its ranks may have outlived its daemon."""
+    """Return since when the node counts as lost. Its ranks may have outlived its daemon."""
     return absence.unchanged_since if absence.has_answered else absence.since

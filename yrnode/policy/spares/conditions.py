@@ -86,7 +86,10 @@ def find_node_obstacle(old: str, snapshot: Snapshot) -> str:
 
 
 def write_replacement(old: str, new: str, requested_by: str, snapshot: Snapshot) -> WriteReplacements:
-    """It fails if an operator has made a request meanwhile, or if an absent node has returned."""
+    """Build the write that replaces a node.
+
+    It fails if an operator has made a request meanwhile, or if an absent node has returned.
+    """
     revisions = snapshot.revisions
     own = revisions.replacements
     machine = revisions.spares.machines[new]

@@ -68,7 +68,10 @@ async def end_marked_processes(
 
 
 def remove_instance_leftovers(instance: Instance, owner: InstanceOwner, count_removed: CountRemoved) -> None:
-    """After its processes have ended. OSError is only logged: the clean-up before the next start tries again."""
+    """Remove the record, shared memory and stale files of an instance whose processes have ended.
+
+    OSError is only logged: the clean-up before the next start tries again.
+    """
 
     def remove_memory() -> None:
         started_ticks = instance.record.started_ticks

@@ -84,14 +84,17 @@ def list_recorded_processes(owner: InstanceOwner, specs: Iterable[ComponentSpec]
 def find_recorded_processes(
     records: Mapping[str, InstanceRecord], specs: Iterable[ComponentSpec] = ()
 ) -> dict[str, list[ProcessInfo]]:
-    """By component, for those that have running processes."""
+    """Return the running processes of the recorded instances, for each component that has any."""
     logs = {spec.name: spec.log_file for spec in specs}
     running = {name: list_instance_processes(record, logs.get(name)) for name, record in records.items()}
     return {name: processes for name, processes in running.items() if processes}
 
 
 class _NodeInstances:
-    """`marked`: processes by mark. `records`, and the running `processes` of the recorded instances, by component."""
+    """The instances on this node, and their processes.
+
+    `marked`: processes by mark. `records`, and the running `processes` of the recorded instances, by component.
+    """
 
     def __init__(self, scope: InventoryScope) -> None:
         # Before the records are read: the record of a process is written before the process exists.
@@ -230,7 +233,7 @@ def _find_files(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Le
 
 
 def _describe_unused_files(paths: list[Path], owner: str, usage: str, reason: str) -> Leftover:
-    """`usage`: what uses them, empty if nothing does."""
+    """Describe files that are removable unless they are in use. `usage`: what uses them, empty if nothing does."""
     status = LeftoverStatus.IN_USE if usage else LeftoverStatus.REMOVABLE
     return describe_files("files", paths, owner, status, usage or reason, removal=partial(_remove_files, paths))
 
@@ -243,7 +246,7 @@ def _remove_files(paths: list[Path]) -> str:
 
 
 def find_shared_logs(name: str, writers: str) -> Iterator[Leftover]:
-    """`name`: of a directory below the home directory. `writers`: what writes to it."""
+    """Yield the log directory `name` below the home directory, if it exists. `writers`: what writes to it."""
     directory = Path.home() / name
     if directory.is_dir():
         reason = f"written by {writers} of this account; yrnode never removes it"

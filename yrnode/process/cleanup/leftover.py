@@ -37,7 +37,7 @@ class Leftover:
     """Returns why it was not removed. It checks everything again: it may be in use since it was listed."""
 
     def remove(self) -> str:
-        """Empty if it was removed, otherwise why not."""
+        """Remove the leftover. Return why that has failed, or an empty string."""
         try:
             return self.removal()
         except OSError as e:

@@ -24,7 +24,10 @@ _ALL_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  compared with, never bound
 
 @dataclass(frozen=True)
 class PortHolder:
-    """`pid`: None if it is not known. `peer`: the other end, if a connection has the port and nothing listens."""
+    """The process or connection that has a port.
+
+    `pid`: None if it is not known. `peer`: the other end, if a connection has the port and nothing listens.
+    """
 
     pid: int | None = None
     peer: str = ""
@@ -49,7 +52,7 @@ class PortConflict:
         return self.holder.pid
 
     def format_advice(self, key: str) -> str:
-        """`key`: where the cluster file sets the port."""
+        """Return how to resolve the conflict. `key`: where the cluster file sets the port."""
         if not self.in_use:
             return f"change {key}"
         if self.holder.peer:
@@ -58,19 +61,21 @@ class PortConflict:
 
     @property
     def in_use(self) -> bool:
-        """Otherwise the address or the port itself is wrong, for example because the host does not have the
-        address."""
+        """Whether another socket has the port.
+
+        Otherwise the address or the port itself is wrong, for example because the host does not have the address.
+        """
         return self.error.errno == errno.EADDRINUSE
 
     def __str__(self) -> str:
-        """As a predicate: "is in use by pid 4711 (python3 server.py)"."""
+        """Describe the conflict as a predicate: "is in use by pid 4711 (python3 server.py)"."""
         if self.in_use:
             return f"is in use by {self.holder}"
         return f"cannot be used: {self.error.strerror or self.error}"
 
 
 def find_port_conflict(host: str, port: int) -> PortConflict | None:
-    """None if the port can be bound."""
+    """Return why the port cannot be bound, or None if it can."""
     error = _try_port(host, port)
     if error is None:
         return None
@@ -90,8 +95,10 @@ def _try_port(host: str, port: int) -> OSError | None:
 
 
 async def wait_for_port(host: str, port: int) -> PortConflict | None:
-    """Like `find_port_conflict`, but wait if the holder is not known: a process that is exiting still has its
-    sockets, but no longer shows them."""
+    """Return the conflict on a port, but wait for a while if its holder is not known.
+
+    A process that is exiting still has its sockets, but no longer shows them.
+    """
     deadline = time.monotonic() + EXIT_TIMEOUT_S
     while True:
         conflict = await asyncio.to_thread(find_port_conflict, host, port)
