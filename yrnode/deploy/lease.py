@@ -1,4 +1,4 @@
-"""What a deployment shows to the daemons while it holds their hosts, and the check that it still does."""
+"""Announce a deployment to the daemons of its hosts, and check that it still holds its lease (lock) on each."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ def announce_deployment(node: DeployedNode) -> None:
 
 
 def announce_image(node: DeployedNode) -> None:
-    """With it, the daemons recognize a half replaced replica even if both images have the same name."""
+    """Write the IDs of the node's new and old image to a file that its daemon reads.
+
+    The daemons then recognize a half replaced replica even if both images have the same name.
+    """
     container = node.container
     old = container.found.replaced or container.found.current or container
     image_ids = f"{shorten_id(container.spec.image_id)} {shorten_id(old.spec.image_id)}"

@@ -15,7 +15,10 @@ from yrnode.model.text import shorten_names
 
 
 def report_lengths(site: Site) -> dict[str, int]:
-    """Return the tokens by group. The cluster already serves, so a failure here is only a warning."""
+    """Print the context length of each group, and return it in tokens by group.
+
+    The cluster already serves, so a failure here is only a warning.
+    """
 
     def read(node: DeployedNode) -> list[ContextLength]:
         request = LengthRequest(site.file.text, node.name, bool(node.machine.container))
@@ -34,7 +37,7 @@ def report_lengths(site: Site) -> dict[str, int]:
 
 
 def format_lengths(lengths: Sequence[ContextLength]) -> Iterator[str]:
-    """`lengths`: one for each group."""
+    """Yield one line for each distinct context length, with its groups. `lengths` has one entry for each group."""
     for tokens, equal in group_pairs((length.fitting, length) for length in lengths).items():
         line = f"max-model-len: {tokens} tokens in {shorten_names([length.group for length in equal])}"
         if any(length.accepted > tokens for length in equal):

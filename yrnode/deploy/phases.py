@@ -19,7 +19,10 @@ from yrnode.programs.base.preflight.finding import Finding
 
 
 class DeployPhase(NamedTuple):
-    """`run` does nothing if the plan has no work for it. `if_interrupted`: the state that Ctrl-C leaves."""
+    """One step of a deployment that changes the hosts.
+
+    `run` does nothing if the plan has no work for it. `if_interrupted` describes the state that Ctrl-C leaves.
+    """
 
     run: Callable[[DeployRun], None]
     if_interrupted: str
@@ -62,7 +65,7 @@ def run_checks(site: Site, options: CheckOptions) -> list[Finding]:
 
 
 def run_change(phase: DeployPhase, run: DeployRun) -> None:
-    """Run the phase only with the lease on all hosts."""
+    """Run one phase. Raises CommandFailed instead if this deployment has lost its lock on a host."""
     require_leases(run.site.nodes)
     try:
         phase.run(run)

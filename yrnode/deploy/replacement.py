@@ -1,4 +1,4 @@
-"""Replace the containers of a running cluster, one replica at a time, and return if that replica does not serve."""
+"""The rolling update of a running cluster's containers. A replica that then does not serve is rolled back."""
 
 from __future__ import annotations
 
@@ -45,7 +45,10 @@ class UnplannedOutage(CommandFailed):
 
 
 class ContainerRollout:
-    """Carries out the rounds of a replacement. `members`: the nodes of the running revision."""
+    """Replaces containers in the planned rounds, usually one replica in each.
+
+    `members` are the nodes of the running revision.
+    """
 
     def __init__(
         self,
@@ -60,7 +63,10 @@ class ContainerRollout:
         self._traffic = traffic
 
     def run(self, timeout_s: float) -> None:
-        """Raises CommandFailed, also after a return."""
+        """Replace the containers round by round.
+
+        After a failed round, raise CommandFailed even if its rollback works.
+        """
         # The plan could not see the drain of a node whose container was stopped.
         started = [node for node in self._members.values() if node.machine.container and not node.is_running]
         run_on_all([node for node in started if node.name not in self._scope.nodes], self._end_drain)
@@ -87,12 +93,18 @@ class ContainerRollout:
         self._withdraw_images(self._members)
 
     def _check_traffic(self, planned: Round, restart_s: float) -> bool:
-        """Return whether the operator should confirm a warning. Raises CommandFailed if the round has failed."""
+        """Run the traffic check after a round, and return whether the operator should confirm a warning.
+
+        Raises CommandFailed if the round has failed.
+        """
         groups = choose_watched_groups(planned, self._scope.rounds, self._read_health(), restart_s)
         return self._traffic.check_groups(groups)
 
     def _may_serve(self, planned: Round) -> bool:
-        """The replica of an interrupted run may have started again."""
+        """Return whether the round's nodes may be serving.
+
+        The replica of an interrupted run may have started again.
+        """
         if all(node.is_running and not node.is_interrupted for node in self._select(planned.nodes)):
             return True
         return not self._read_health().ready_groups.isdisjoint(planned.groups)
@@ -132,7 +144,7 @@ class ContainerRollout:
         self._wait_until_serving(planned, timeout_s)
 
     def _return_to_old(self, planned: Round, timeout_s: float) -> Iterator[str]:
-        """Yield the outcome."""
+        """Roll the round's nodes back to their old containers. Yield lines that describe the outcome."""
         names = ", ".join(planned.nodes)
         nodes = self._select(planned.nodes)
         try:
@@ -183,7 +195,7 @@ class ContainerRollout:
         self._report(f"{node.name}: yrnode runs in {node.container.spec.image}")
 
     def _end_drain(self, node: DeployedNode) -> None:
-        """End the drain. A stop by an operator stays."""
+        """Start the node's components again if a deployment has drained it. A stop by an operator stays."""
         if is_drained_by_deploy(node.wait_for_daemon()):
             try:
                 node.run_yrnode("start", node.name, *_REQUEST)
@@ -240,7 +252,7 @@ class ContainerRollout:
 
 
 def _read_if_reachable(node: DeployedNode) -> StatusJson | None:
-    """The loss of another host must not leave a replica drained."""
+    """Return the node's status, or None if its host is lost. That loss must not leave another replica drained."""
     try:
         return node.read_status()
     except CommandFailed:
@@ -248,7 +260,10 @@ def _read_if_reachable(node: DeployedNode) -> StatusJson | None:
 
 
 def _restart_delayed_groups(nodes: Sequence[DeployedNode], names: Sequence[str]) -> None:
-    """Their failures in the other container would delay or prevent their start."""
+    """Restart those of the groups that have failed or are in a long backoff.
+
+    Their failures in the other container would otherwise delay or prevent their start.
+    """
     groups = {name: group for node in nodes if node.status for name, group in node.status["groups"].items()}
     for name in groups.keys() & names:
         group = groups[name]
@@ -261,7 +276,7 @@ def _list_lines(error: CommandFailed) -> Sequence[str]:
 
 
 def _wait(list_awaited: Callable[[], Iterable[str]], timeout_s: float) -> str:
-    """Return the first thing that is still awaited at the time limit, or an empty string."""
+    """Poll until `list_awaited` is empty, and return an empty string. After the timeout, return its first item."""
     deadline = time.monotonic() + timeout_s
     while (awaited := next(iter(list_awaited()), "")) and time.monotonic() < deadline:
         time.sleep(POLL_PERIOD_S)

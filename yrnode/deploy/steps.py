@@ -27,13 +27,19 @@ if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
 
 HEALTH_TIMEOUT_S = 60.0
-"""A new daemon needs some seconds for its first checks, and the others for its first report."""
+"""How long to wait for a node's health after a restart of its daemon.
+
+A new daemon needs some seconds for its first checks, and the others for its first report.
+"""
 SERVING_POLL_PERIOD_S = 3.0
-"""Each poll starts processes on all hosts, which compete with the starting ranks."""
+"""The time between two status polls. Each starts processes on all hosts, which compete with the starting ranks."""
 
 
 def announce_deployment(run: DeployRun) -> None:
-    """From now on, the daemons keep the stops of `deploy`. Checks and dry runs do not prolong them."""
+    """Show the daemons that a deployment is at work, so that they keep the nodes stopped that it drains.
+
+    Checks and dry runs do not announce themselves, and so do not prolong such a stop.
+    """
     run_on_all(run.site.nodes, lease.announce_deployment)
 
 
@@ -64,7 +70,7 @@ def install_files(run: DeployRun) -> None:
 
 
 def apply_to_stopped_cluster(run: DeployRun) -> None:
-    """Replace the saved revision before the start, because it may be one that cannot start."""
+    """Store the new file on the nodes of a stopped cluster, because their saved revision may be unable to start."""
     site = run.site
     if run.plan.is_stopped:
         outdated = [n for n in site.nodes if n.inspection.revision and n.inspection.revision.text != site.file.text]
@@ -176,7 +182,10 @@ def _list_sick_nodes(site: Site) -> set[str]:
 
 
 def _wait_for_returned_nodes(site: Site, timeout_s: float) -> None:
-    """Wait until the fences of the deployed nodes have ended. A rollout leaves out those that last."""
+    """Wait until no deployed node is fenced.
+
+    One that is still fenced after the timeout is left out of the rollout.
+    """
     deadline = time.monotonic() + min(timeout_s, DAEMON_TIMEOUT_S)
     names = {node.name for node in site.nodes}
     while fenced := sorted(names.intersection(list_fenced_nodes(site.nodes[0].wait_for_daemon()))):
@@ -218,7 +227,10 @@ def roll_out(run: DeployRun) -> None:
 
 
 def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
-    """Return those that a sick host could not start again, with the reason. They go on with their revision."""
+    """Return the rollout targets that a sick host could not start again, each with the reason.
+
+    They keep running with their present revision.
+    """
     targets = status["config"]["targets"]
     if any(target["returned"] for target in targets):
         # A rollout that names its targets would try the failed revision again.
@@ -228,7 +240,7 @@ def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
 
 
 def restart_daemons(run: DeployRun) -> None:
-    """Restart, one at a time, those that still use earlier values of keys such as `api.listen`."""
+    """Restart, one at a time, the daemons that still use earlier values of keys such as `api.listen`."""
     site = run.site
     sick = _list_sick_nodes(site)
     statuses = run_on_all(site.nodes, DeployedNode.wait_for_daemon)
@@ -260,7 +272,10 @@ def _restart_daemon(run: DeployRun, node: DeployedNode) -> None:
 
 
 def wait_until_serving(run: DeployRun) -> None:
-    """Raises HostsFailed as soon as an operator has to act."""
+    """Wait until all nodes are healthy and the cluster serves, and print the progress.
+
+    Raises CommandFailed after the timeout, or as soon as an operator has to act.
+    """
     site, timeout_s = run.site, run.timeout_s
     deadline = time.monotonic() + timeout_s
     shown: set[tuple[str, str]] = set()

@@ -17,7 +17,10 @@ POLL_PERIOD_S = 0.5
 
 
 def wait_for_old_deployment(run: DeployRun) -> None:
-    """All hosts must be free at once, or a new component could connect to an old etcd or rank on another host."""
+    """With --switch, wait until the operator's old processes have released the cluster's ports.
+
+    All hosts must be free at once, or a new component could connect to an old etcd or rank on another host.
+    """
     if not run.is_switch:
         return
     site = run.site
@@ -45,7 +48,10 @@ def _describe_busy_ports(nodes: list[DeployedNode]) -> list[str]:
 
 
 def _list_busy_ports(node: DeployedNode) -> list[int]:
-    """No port is bound for this, because the old deployment may restart a rank at any time."""
+    """Return the node's ports on which a process listens.
+
+    No port is bound to find out, because the old deployment may restart a rank at any time.
+    """
     busy = set()
     for address, port in node.machine.connection.call(packets.list_listeners):
         if any(own.port == port and _may_conflict(own.host, address) for own in node.inspection.ports):

@@ -1,4 +1,7 @@
-"""The traffic check of a deployment: in its rollout, and after each round of new containers."""
+"""Run the traffic check in a deployment: during its rollout, and after each round of new containers.
+
+The check compares real requests to the updated replicas with those to the old ones.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ from yrnode.policy.revisions.traffic_check import WatchedGroup
 
 
 def choose_observer(members: Sequence[DeployedNode]) -> DeployedNode:
-    """Prefer the router's node that has the clients. Without certificates, no other one can read its records."""
+    """Choose the node whose daemon reads the relay's request records, preferably the router with the virtual IP.
+
+    Without certificates, no other node can read that router's records.
+    """
     routers = [node for node in members if node.status and ROUTER in node.status["components"]]
     return max(routers, key=_holds_address, default=members[0])
 
@@ -38,7 +44,10 @@ def _holds_address(node: DeployedNode) -> bool:
 
 
 def run_checked_rollout(run: DeployRun, node: DeployedNode, command: Sequence[str]) -> None:
-    """The command has no terminal. So it ends at a warning, and runs again if the operator agrees."""
+    """Run `yrnode rollout` on the node, and let the operator confirm each warning of its traffic check.
+
+    The command has no terminal. So it ends at a warning, and runs again if the operator agrees.
+    """
     options = ["--stop-at-warning"] if run.confirm else []
     while True:
         try:
@@ -59,13 +68,16 @@ def _report(run: DeployRun, line: str) -> None:
 
 
 class ContainerTraffic:
-    """Compares the groups in new containers with those in old ones."""
+    """The traffic check of a container update, which compares the groups in new containers with those in old ones."""
 
     def __init__(self, run: DeployRun) -> None:
         self._run = run
 
     def check_groups(self, groups: Sequence[WatchedGroup]) -> bool:
-        """Return whether a warning needs confirmation. Raises CommandFailed if one of the groups fails."""
+        """Watch the requests to these groups, and return whether a warning needs the operator's confirmation.
+
+        Raises CommandFailed if one of the groups fails the check.
+        """
         run = self._run
         if run.traffic.check is TrafficCheck.OFF or not groups:
             return False
@@ -78,7 +90,7 @@ class ContainerTraffic:
         return any(result.needs_confirmation for result in results)
 
     def confirm_warning(self) -> None:
-        """Raises CommandFailed if the operator wants to stop."""
+        """Ask the operator whether to continue despite a warning. Raises CommandFailed if not."""
         if self._run.confirm:
             self._run.confirm(CONTINUE_QUESTION)
 

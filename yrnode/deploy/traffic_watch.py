@@ -1,4 +1,7 @@
-"""Watch the requests of the groups that `yrnode rollout` or `yrnode deploy` has just updated."""
+"""The loop of the traffic check, which `yrnode rollout` and `yrnode deploy` share.
+
+It polls the relays' statistics until each updated group has passed or failed.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,10 @@ POLL_PERIOD_S = 1.0
 WARNING_PREFIX = "  warning: "
 CONTINUE_QUESTION = "Continue despite this warning?"
 STOPPED_AT_WARNING = "stopped after a warning of the traffic check"
-"""By this error, `deploy` recognizes that its rollout needs the operator's decision."""
+"""The error message by which `deploy` recognizes that its rollout needs the operator's decision."""
 
 ReadEvidence = Callable[[dict[str, Any]], Sequence[object]]
-"""Posts a query to `EVIDENCE_PATH`, and returns the JSON."""
+"""A function that posts a query to the daemon's `EVIDENCE_PATH`, and returns the JSON of each relay."""
 
 
 def watch_traffic(
@@ -36,7 +39,7 @@ def watch_traffic(
     *,
     has_new_image: bool = False,
 ) -> list[TrafficResult]:
-    """Return a result for each group, or those that are known when the first group has failed."""
+    """Poll the relays until each group has a result or one has failed, and return the results so far."""
     query = {
         "groups": {group.name: group.old_replicas for group in groups},
         "has_new_image": has_new_image,
@@ -72,12 +75,12 @@ def _describe_wait(options: TrafficCheckOptions, watched_s: float) -> str:
 
 
 def describe_missing_relay(node: str, problem: str, *, is_transient: bool) -> dict[str, Any]:
-    """Return the JSON of a node whose evidence cannot be read."""
+    """Return a placeholder, in the JSON of `RelayEvidence`, for a node whose relay statistics cannot be read."""
     return {"node": node, "groups": {}, "problem": problem, "is_transient": is_transient}
 
 
 def format_result(result: TrafficResult, rollback: str) -> Iterator[str]:
-    """`rollback`: how the operator undoes the change."""
+    """Yield the lines that report a group's traffic check. `rollback` is the advice on how to undo the change."""
     name = result.group.name
     yield f"{name}: {result.summary}"
     yield from (f"{WARNING_PREFIX}{name} {warning}" for warning in result.warnings)

@@ -51,7 +51,7 @@ def verify_hosts(site: Site) -> VerificationReport:
 
 
 def _explain_single_rank(rank: RankReport) -> RankReport:
-    """The report may show a second rank, but on another node."""
+    """Add to the result "no second rank" that a trial tests each node alone. Another node may well have one."""
     if rank.external_cache != NO_SECOND_RANK:
         return rank
     return replace(rank, external_cache=f"{NO_SECOND_RANK}, in a trial on one node")
@@ -67,7 +67,7 @@ def _join_router_results(reports: dict[str, VerificationReport]) -> str:
 def collect_host(
     site: Site, node: DeployedNode, max_log_bytes: int, further_logs: list[Path]
 ) -> list[dict[str, str]]:
-    """Raises CommandFailed."""
+    """Collect a host's files for the support archive, each with its name and text. Raises CommandFailed."""
     machine = node.machine
     inspection = node.prepare_inspection(site.file.text, is_quick=True, is_trial=True)
     return machine.call(collect_node, CollectionRequest(inspection, max_log_bytes, further_logs))

@@ -1,1 +1,1 @@
-"""The far end of ssh, on a host without yrnode. It needs only Python 3.7."""
+"""The agent, which runs a deployment's requests on a host over ssh. It needs only Python 3.7, and no yrnode."""

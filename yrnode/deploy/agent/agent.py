@@ -27,10 +27,10 @@ from pathlib import Path
 from typing import Any
 
 PREFIX = "yrnode-agent "
-"""Distinguishes the replies from what a login script prints."""
+"""Begins each reply, to distinguish it from what a login script prints."""
 HEARTBEAT = b"\n"
 LEASE_S = 40.0
-"""An agent that has locked its host ends when it has received nothing for this long."""
+"""How long an agent that has locked its host waits for a request or a heartbeat before it exits."""
 LOCK_TIMEOUT_S = 15.0
 CHUNK_BYTES = 65536
 EXIT_TIMEOUT_S = 60.0
@@ -47,7 +47,10 @@ except subprocess.TimeoutExpired:
     os.killpg(process.pid, signal.SIGKILL)
     sys.exit(f"{argv[0]} did not finish within {timeout_s:.0f} s")
 """
-"""Holds the locks during a step. The command does not get them, because a container's monitor would keep them."""
+"""A script that runs the command of `run_step`, and holds the host's locks until it ends.
+
+The command does not inherit them, because a container's monitor process would keep them.
+"""
 _at_exit = contextlib.ExitStack()
 _locks: list[int] = []
 _lease_ended = threading.Event()
@@ -72,7 +75,10 @@ def open_stage(path: str, lease_s: float) -> str:
 
 
 def announce_deployment(installation: str) -> None:
-    """Extend the lease to a directory that the daemon sees. The stops of `deploy` last while that is locked."""
+    """Lock the installation's directory too, by which the daemon sees that a deployment is at work.
+
+    A node that `deploy` has drained stays stopped while that lock is held.
+    """
     _lock(installation, f"another process has locked {installation}")
 
 
@@ -111,7 +117,10 @@ def _pass_requests(connection: int, writer: int, lease_s: float, main_thread: in
 
 
 def _is_disconnected() -> bool:
-    """Without a lease there are no heartbeats, so during a request stdin is readable only at its end."""
+    """Return whether the connection has ended, while a request is running.
+
+    Without a lease there are no heartbeats, so stdin is then readable only at its end.
+    """
     return _lease_ended.is_set() if _locks else bool(select.select([0], [], [], 0)[0])
 
 
@@ -141,12 +150,12 @@ def has_address(address: str) -> bool:
 
 
 def load(source: str) -> None:
-    """Add the functions of another module."""
+    """Execute the source of another module here, so that requests can call its functions too."""
     exec(source, globals())  # noqa: S102  it has the same origin as this file
 
 
 def hand_over(source: str) -> None:
-    """Run a script that has stdin and stdout from now on."""
+    """Run a Python script in the agent's place. It has the connection's stdin and stdout from now on."""
     _reply(result=None)
     exec(source, {"__name__": "__main__"})  # noqa: S102  it has the same origin as this file
     sys.exit()
@@ -157,7 +166,7 @@ def read_link(path: str) -> str:
 
 
 def read(*paths: str) -> list[str | None]:
-    """The content of each file in hex, or None."""
+    """Return the content of each file in hex, or None for a missing one."""
     return [Path(path).read_bytes().hex() if os.path.isfile(path) else None for path in paths]
 
 
@@ -171,7 +180,7 @@ def write(path: str, mode: int, data: bytes = b"") -> None:
 
 
 def overwrite(path: str, mode: int, data: bytes = b"") -> None:
-    """Keep the inode, for a file that a container has mounted."""
+    """Write a file in place. That keeps its inode, so a container that has mounted the file sees the change."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
         os.fchmod(file.fileno(), mode)
         file.write(data)
@@ -209,7 +218,10 @@ def unzip(directory: str, data: bytes) -> None:
 
 
 def run(argv: list[str], timeout_s: float, is_followed: bool) -> tuple[int, str, str]:
-    """Return the exit code, stdout and stderr. `is_followed`: also report the lines of stdout while it runs."""
+    """Run a command, and return its exit code, stdout and stderr.
+
+    With `is_followed`, each line of stdout is also sent while the command runs.
+    """
     pipe = subprocess.PIPE
     process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, start_new_session=True)
     deadline = time.monotonic() + timeout_s
@@ -230,7 +242,10 @@ def run(argv: list[str], timeout_s: float, is_followed: bool) -> tuple[int, str,
 
 
 def run_step(argv: list[str], timeout_s: float) -> tuple[int, str, str]:
-    """Like `run`, but the command outlives the connection and this process. The host stays locked until it ends."""
+    """Run a command that outlives the connection and this process, and return what `run` does.
+
+    The host stays locked until the command ends.
+    """
     runner = [sys.executable, "-I", "-B", "-c", _STEP_RUNNER, str(timeout_s), *argv]
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
         code = subprocess.Popen(
@@ -242,7 +257,10 @@ def run_step(argv: list[str], timeout_s: float) -> tuple[int, str, str]:
 
 
 def start_daemon(argv: list[str], env: dict[str, str], working_dir: str, log: str, lock: str) -> None:
-    """Replace the daemon that holds `lock`, if any. It is one request, so that an interruption leaves a daemon."""
+    """Start the daemon, after ending the one that holds `lock`, if any.
+
+    Both are one request, so that an interruption does not leave the host without a daemon.
+    """
     os.makedirs(os.path.dirname(log), mode=0o750, exist_ok=True)
     with open(log, "ab") as out:
         pid = find_daemon(lock)
@@ -266,7 +284,10 @@ def start_daemon(argv: list[str], env: dict[str, str], working_dir: str, log: st
 
 
 def find_daemon(lock: str) -> int | None:
-    """A daemon in a container writes a pid that belongs to another process here, so the pid is checked."""
+    """Return the pid of the daemon that holds the lock file, or None if it is not locked.
+
+    A daemon in a container writes a pid that belongs to another process here, so the pid is checked.
+    """
     if not is_locked(lock):
         return None
     pid = Path(lock).read_text().strip()

@@ -1,4 +1,4 @@
-"""What a container cannot see of its host. These functions extend the agent, so they run with Python 3.7 or later."""
+"""Agent functions that read what a container cannot see: the host's paths and NPU tools. They run with Python 3.7."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _MAX_LINKS = 8
 
 
 def describe_paths(*paths: str) -> dict[str, dict[str, object]]:
-    """Return the fields of a `HostPath` for each."""
+    """Describe what the host has at each path, with the fields of `HostPath`."""
     homes = {os.path.realpath(user.pw_dir) for user in pwd.getpwall()}
     in_homes = tuple(f"{home}/" for home in homes - {"/"})
     described: dict[str, dict[str, object]] = {}
@@ -32,7 +32,10 @@ def describe_paths(*paths: str) -> dict[str, dict[str, object]]:
 
 
 def _list_link_parents(path: str) -> list[str]:
-    """Return the directory of each step from a link to its file. Empty if a directory on the way is a link too."""
+    """Follow a chain of symlinks, and return the directory of each link and of the file at its end.
+
+    The result is empty if one of those directories is itself reached through a link.
+    """
     parents = []
     for _ in range(_MAX_LINKS):
         parent = os.path.dirname(path)
@@ -54,7 +57,7 @@ def _has_subdirectories(directory: str) -> bool:
 def run_tools(
     commands: list[list[str]], further: dict[str, str], timeout_s: float
 ) -> list[tuple[int | None, str, str] | None]:
-    """Run them at the same time. `further`: what is appended to search lists such as PATH.
+    """Run the commands in parallel. `further` has the directories to append to variables such as PATH.
 
     Return the exit code, stdout and stderr of each, or None without that program. After a timeout, the code is None.
     """

@@ -17,27 +17,27 @@ import time
 from pathlib import Path
 
 VRRP = 0
-"""Stands for this protocol in a list of TCP ports."""
+"""The number that stands for keepalived's protocol VRRP in a list of TCP ports."""
 VRRP_PROTOCOL = 112
 _VRRP_PACKET = bytes([0x31, 0, 1, 0, 0, 100, 0, 0])
-"""Version 3, without an address or a checksum, and with the ID 0, which no virtual router can have."""
+"""A VRRP packet that no router acts on: version 3, without an address or a checksum, and with the invalid ID 0."""
 _VRRP_TTL = 255
 _VRRP_REPEATS = 3
 _VRRP_PERIOD_S = 0.1
 _MAX_CONNECTING = 500
-"""Below the usual limit of 1024 descriptors."""
+"""The most connections that are attempted at once. It is below the usual limit of 1024 descriptors."""
 _CAPTURE_BYTES = 16 * 2**20
 _HEADER_BYTES = 64
-"""The longest IP header, and the two ports of TCP."""
+"""How much of a packet is captured: the longest IP header, and the two ports of TCP."""
 _SO_ATTACH_FILTER = 26
 _SO_RCVBUFFORCE = 33
 _TCP_LISTEN = "0A"
 _captures: dict[socket.socket, int] = {}
-"""Each with the number of packets that it dropped before it had its filter."""
+"""The open raw sockets, each with the number of packets that it dropped before it had its filter."""
 
 
 def start_capture(ports: list[int]) -> list[int]:
-    """Record the packets for those of the ports that no program uses, and return these ports."""
+    """Begin to record the packets that arrive for those of the ports that are free, and return these ports."""
     free = set(ports) - _list_occupied_ports()
     try:
         capture = _open_capture(socket.IPPROTO_TCP)
@@ -53,7 +53,7 @@ def start_capture(ports: list[int]) -> list[int]:
 
 
 def finish_capture() -> list[tuple[str, int]]:
-    """Return the sender and the port of each packet. See `send_packets` for the sender."""
+    """Stop recording, and return the sender and the port of each packet. `send_packets` defines the sender."""
     arrivals = set()
     try:
         for capture, dropped_before in _captures.items():
@@ -67,7 +67,7 @@ def finish_capture() -> list[tuple[str, int]]:
 
 
 def _receive_packets(capture: socket.socket) -> list[tuple[bytes, str]]:
-    """Return the beginning and the source address of those that have arrived."""
+    """Return the header and the source address of each packet that the raw socket has received."""
     received = []
     with contextlib.suppress(BlockingIOError):
         while True:
@@ -149,9 +149,10 @@ def _count_dropped_packets(capture: socket.socket) -> int:
 def send_packets(
     own_address: str, own_ports: list[int], targets: list[tuple[str, int]], timeout_s: float
 ) -> list[tuple[str, str]]:
-    """Return for each address and port the sender, and the name of the error if there was one.
+    """Send a connection request or a VRRP packet to each target, which is an address and a port.
 
-    The sender of VRRP is the address. That of TCP is the source port, because a route may choose another address.
+    Return for each target the sender, and the name of the error if there was one. The sender of VRRP is identified by
+    its address, and that of TCP by its source port, because a route may choose another address.
     """
     connected = [(address, port) for address, port in targets if port != VRRP]
     advertised = [address for address, port in targets if port == VRRP]
@@ -180,7 +181,10 @@ def _send_vrrp(own_address: str, addresses: list[str]) -> None:
 
 
 def _reserve_source_port(own_ports: list[int]) -> socket.socket:
-    """All connections share one port, because the kernel could give each a port that a rank is about to bind."""
+    """Bind a free source port that is not one of the node's `own_ports`.
+
+    All test connections share it, because the kernel could give each a port that a rank is about to bind.
+    """
     low, high = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     candidates = sorted(set(range(low, high + 1)).difference(own_ports))
     first = int.from_bytes(os.urandom(4), "big") % max(len(candidates), 1)
@@ -197,7 +201,7 @@ def _reserve_source_port(own_ports: list[int]) -> socket.socket:
 def _connect_at_once(
     source_port: int, targets: list[tuple[str, int]], timeout_s: float
 ) -> dict[tuple[str, int], int]:
-    """Return the error number of each target. No data is sent."""
+    """Connect to all targets in parallel, and return the errno of each, or 0. No data is sent."""
     errors = {}
     with contextlib.ExitStack() as clients, selectors.DefaultSelector() as waiting:
         for target in targets:

@@ -31,15 +31,19 @@ def identify(path):
 
 print(json.dumps([identify(path) for path in sys.argv[1:]]))
 """
-"""Prints the inode and the hash of each path: an empty list without content, and null if that is unknown."""
+"""A script that prints the inode and the hash of each path.
+
+It prints an empty list for a missing path or an empty directory, and null for a path that it may not read.
+"""
 _NOT_COMPARED = ("/etc/localtime", "/dev/", "/proc/", "/sys/")
-"""Updates of the system replace the first, and the kernel's files change by themselves."""
+"""The mounts that are never reported. System updates replace the first, and the others change by themselves."""
 
 
 def describe_stale_mounts(runtime: str, container: str, python: str) -> tuple[str, bool, str]:
-    """Return the problem with its fix, whether the cluster file names such a path, and the node's name.
+    """Check whether the container still sees old versions of mounted files that the host has replaced.
 
-    The text is empty if no problem was observed. `python`: that of yrnode in the container.
+    Return a message with the fix (empty if nothing was observed), whether the cluster file names such a path, and the
+    node's name. `python` is yrnode's interpreter in the container.
     """
     stale: dict[str, str] = {}
     node = "this node"
@@ -56,7 +60,7 @@ def describe_stale_mounts(runtime: str, container: str, python: str) -> tuple[st
 
 
 def _find_stale_mounts(runtime: str, container: str, python: str) -> dict[str, str]:
-    """Return their paths on the host, by those in the container."""
+    """Return the mounts whose content differs from the host's, as a map from container path to host path."""
     mounts = _read_json_output(runtime, "container", "inspect", container)[0]["Mounts"]
     bound = [m for m in mounts if m["Type"] == "bind" and not f"{m['Destination']}/".startswith(_NOT_COMPARED)]
     sources = [mount["Source"] for mount in bound]

@@ -99,7 +99,10 @@ def remove_empty_directories(*paths: str) -> None:
 
 
 def find_components(state_dir: str) -> list[str]:
-    """Return the pids with the node's mark. It proves nothing, so they must not be signalled."""
+    """Return the pids of the processes whose environment names this `state_dir`.
+
+    That does not prove that yrnode has started them, so they must not be signalled.
+    """
     mark = os.fsencode(f"YRNODE_STATE_DIR={state_dir}")
     pids = []
     for file in map(Path, glob.glob("/proc/[0-9]*/environ")):
@@ -110,7 +113,7 @@ def find_components(state_dir: str) -> list[str]:
 
 
 def revoke_access(user: str, *paths: str) -> None:
-    """Take back what the daemon has given to a user, because a later user may get the same ID."""
+    """Remove the user's ownership of these paths and its ACL on them, because a later user may get the same ID."""
     uid = pwd.getpwnam(user).pw_uid
     for path in filter(os.path.exists, paths):
         if os.stat(path).st_uid == uid:
@@ -123,7 +126,10 @@ def revoke_access(user: str, *paths: str) -> None:
 
 
 def has_table(name: str) -> bool:
-    """The kernel is queried directly, because only the image may have had the program nft."""
+    """Return whether this nftables table exists.
+
+    The kernel is queried directly, because only the image may have had the program nft.
+    """
     with contextlib.suppress(OSError):
         return not _send_to_netfilter(_pack_table_message(_GET_TABLE, name))
     return False
@@ -149,7 +155,7 @@ def _pack_message(kind: int, flags: int, family: int, attributes: bytes = b"") -
 
 
 def _send_to_netfilter(messages: bytes) -> int:
-    """Return the number of the error, or 0."""
+    """Send netlink messages to the kernel's netfilter, and return the errno of its reply, or 0."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as kernel:
         kernel.settimeout(30)
         kernel.send(messages)

@@ -18,7 +18,10 @@ _NEEDLESS = re.compile(
     r"--(label|workdir)=.*|--init|--user=(root|0)(:root|:0)?|--runtime=oci|--(pid|uts)=private"
     r"|--security-opt=label[:=]disable|--ulimit=nofile=1048576|--ulimit=memlock=-1"
 )
-"""yrnode replaces them, or they are defaults. With the old labels, Compose would take the container for its own."""
+"""Matches the options that are not carried over, because yrnode replaces them or they are defaults.
+
+With the old labels, Compose would take the new container for its own.
+"""
 _FILLED_IN_BY_PODMAN = (
     "--cap-add",
     "--cap-drop",
@@ -29,7 +32,7 @@ _FILLED_IN_BY_PODMAN = (
     "--security-opt",
     "--ulimit",
 )
-"""Its `inspect` has values for them that the operator has not chosen."""
+"""The options for which `podman inspect` shows values even if the operator has chosen none."""
 _UNSUITABLE = {
     r"--net=.*": "yrnode uses the host's network, so the file needs the host's ports",
     r"--pid=.*": "yrnode must be the container's first process",
@@ -43,7 +46,10 @@ _OWN_SHM_BYTES = 16 << 30
 
 @dataclass(frozen=True)
 class OldContainer:
-    """A container of the operator. `options`: those that yrnode's container would lack, with their secrets."""
+    """A container in which the operator runs vLLM without yrnode.
+
+    `options` has those that yrnode's container would lack. Their secrets are not redacted.
+    """
 
     node: str
     image: str
@@ -99,7 +105,7 @@ def redact_option(option: str) -> str:
 
 
 def _explain_omissions(containers: Sequence[OldContainer]) -> dict[str, str]:
-    """Return by option why the section does not have it."""
+    """Return the options that are left out of the `deploy` section, each with the reason."""
     reasons = {}
     for option in dict.fromkeys(option for container in containers for option in container.options):
         nodes = [container.node for container in containers if option in container.options]
@@ -118,7 +124,7 @@ def _explain_unsuitable(option: str) -> str:
 
 
 def build_section(containers: Sequence[OldContainer]) -> ContainerRequest:
-    """Return what the containers have in common, because all nodes share the section."""
+    """Build the `deploy` section from what the old containers have in common, because all nodes share it."""
     image, _ = Counter(container.image for container in containers).most_common(1)[0]
     omitted = _explain_omissions(containers)
     options = []
@@ -134,7 +140,7 @@ def build_section(containers: Sequence[OldContainer]) -> ContainerRequest:
 
 
 def format_section(containers: Sequence[OldContainer]) -> list[str]:
-    """Return the lines of YAML, with a comment for everything that is left out."""
+    """Return the `deploy` section as lines of YAML, with a comment for everything that is left out."""
     section = build_section(containers)
     lines = ["deploy:", f"  image: {json.dumps(section.image)}  # if you have patched the container, commit it"]
     for key, values in (("container_options", section.options), ("mounts", section.mounts)):
@@ -146,7 +152,10 @@ def format_section(containers: Sequence[OldContainer]) -> list[str]:
 
 
 def list_lost_options(containers: Sequence[OldContainer], request: ContainerRequest) -> Iterator[tuple[str, str]]:
-    """Yield each node with the options that its new container would lack. Variables are compared in the ranks."""
+    """Yield each node with the options of its old container that its new one would lack.
+
+    Variables are left out, because `check_rank_variables` compares those of the ranks.
+    """
     written = (*(request.options or ()), *request.flag_options, *map(format_mount, request.mounts))
     present = set(map(_normalize, written))
     for container in containers:

@@ -29,7 +29,10 @@ def request_endpoints(run: DeployRun) -> None:
 
 
 def check_endpoints(cluster: Cluster, urls: Sequence[str]) -> list[str]:
-    """Return warnings. Nothing blocks, because the clients may be in another network than this machine."""
+    """Request the health route of each URL from this machine, and return a warning for each problem.
+
+    Nothing blocks, because the clients may be in another network than this machine.
+    """
     # A Unix socket or a loopback address would lead to a program on this machine instead of the node.
     remote = [url for url in map(urlsplit, urls) if url.port and not layout.is_loopback(url.hostname or "")]
     with ThreadPoolExecutor(MAX_PARALLEL) as pool:
@@ -56,7 +59,10 @@ def _check_endpoint(cluster: Cluster, url: SplitResult) -> str:
 
 
 def _request_status(url: SplitResult, path: str) -> int:
-    """It has no API key, because behind a jump host the address may belong to another machine here."""
+    """Send a GET request, and return the HTTP status.
+
+    It has no API key, because behind a jump host the address may belong to another machine here.
+    """
     connection = http.client.HTTPConnection(url.netloc, timeout=TIMEOUT_S)
     if url.scheme == "https":
         # The certificate may be for the name that clients use, and the request has no secret.

@@ -22,11 +22,17 @@ from yrnode.model.grouping import group_pairs
 from yrnode.programs.base.preflight.finding import Finding
 
 CONNECT_TIMEOUT_S = 4.0
-"""Linux sends at least three connection requests in this time, so one lost packet does not count."""
+"""How long a test connection may take.
+
+Linux sends at least three SYNs in this time, so one lost packet does not count.
+"""
 
 
 def check_connections(site: Site, _options: CheckOptions) -> list[Finding]:
-    """The hosts must have been inspected."""
+    """Test the ports that the hosts need of each other, and return the findings.
+
+    The hosts must have been inspected.
+    """
     results, failures = probe_connections(site.cluster, [node.machine for node in site.nodes])
     dispensable = {name for node in site.nodes if node.status for name in find_dispensable_nodes(node.status)}
     findings = evaluate_connections(site.cluster, results, _find_serving_revision(site), dispensable)
@@ -45,7 +51,7 @@ def _find_serving_revision(site: Site) -> Cluster | None:
 def probe_connections(
     cluster: Cluster, machines: Sequence[StagedMachine]
 ) -> tuple[dict[NeededConnection, Reachability], dict[str, str]]:
-    """Return the results, and by node why it could not take part."""
+    """Send test packets between the hosts. Return each connection's result, and the error of each untested node."""
     failures: dict[str, str] = {}
 
     def call_agents(function: Callable[..., object], arguments: Mapping[str, Sequence[object]]) -> dict[str, Any]:

@@ -13,9 +13,9 @@ from yrnode.deploy.agent.packets import VRRP
 from yrnode.model.grouping import group_pairs
 
 SOURCES_PER_PORT = 8
-"""The size of the sample in a large cluster, where a test of all pairs would grow with the square of the nodes."""
+"""From how many nodes a port is tested. A test of all pairs would grow with the square of the nodes."""
 SAMPLE_PORT = 47113
-"""Stands for the ports that vLLM and Mooncake choose at each start."""
+"""An arbitrary port that is tested in place of those that vLLM and Mooncake choose at each start."""
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ def _list_vrrp_needs(routers: Sequence[str]) -> Iterator[PortNeed]:
 
 
 def choose_connections(cluster: Cluster, nodes: Collection[str]) -> list[NeededConnection]:
-    """Choose those to test between `nodes`. Each port is tested, and each node as a client for each purpose."""
+    """Choose the connections to test between `nodes`. They cover each port, and each client for each purpose."""
     addresses = {name: cluster.nodes[name].address for name in nodes}
     tested = {name for name, address in addresses.items() if not layout.is_loopback(address)}
     needs = [need for need in list_port_needs(cluster) if need.target in tested]
@@ -125,13 +125,16 @@ def choose_connections(cluster: Cluster, nodes: Collection[str]) -> list[NeededC
 
 
 def _sample_clients(clients: Sequence[str], index: int, targets: int) -> list[str]:
-    """Return those for one of several targets. Each client gets two targets, because one may be its own node."""
+    """Choose the nodes that test the target number `index`, out of `targets` alike ones.
+
+    Each client gets at least two targets, because one may be its own node.
+    """
     count = min(len(clients), max(SOURCES_PER_PORT, math.ceil(2 * len(clients) / targets)))
     return [clients[(index * count + offset) % len(clients)] for offset in range(count)]
 
 
 def select_needed(cluster: Cluster, connections: Iterable[NeededConnection]) -> set[NeededConnection]:
-    """Return those of the connections that this cluster needs too, and at least as much."""
+    """Return those of the connections that `cluster` uses too. A required one counts only if it requires it too."""
     needs = group_pairs(((need.target, port), need) for need in list_port_needs(cluster) for port in need.ports)
     return {
         connection

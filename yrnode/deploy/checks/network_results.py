@@ -16,13 +16,15 @@ from yrnode.programs.base.preflight.ports import format_port_spans
 
 NAME = "connections"
 MAX_TARGETS = 8
-"""The findings of one kind. Further hosts are only counted."""
+"""The most hosts that get a finding of their own for failed connections. Further hosts share one line."""
 MAX_ADDRESSES = 16
-"""In one command."""
+"""The most node addresses in a suggested firewall command. With more, it has a placeholder for their subnet."""
 _NETWORK_ERRORS = ("ECONNREFUSED", "ETIMEDOUT", "EHOSTUNREACH", "ENETUNREACH")
 
 
 class Reachability(Enum):
+    """The result of testing one connection."""
+
     OPEN = auto()
     CLOSED = auto()
     UNCERTAIN = auto()
@@ -32,7 +34,10 @@ class Reachability(Enum):
 
 
 def classify_attempt(port: int, error: str, *, has_arrived: bool) -> Reachability:
-    """`error`: the sender's. Both a free port and a firewall may refuse, but only the former gets the packet."""
+    """Decide whether a port is reachable, from the sender's `error` and whether the packet has arrived.
+
+    Both a free port and a firewall may refuse a connection, but only the free port gets the packet.
+    """
     if port == VRRP:
         return Reachability.OPEN if has_arrived else Reachability.CLOSED
     if not error or (has_arrived and error == "ECONNREFUSED"):
@@ -48,7 +53,10 @@ def evaluate_connections(
     serving: Cluster | None,
     dispensable: Collection[str] = (),
 ) -> list[Finding]:
-    """`serving`: the revision with which the cluster serves now. `dispensable`: nodes that never block."""
+    """Return a blocker for each host at which a required connection is closed, and warnings for the other failures.
+
+    A connection only warns if the revision that is `serving` now needs it too, or if one end is a `dispensable` node.
+    """
     by_result = group_pairs((result, connection) for connection, result in results.items())
     closed = by_result.get(Reachability.CLOSED, [])
     required = [c for c in closed if c.is_required and c.source not in dispensable and c.target not in dispensable]
@@ -108,13 +116,19 @@ def _format_ports(ports: Iterable[int]) -> str:
 
 
 def _format_trust_command(cluster: Cluster, target: str) -> str:
-    """Opening single ports would expose them to all networks, and miss those that vLLM chooses."""
+    """Return the firewalld command with which `target` accepts all traffic from the other nodes.
+
+    Opening single ports would expose them to all networks, and miss those that vLLM chooses.
+    """
     addresses = [node.address for name, node in cluster.nodes.items() if name != target]
     sources = addresses if len(addresses) <= MAX_ADDRESSES else ["SUBNET_OF_THE_NODES"]
     return format_firewall_command("--zone=trusted", *(f"--add-source={source}" for source in sources))
 
 
 def format_firewall_command(*options: str) -> str:
-    """A reload would remove the temporary rules of a host that serves, so the change is made twice instead."""
+    """Return the command that changes both firewalld's running and its permanent configuration.
+
+    A reload would instead remove the temporary rules of a host that serves.
+    """
     change = " ".join(options)
     return f"firewall-cmd {change} && firewall-cmd --permanent {change}"

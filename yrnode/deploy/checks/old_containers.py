@@ -25,7 +25,10 @@ NAME = "old container"
 
 @dataclass(frozen=True)
 class ContainerComparison:
-    """`section`: lines for the cluster file. `supplies`: for the other checks."""
+    """The result of comparing the operator's old containers with yrnode's.
+
+    `section` has the suggested lines for the cluster file, and `supplies` the options for the remaining checks.
+    """
 
     section: list[str]
     findings: list[Finding]
@@ -37,7 +40,10 @@ class ContainerComparison:
 
 
 def compare_old_containers(cluster: Cluster, names: Sequence[str], supplies: Supplies) -> ContainerComparison:
-    """Raises HostsFailed, also if no host has a container with one of these names."""
+    """Read the named containers on all hosts, suggest a `deploy` section, and report what yrnode's would lack.
+
+    Raises HostsFailed, also if no host has a container with one of these names.
+    """
     machines = [StagedMachine(name, target, supplies) for name, target in list_ssh_targets(cluster).items()]
     with connect_all(machines):
         by_node = run_on_all(machines, lambda machine: _read_containers(machine, names))

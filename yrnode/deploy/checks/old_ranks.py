@@ -27,11 +27,17 @@ for pid in filter(str.isdecimal, os.listdir("/proc")):
         if "vllm" in command:
             print(json.dumps([command, pathlib.Path("/proc", pid, "environ").read_text("utf-8", "replace")]))
 """
-"""It runs outside the agent, because reading these files can block while a process hangs in a driver."""
+"""A script that prints the command line and the environment of each vLLM process.
+
+It runs outside the agent, because reading these files can block while a process hangs in a driver.
+"""
 
 
 def check_rank_variables(site: Site, options: CheckOptions) -> list[Finding]:
-    """Compare the inspected ranks with the `.bashrc` of a new container, and in a trial with the running ranks."""
+    """Warn of the environment variables that yrnode's ranks would lack.
+
+    They are compared with the `.bashrc` of a new container, and in a trial with the running ranks.
+    """
     found = run_on_all(site.nodes, lambda node: _check_node(node, is_trial=options.is_trial))
     return merge_findings([(node.machine, found[node.name]) for node in site.nodes], is_trial=options.is_trial)
 

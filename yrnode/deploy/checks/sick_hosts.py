@@ -24,11 +24,14 @@ from yrnode.programs.base.preflight.finding import Finding, Severity, apply_warn
 
 NOT_CAUSED = "only a warning, because the cluster already serves with it"
 Facts = Mapping[str, Mapping[str, str]]
-"""By node and name."""
+"""The values that must be equal on all hosts, by node and then by the fact's name."""
 
 
 def check_site(site: Site, options: CheckOptions) -> list[Finding]:
-    """Return the findings of the hosts that remain in the site. Raises HostsFailed."""
+    """Check each host and compare the hosts.
+
+    Return the findings of those that are not left out. Raises HostsFailed.
+    """
     site.run_or_leave_out(partial(site.inspect_host, is_quick=options.is_quick, is_trial=options.is_trial))
     site.leave_out({node.name: blockers[0].line for node in site.nodes if (blockers := _list_blockers(node))})
     if not options.allows_differences and node_differences.NAME not in site.cluster.warn_only:
@@ -78,7 +81,7 @@ def _inspect_unchanged(node: DeployedNode) -> Inspection | None:
 
 
 def _reduce_findings(node: DeployedNode, before: Inspection | None) -> list[Finding]:
-    """Make warnings of the blockers that the host also has without the change."""
+    """Return the node's findings, in which a blocker that it also has without the change is only a warning."""
     known = {(finding.name, finding.message) for finding in before.findings} if before else set()
     old = [finding for finding in _list_blockers(node) if (finding.name, finding.message) in known]
     if node.successor:
@@ -88,9 +91,9 @@ def _reduce_findings(node: DeployedNode, before: Inspection | None) -> list[Find
 
 
 def _split_facts(facts: Facts, before: Facts) -> tuple[Facts, Facts]:
-    """Return the facts in which the change brings no new difference, and the others.
+    """Split the facts into those that the deployment leaves as they are, and those that it changes.
 
-    `before`: of the serving hosts. A further host may equal any of them.
+    `before` has the facts of the serving hosts. A value of a further host is unchanged if any of them has it.
     """
     changed = set()
     for node, values in facts.items():

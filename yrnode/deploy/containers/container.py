@@ -43,13 +43,16 @@ _FILE_OPTION = re.compile(r"--(volume|volumes-from|mount|workdir|user)=|-[wu]")
 
 @dataclass
 class Container:
-    """The container that a node should have. `found`: those of its host at the beginning of this run."""
+    """The container that a node should have (`goal`), and the operations that get its host there.
+
+    `found` has the host's containers at the beginning of this run.
+    """
 
     runtime: Runtime
     found: HostContainers
     goal: Goal
     keeps_image: bool = False
-    """No image is requested, or the host lacks its tag, so the goal has that of the present container."""
+    """Whether the present container's image stays, because none is requested or the host lacks the requested tag."""
     _environment: ImageEnvironment | None = None
 
     @property
@@ -80,7 +83,7 @@ class Container:
         return Shell(self.runtime.host.connection, (self.runtime.name, "exec", CURRENT, "env"))
 
     def enter_temporary(self) -> Shell:
-        """Each command runs in a container of its own, which is like a new one of the node without NPUs."""
+        """Return a shell that runs each command in a throwaway container, like the node's but without NPUs."""
         options = remove_npus(self._list_options(self._select_existing()))
         image = self.runtime.get_reference(self.spec)
         prefix = (self.runtime.name, "run", "--rm", *options, "--entrypoint=env", image)
@@ -90,7 +93,7 @@ class Container:
         self.goal = _build_goal(self.runtime, self.spec, request, paths, self.found)
 
     def _select_existing(self) -> ContainerSpec:
-        """Docker would create the other paths."""
+        """Return the spec without the mounts that the host lacks, because Docker would create those paths."""
         find = self.runtime.host.list_existing
         return replace(
             self.spec, files=tuple(find(*self.spec.files)), directories=tuple(find(*self.spec.directories))
@@ -105,7 +108,7 @@ class Container:
         return [*list_run_options(spec, devices), *self.environment.options, *image]
 
     def drop_unused_models(self, texts: Sequence[str]) -> None:
-        """A new container does not inherit the mounts of models that none of these cluster files names."""
+        """Keep a new container from inheriting the mounts of models that none of these cluster files names."""
         unnamed = [path for path in self.spec.files if not any(path in text for text in texts)]
         unused = {path for path in unnamed if self.runtime.host.list_existing(f"{path}/config.json")}
         unused -= {CONFIG_DIR, *self.goal.needed}
@@ -113,7 +116,7 @@ class Container:
         self.goal = replace(self.goal, spec=replace(self.spec, files=files))
 
     def drop_unused_parents(self, revisions: Sequence[NodePaths]) -> None:
-        """A new container does not inherit a directory whose files none of these revisions names."""
+        """Keep a new container from inheriting a directory that was mounted for a file that is now unused."""
         named = [path for paths in revisions for path in (*paths.needed, *paths.optional)]
         described = self.runtime.host.connection.call(describe_paths, *named)
         used = [*named, *(parent for fields in described.values() for parent in fields["parents"])]
@@ -134,7 +137,10 @@ class Container:
         return bool(self.runtime.inspect("container", REPLACED))
 
     def carry_out(self, moves: Sequence[Move], run_dir: Path, before_start: Sequence[str] = ()) -> None:
-        """Make the moves in one step. `before_start`: shell commands for the time when no container runs."""
+        """Run the moves as one script on the host.
+
+        `before_start` has shell commands for the time when no container runs.
+        """
         if self.runtime.has_systemd:
             install_unit(self.runtime)
         arguments = self._list_create_arguments(run_dir) if Move.CREATE in moves else ()
@@ -142,7 +148,7 @@ class Container:
         self.runtime.change(script.list_commands(moves))
 
     def keep_replaced(self) -> bool:
-        """Make the replaced container the previous one. Return whether there was one."""
+        """Rename `yrnode-replaced` to `yrnode-previous`, which completes a replacement. Return whether it existed."""
         if not self.can_return():
             return False
         self.runtime.change(ContainerScript(self.runtime, self.spec.directories).keep_as_previous(REPLACED))
@@ -166,7 +172,10 @@ class Container:
 
 
 def find_container(host: Shell, request: ContainerRequest, paths: NodePaths) -> Container | None:
-    """None if the node runs without one. Without an image in the request, an existing container keeps its own."""
+    """Choose the runtime and the container that a host should have, or return None if its node runs without one.
+
+    Without an image in the request, an existing container keeps its own.
+    """
     # Even a query changes files of a runtime, or may hang.
     is_needed = request.image or host.list_existing(COMMAND_SCRIPT)
     runtimes = [Runtime(host, name) for name in RUNTIMES if is_needed and host.connection.call(agent.which, name)]

@@ -12,7 +12,7 @@ from yrnode.deploy.containers.runtime import NO_RESTART, Runtime
 from yrnode.deploy.ssh.shell import UNIT
 
 _SAVED_LINKS = PROGRAMS_DIR.with_name("replaced")
-"""The links to yrnode and the programs of the replaced container. Another image may have another Python."""
+"""Where the links to yrnode and its programs are saved for a rollback. Another image may have another Python."""
 _SAVE_LINKS = f"""
 rm -rf {_SAVED_LINKS}; mkdir -p {_SAVED_LINKS} {PROGRAMS_DIR}
 cp -a {PROGRAMS_DIR} {_SAVED_LINKS}
@@ -31,7 +31,7 @@ _EXCHANGES = {Move.CREATE, Move.USE_PREVIOUS, Move.USE_REPLACED}
 class ContainerScript:
     runtime: Runtime
     directories: Sequence[str]
-    """Those to which the node writes."""
+    """The directories to which the node writes."""
     create_arguments: Sequence[str] = ()
     before_start: Sequence[str] = ()
     """Commands that must wait until the old container has stopped."""

@@ -13,16 +13,19 @@ from pathlib import PurePath
 
 CURRENT = "yrnode"
 REPLACED = "yrnode-replaced"
-"""The old container, until the new one serves."""
+"""The name of the old container during a replacement, until the new one serves."""
 PREVIOUS = "yrnode-previous"
-"""The old container after that. It has no restart policy."""
+"""The name of the old container after a completed replacement. It has no restart policy."""
 NAMES = (CURRENT, REPLACED, PREVIOUS)
 _SHORT_ID = 12
 
 
 @dataclass(frozen=True)
 class ContainerRequest:
-    """What the cluster file and the command line request. `options` is None if the file lacks that key."""
+    """The image, options and mounts that the cluster file and the command line request.
+
+    `options` is None if the file lacks that key.
+    """
 
     image: str = ""
     options: tuple[str, ...] | None = None
@@ -39,17 +42,17 @@ class ContainerSpec:
     options: tuple[str, ...] = ()
     """The operator's options and mounts."""
     flag_options: tuple[str, ...] = ()
-    """Those of the options that the cluster file does not have."""
+    """The part of `options` that was given on the command line, and is not in the cluster file."""
     files: tuple[str, ...] = ()
     """The paths that yrnode mounts read-only."""
     directories: tuple[str, ...] = ()
     """The paths that yrnode mounts for writing."""
     number: int = 0
-    """Higher than that of all earlier containers of the host."""
+    """A sequence number, which is higher than that of all earlier containers of the host."""
     has_exact_options: bool = True
-    """False if the options were derived from the container's settings."""
+    """Whether `options` are as the operator wrote them. False if they were derived from the output of `inspect`."""
     parents: tuple[str, ...] = ()
-    """Those of `files` that are mounted only for a file in them."""
+    """The directories among `files` that are mounted only for the sake of a file in them."""
 
 
 @dataclass(frozen=True)
@@ -57,11 +60,11 @@ class FoundContainer:
     spec: ContainerSpec
     is_running: bool = False
     restarts: int = 0
-    """By the runtime or the unit, since the last start by a command."""
+    """How often the runtime or the systemd unit has restarted the container since a command last started it."""
     lost_mounts: tuple[str, ...] = ()
-    """Its mounted paths and devices that the host no longer has."""
+    """The container's mounted paths and devices that the host no longer has."""
     new_devices: tuple[str, ...] = ()
-    """The host's NPU devices that it lacks."""
+    """The host's NPU devices that the container lacks."""
 
 
 @dataclass(frozen=True)
@@ -90,13 +93,18 @@ class HostContainers:
 
 @dataclass(frozen=True)
 class Goal:
-    """`spec`: for a new container. `needed`: the paths without which an existing container does not fit."""
+    """The container that a host should have.
+
+    A new one is created from `spec`. An existing one fits only if it mounts all `needed` paths.
+    """
 
     spec: ContainerSpec
     needed: tuple[str, ...] = ()
 
 
 class Move(Enum):
+    """One operation on a host's containers."""
+
     SET_ASIDE = auto()  # the current container becomes the replaced one
     STOP_REPLACED = auto()
     DISCARD = auto()  # remove the current container
@@ -108,7 +116,10 @@ class Move(Enum):
 
 
 def list_moves(found: HostContainers, goal: Goal) -> list[Move]:
-    """Return the moves after which a fitting container runs. The replaced one then still exists, for a return."""
+    """Return the operations after which a container runs that fits the goal.
+
+    The replaced one stays, for a rollback.
+    """
     if fits(found.current, goal):
         if found.active:
             return []
@@ -121,7 +132,10 @@ def list_moves(found: HostContainers, goal: Goal) -> list[Move]:
 
 
 def list_revival_obstacles(found: HostContainers, goal: Goal) -> tuple[str, ...]:
-    """Return the missing paths for which alone the previous container would be removed, instead of started."""
+    """Return the missing host paths that are the only reason why `yrnode-previous` cannot be started again.
+
+    Without this check, that container would be removed, and a new one created.
+    """
     if (
         found.previous is None
         or Move.CREATE not in list_moves(found, goal)
@@ -136,12 +150,12 @@ def _with_all_mounts(found: FoundContainer | None) -> FoundContainer | None:
 
 
 def list_return_moves(found: HostContainers) -> list[Move]:
-    """Return the moves after which the replaced container runs again."""
+    """Return the operations of a rollback, after which the replaced container runs again."""
     return [*_list_clearing_moves(found), Move.USE_REPLACED, Move.START] if found.replaced else []
 
 
 def _list_clearing_moves(found: HostContainers) -> list[Move]:
-    """After these moves, no container runs, and the name of the current one is free."""
+    """Return the operations after which no container runs, and the name `yrnode` is free."""
     if found.replaced is None:
         return [Move.SET_ASIDE, Move.STOP_REPLACED] if found.current else []
     if found.current is None:
@@ -201,7 +215,10 @@ def _list_unmounted(spec: ContainerSpec, goal: Goal) -> list[str]:
 def choose_options(
     request: ContainerRequest, found: FoundContainer | None
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the options from the file, and those from flags. Earlier flags stay until a flag or the key is given."""
+    """Return a container's options in two parts: those from the cluster file, and those from the command line.
+
+    The flags of an earlier deployment stay until a flag or `deploy.container_options` is given.
+    """
     written = tuple(dict.fromkeys([*(request.options or ()), *map(format_mount, request.mounts)]))
     given = request.flag_options
     if found and not given and request.options is None:

@@ -12,9 +12,9 @@ from yrnode.deploy.containers.runtime import Runtime
 from yrnode.deploy.ssh.shell import UNIT
 
 _UNIT_FILE = Path("/etc/systemd/system") / UNIT
-"""It takes precedence over the unit of an installed .deb or .rpm."""
+"""The unit's path, which takes precedence over the unit of an installed .deb or .rpm."""
 _SCRIPT = Path("/usr/libexec/yrnode-container")
-"""It is outside the installation, to which the container can write."""
+"""The script that the unit runs. It is outside the installation, to which the container can write."""
 UNIT_PATHS = (_UNIT_FILE, _SCRIPT)
 _SOURCES = Path(agent.__file__).parent
 
@@ -26,14 +26,14 @@ def _render_files(runtime: Runtime) -> dict[Path, bytes]:
 
 
 def has_active_unit(runtime: Runtime) -> bool:
-    """Whether the unit of this version watches the container."""
+    """Return whether the host's systemd unit is active, and its files are those of this yrnode."""
     files = _render_files(runtime)
     is_current = runtime.host.connection.call(agent.read, *files) == [content.hex() for content in files.values()]
     return is_current and runtime.host.query("systemctl", "is-active", UNIT) is not None
 
 
 def install_unit(runtime: Runtime) -> None:
-    """Write and enable it, without starting it."""
+    """Write and enable the container's systemd unit, without starting it."""
     for path, content in _render_files(runtime).items():
         runtime.host.connection.call(agent.write, path, 0o644, data=content)
     # The link of an earlier `enable` may lead to the package's unit. This command also reloads the units.

@@ -45,7 +45,7 @@ _SETTINGS = {
     "UTSMode": "uts",
     "VolumesFrom": "volumes-from",
 }
-"""By key of Docker's `HostConfig`, the option that sets it."""
+"""Maps a key of Docker's `HostConfig` to the option of `docker run` that sets it."""
 _USUAL = {
     *DEFAULTS,
     *(f"--cap-add={prefix}{name}" for name in CAPABILITIES for prefix in ("", "CAP_")),
@@ -59,7 +59,11 @@ _RUN_DIR_FLAGS = "exec,mode=711"
 
 
 def recover_spec(name: str, container: Json, image: Json, directories: Collection[str]) -> ContainerSpec:
-    """`name`: of the image. `container`, `image`: from `inspect`. `directories`: those to which the node writes."""
+    """Reconstruct the spec of a container of yrnode 0.3.0, which has no label with it.
+
+    `name` is that of the image. `container` and `image` are the output of `inspect`. The node writes to
+    `directories`.
+    """
     # The label of 0.3.0 has only the name of the image, and only podman records the command.
     command = container["Config"].get("CreateCommand")
     if command:
@@ -84,7 +88,7 @@ def recover_spec(name: str, container: Json, image: Json, directories: Collectio
 
 
 def derive_options(container: Json, image: Json) -> tuple[str, ...]:
-    """Return the options for a container's settings, except those that each container of yrnode has."""
+    """Return the `docker run` options for a container's settings, except those that each container of yrnode has."""
     return tuple(dict.fromkeys(each for each in _derive_all_options(container, image) if each not in _USUAL))
 
 

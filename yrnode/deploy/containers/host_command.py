@@ -8,7 +8,7 @@ from pathlib import Path
 from yrnode.config.paths import INSTALLED_COMMAND
 
 _MODULE = "yrnode.extras.deploy.forwarding.into_container"
-"""This name stays, so that the script also works after a downgrade."""
+"""The module that the script imports. It keeps the name of 0.4.0, so that the script also works after a downgrade."""
 _CODE = f"import sys; sys.path.append(sys.argv[1]); from {_MODULE} import main; sys.exit(main(*sys.argv[2:]))"
 _SCRIPT = """#!/bin/sh
 case ${{1-}} in
@@ -30,7 +30,10 @@ exec {runtime} exec -i$t {container} {program} "$@"
 
 
 def build_host_command(runtime: str, container: str, python: str, program: Path = INSTALLED_COMMAND) -> bytes:
-    """`python`: that of the host. `program`: yrnode, whose directory the host and the container share."""
+    """Return the shell script that passes a host's `yrnode` commands into its container.
+
+    `python` is the host's interpreter. `program` is yrnode, whose directory the host and the container share.
+    """
     values = {
         "runtime": runtime,
         "container": container,

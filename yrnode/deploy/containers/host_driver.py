@@ -15,7 +15,7 @@ from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 TIMEOUT_S = 30.0
 _LIBRARIES = "/usr/local/Ascend/driver/lib64"
 _SEARCH_LISTS = {"PATH": npus.TOOL_PATH, "LD_LIBRARY_PATH": f"{_LIBRARIES}:{_LIBRARIES}/common:{_LIBRARIES}/driver"}
-"""A command over ssh does not read the profile that sets them."""
+"""The directories that the driver's tools need. A command over ssh does not read the profile that adds them."""
 
 
 def read_driver(connection: AgentConnection) -> DriverReadings:

@@ -1,6 +1,6 @@
-"""Read the variables that the entry point of an image gives its command.
+"""Read the environment variables that an image's entry point sets, without keeping that entry point.
 
-yrnode stays the first process of its container, and gets them as options. So `docker exec` has them too.
+yrnode stays the first process of its container, and gets them as `--env` options. So `docker exec` has them too.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from yrnode.programs.base.spec.environment import PASSED_NAMES_VARIABLE
 
 Variables = Mapping[str, str]
 TIMEOUT_S = 120.0
-"""The script of CANN's library ATB may import torch."""
+"""How long an entry point may take. The script of CANN's library ATB may import torch."""
 _NAME = "yrnode-environment"
 _MARK = "yrnode-variables:"
 _BASHRC_MARK = "yrnode-bashrc:"
@@ -27,16 +27,22 @@ _PRINT_WITH_BASHRC = f"""
 [ ! -f ~/.bashrc ] || bash -ic 'env -0 >&3' 3>&1 >/dev/null 2>&1 || :
 """
 _LIBRARY_PATH = "LD_LIBRARY_PATH"
-"""The official image adds Mooncake's libraries to it only in `.bashrc`."""
+"""The only variable that is taken from `.bashrc`, because the official image adds Mooncake's libraries only there."""
 _BARE_SHELL = re.compile(r"((\S*/)?env )?((\S*/)?(ba|da|a|z)?sh( -\S+)* ?)+")
-"""An image keeps it from a container that was started with `--entrypoint=bash`. It sets no variables."""
+"""Matches an entry point that is only a shell, and so sets no variables.
+
+An image keeps it from a container that was started with `--entrypoint=bash`.
+"""
 _NOT_PASSED = re.compile(r"_|SHLVL|(OLD)?PWD|HOSTNAME|TERM|container|(?i:\w+_proxy)|(YRNODE|ETCD|ETCDCTL)_.*|.*\W.*")
 _USED_OPTIONS = ("--env", "--volume", "--mount=", "--ulimit=", "--user=", "--workdir=", "--security-opt=", "--cgroup")
 
 
 @dataclass(frozen=True)
 class ImageEnvironment:
-    """`options`: for `docker run`. `warning`: what the entry point could not provide."""
+    """The variables that an image's entry point sets, as `options` for `docker run`.
+
+    `warning` describes what the entry point could not provide.
+    """
 
     options: list[str] = field(default_factory=list)
     warning: str = ""
@@ -76,14 +82,17 @@ def _warn_of_empty_variables(image: str, plain: Variables, entered: Variables) -
 
 
 def format_variables(plain: Variables, entered: Variables) -> list[str]:
-    """Return the options for the variables of the entry point. `plain`: those that a container has without it."""
+    """Return the `--env` options for the variables that the entry point sets.
+
+    `entered` has a container's variables with the entry point, and `plain` those without it.
+    """
     names = sorted(name for name in entered if not _NOT_PASSED.fullmatch(name))
     changed = (f"--env={name}={entered[name]}" for name in names if plain.get(name) != entered[name])
     return [*changed, f"--env={PASSED_NAMES_VARIABLE}={' '.join(names)}"]
 
 
 def _read_variables(runtime: Runtime, spec: ContainerSpec, *command: str) -> tuple[Variables, Variables]:
-    """Return the command's variables, and those after `.bashrc`."""
+    """Run `command` in a temporary container. Return the variables that it prints, before and after `.bashrc`."""
     # The container has no NPU and no network, because an entry point may start a server of its own.
     options = [f"--name={_NAME}", f"--label={LABEL}={spec.image}", "--net=none", "--pids-limit=-1", NO_LABELS]
     options += list_volumes(replace(spec, directories=()))

@@ -18,18 +18,20 @@ _PRIVATE_TREES = (
     *("/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys"),
     *("/tmp", "/usr", "/var"),  # noqa: S108  nothing is written there
 )
-"""The neighbours of a file there belong to the system or to a user."""
+"""The trees in which a file is mounted without its directory, whose other files are the system's or a user's."""
 _CERTBOT_DIR = "/etc/letsencrypt"
 
 
 @dataclass(frozen=True)
 class NodePaths:
+    """The host paths that a node's container may need, by how they are mounted."""
+
     needed: tuple[str, ...] = ()
-    """A container that lacks one of these is replaced."""
+    """The paths that must be mounted. A container that lacks one is replaced."""
     optional: tuple[str, ...] = ()
-    """Only a new container gets these, because an existing one may have its own copy."""
+    """The paths that only a new container gets, because an existing one may have its own copy."""
     directories: tuple[str, ...] = ()
-    """The node writes to them."""
+    """The directories to which the node writes."""
     new: tuple[str, ...] = ()
     """The files that the deployment will write."""
     run_dir: str = ""
@@ -47,12 +49,18 @@ class HostPath:
     is_model: bool = False
     is_home: bool = False
     parents: Sequence[str] = ()
-    """The directories of a file and of its links' targets. Empty if one is in a home or has subdirectories."""
+    """The directories that could be mounted instead of this file: its own, and those of its links' targets.
+
+    Empty if one of them is in a home directory or has subdirectories.
+    """
 
 
 @dataclass(frozen=True)
 class MountChoice:
-    """`earlier`: the mounts of the present container. `targets`: where the operator mounts something."""
+    """Chooses the read-only mounts of a new container.
+
+    `earlier` has the mounts of the present container, and `targets` the paths where the operator mounts something.
+    """
 
     paths: NodePaths
     on_host: Mapping[str, HostPath]
@@ -78,7 +86,10 @@ class MountChoice:
         return sorted({*directories, *self.parents})
 
     def list_mounts(self, in_image: Collection[str]) -> list[str]:
-        """`in_image`: those of the doubtful directories that the image has."""
+        """Return the paths to mount.
+
+        `in_image` has those of `list_doubtful_directories` that the image itself has.
+        """
         named = self._list_named()
         mounts: list[str] = []
         for path in named:

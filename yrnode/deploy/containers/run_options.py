@@ -36,18 +36,27 @@ DEFAULTS = {
     "--ulimit=nofile=1048576": ("--ulimit=nofile=",),
     NO_LABELS: (NO_LABELS,),
 }
-"""Each with the beginnings of the operator's options that replace it, because a runtime may reject both together."""
+"""Maps each default option to the prefixes of the operator's options that replace it.
+
+A runtime may reject both together.
+"""
 CAPABILITIES = ("SYS_NICE", "IPC_LOCK", "SYS_PTRACE", "NET_ADMIN", "NET_RAW")
-"""The last two are for keepalived."""
+"""The Linux capabilities that each container gets. The last two are for keepalived."""
 DEVICES_VARIABLE = "ASCEND_VISIBLE_DEVICES"
-"""Ascend Docker Runtime may be the default runtime, and the image or an `--env-file` may set this variable."""
+"""The variable by which Ascend Docker Runtime gives NPUs to a container.
+
+That may be the default runtime, and the image or an `--env-file` may set the variable.
+"""
 _DEVICE_OPTION = re.compile(
     r"--(device|device-cgroup-rule|gpus)=|--runtime=.*ascend|--annotation=cdi\.|--env=ASCEND_VISIBLE_DEVICES(=|$)"
     r"|(--volume=|--mount=(.*,)?(source|src)=)/dev(/?([:,]|$)|/(davinci|devmm_svm|hisi_hdc|ummu|uburma))"
 )
 _PRIVILEGED = re.compile(r"--privileged(=(1|t|true))?", re.IGNORECASE)
 _OTHER_PRIVILEGES = ("--cap-add=ALL", "--security-opt=seccomp=unconfined")
-"""Under the seccomp filter of an old Docker, a recent image cannot start a thread."""
+"""The options that replace `--privileged` in a container without NPUs.
+
+Under the seccomp filter of an old Docker, a recent image cannot start a thread.
+"""
 
 
 def list_run_options(spec: ContainerSpec, devices: Iterable[str]) -> list[str]:
@@ -63,7 +72,10 @@ def list_run_options(spec: ContainerSpec, devices: Iterable[str]) -> list[str]:
 
 
 def remove_npus(options: Iterable[str]) -> list[str]:
-    """Return the options for a temporary container. The driver reserves an NPU for a container that has opened it."""
+    """Return the options without those that give access to NPUs, for a temporary container.
+
+    The driver reserves an NPU for a container that has opened it.
+    """
     kept: list[str] = []
     for option in options:
         if _PRIVILEGED.fullmatch(option):
@@ -82,7 +94,10 @@ def list_needed_devices(options: Iterable[str]) -> list[str]:
 
 
 def list_given_devices(container: Mapping[str, Any]) -> list[str] | None:
-    """`container`: from `inspect`. None if that does not show them, or if it gets all devices at each start."""
+    """Return the host devices that a container was created with, from the output of `inspect`.
+
+    Return None if that does not show them, or if the container gets all devices at each start.
+    """
     settings = container.get("HostConfig") or {}
     if settings.get("Privileged"):
         return None

@@ -21,7 +21,7 @@ from yrnode.model.errors import CommandFailed
 
 RUNTIMES = ("docker", "podman", "nerdctl")
 LABEL = "yrnode.image"
-"""A container without it was not created by a deployment."""
+"""The label that marks a container as created by a deployment. Its value is the image's name."""
 NO_RESTART = "no"
 _SPEC_LABEL = "yrnode.spec"
 _COPY_LABEL = "yrnode.copy"
@@ -46,12 +46,15 @@ class Runtime:
 
     @property
     def service(self) -> str:
-        """The name of its daemon. Podman has none."""
+        """The name of the runtime's systemd service. It is empty for podman, which has no daemon."""
         return {"docker": "docker", "nerdctl": "containerd"}.get(self.name, "")
 
     @property
     def restart_policy(self) -> str:
-        """With systemd, the unit restarts the container. Podman's boot scripts start only those with `always`."""
+        """The value of `--restart` for the node's container.
+
+        With systemd, the unit restarts the container instead. Podman's boot scripts start only those with `always`.
+        """
         if self.has_systemd:
             return NO_RESTART
         return "always" if self.name == "podman" else "unless-stopped"
@@ -77,14 +80,17 @@ class Runtime:
         return str(self.inspect("image", image).get("Id", "")).removeprefix("sha256:")
 
     def read_containers(self, directories: Collection[str]) -> HostContainers:
-        """`directories`: those to which the node writes."""
+        """Inspect the host's current, replaced and previous container. The node writes to `directories`."""
         current, replaced, previous = (self.read_container(name, directories) for name in NAMES)
         if current and current.is_running and replaced:
             current = replace(current, restarts=self._count_recent_restarts())
         return HostContainers(current, replaced, previous)
 
     def _count_recent_restarts(self) -> int:
-        """Return those by the runtime and by the unit, or 0 if the current container has run for a while since."""
+        """Count the current container's restarts by the runtime and by the unit.
+
+        Return 0 if it has run for a while since.
+        """
         found = self.inspect("container", CURRENT)
         age = self.host.query("sh", "-c", _PRINT_AGE, "sh", found["State"].get("StartedAt", "now"))
         if int(age or 0) > _STABLE_AFTER_S:
@@ -139,7 +145,10 @@ class Runtime:
         return [self.format("stop", name), self.format("rm", name)] if LABEL in labels else []
 
     def remove_unused_copies(self) -> None:
-        """Without `--force`, podman keeps each image that a container uses."""
+        """Remove the unused images that were committed to copy a podman container.
+
+        Without `--force`, podman keeps each image that a container uses.
+        """
         filters = (f"--filter=label={_COPY_LABEL}", "--filter=dangling=true")
         images = self.host.run(self.name, "images", "-q", *filters).split() if self.name == "podman" else []
         results = [self.host.query(self.name, "rmi", "--no-prune", image) for image in images]
@@ -148,7 +157,10 @@ class Runtime:
             self.remove_unused_copies()
 
     def format_policy_change(self, name: str, policy: str) -> str:
-        """Podman 4 cannot change a restart policy, and the container then keeps its own."""
+        """Return the shell command that changes a container's restart policy.
+
+        Podman 4 cannot do that, and the container then keeps its own.
+        """
         update = self.format("update", f"--restart={policy}", name)
         return f"{update} 2>/dev/null || :" if self.name == "podman" else update
 
@@ -177,6 +189,6 @@ class Runtime:
         return [f"image=$({commit})", f'{create} "$image" {shlex.join(command[image_at + 1 :])}']
 
     def _has_source(self, option: str) -> bool:
-        """Podman rejects a mount or a device that the host no longer has."""
+        """Return False for a mount or a device that the host no longer has, which podman would reject."""
         found = re.match(r"--(?:volume|device)=(/[^:]*)", option)
         return found is None or bool(self.host.list_existing(found[1]))

@@ -27,12 +27,16 @@ from yrnode.util.shipped import PACKAGE, SHIPPED, find_shipped
 YRNODE = "yrnode"
 DATASYSTEM = "openyuanrong-datasystem"
 _DATASYSTEM_GLIBC = 34
-"""The minor version that most of the locked wheels need."""
+"""The minor version of glibc that most of the datasystem's locked wheels need."""
 
 
 @dataclass(frozen=True)
 class Bundle:
-    """`files`: zip archives for a Python environment whose program is `entry`. Without `entry`, one executable."""
+    """A program in the form in which it is copied to a host.
+
+    With `entry`, `files` are zip archives for a Python environment whose script is `entry`. Without it, `files` has
+    one executable.
+    """
 
     name: str
     files: tuple[bytes, ...]
@@ -44,7 +48,10 @@ class Bundle:
 
 
 class Bundles:
-    """Builds them once for each platform. `programs`: by name, an executable or a directory of wheels."""
+    """Builds the bundles of yrnode and of the operator's programs, once for each platform.
+
+    `programs` maps a program's name to an executable or a directory of wheels.
+    """
 
     def __init__(self, packages: Path | None, programs: Mapping[str, Path]) -> None:
         self._packages = packages
@@ -61,7 +68,7 @@ class Bundles:
         return [self._build_once(name, platform, partial(_build_program, name, path)) for name, path in named]
 
     def build_datasystem(self, platform: Platform) -> Bundle:
-        """`platform`: that of the ranks, which import the client from this bundle."""
+        """Build the datasystem's bundle. `platform` is that of the ranks, which import the client from it."""
         return self._build_once(DSCLI, platform, self._build_datasystem)
 
     def _build_once(self, name: str, platform: Platform, build: Callable[[Platform], Bundle]) -> Bundle:
@@ -76,7 +83,7 @@ class Bundles:
         return result
 
     def _build_datasystem(self, platform: Platform) -> Bundle:
-        """It has no further wheel, which would hide a package of the ranks."""
+        """Bundle only the datasystem's own wheel, because its dependencies would hide packages of the ranks."""
         given = self.programs.get(DSCLI)
         wheel = _select_given_datasystem(given, platform) if given else self._find_locked_datasystem(platform)
         return _bundle_wheels(DSCLI, [wheel])
@@ -125,7 +132,7 @@ def _get_cache_dir() -> Path:
 
 
 def _select_given_datasystem(path: Path, platform: Platform) -> Path:
-    """Return the newest wheel that fits. `path`: a wheel, or a directory of wheels."""
+    """Return the newest datasystem wheel for the platform. `path` is a wheel, or a directory of wheels."""
     usable = filter(platform.can_run, path.glob("*.whl") if path.is_dir() else [path])
     found = [wheel for wheel in usable if parse_wheel_filename(wheel.name)[0] == DATASYSTEM]
     if not found:
@@ -159,7 +166,10 @@ def format_download_command(name: str, platform: Platform) -> str:
 
 
 def _pack_own_files(required: list[str]) -> bytes:
-    """The same bytes from a checkout, a wheel and a host, so that another operator's machine upgrades no node."""
+    """Pack the running yrnode into a zip archive.
+
+    The bytes are the same from a checkout, a wheel and a host, so that another operator's machine upgrades no node.
+    """
     files = dict(_read_tree(PACKAGE, YRNODE))
     for source, inside in SHIPPED.items():
         files.update(_read_tree(find_shipped(source), f"{YRNODE}/{inside}"))

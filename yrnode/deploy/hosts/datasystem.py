@@ -12,7 +12,10 @@ from yrnode.model.errors import CommandFailed
 
 
 def stage_datasystem(machine: StagedMachine, cluster: Cluster, text: str) -> None:
-    """Put a datasystem on the stage if the host needs one. Raises CommandFailed if a given wheel is unusable."""
+    """Copy a datasystem to the host's staging directory if the host needs one.
+
+    Raises CommandFailed if the operator's wheel is unusable.
+    """
     is_given = DSCLI in machine.supplies.bundles.programs
     is_searched = cluster.datasystem.enabled and cluster.bin.dscli[0] == DSCLI
     # A new container starts with the running revision, which may use the copy although the file does not.
@@ -46,7 +49,10 @@ def stage_datasystem(machine: StagedMachine, cluster: Cluster, text: str) -> Non
 
 
 def _keeps_copy(machine: StagedMachine, found: FoundDatasystems) -> bool:
-    """Ranks and worker restart separately, so only a new image, which restarts both, replaces a usable copy."""
+    """Return whether the host keeps the datasystem that an earlier deployment has copied.
+
+    Ranks and worker restart separately, so only a new image, which restarts both, replaces a usable copy.
+    """
     container = machine.container
     has_new_image = container is not None and (container.changes_image or not container.found.latest)
     return found.has_usable_copy and not (has_new_image and found.own_dscli)

@@ -20,7 +20,7 @@ from yrnode.util.synced_files import create_directory, replace_file
 SECRET = 0o600
 PUBLIC = 0o644
 Present = Mapping[Path, bytes]
-"""The files that a host has."""
+"""The contents of the files that a host already has, by path."""
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class File:
 
 
 def list_named_files(cluster: Cluster) -> list[tuple[Path, int]]:
-    """Each with its mode."""
+    """Return the secret files and the router's script that the cluster file names, each with its file mode."""
     secrets = (
         [file for receiver in cluster.notify.receivers.values() for file in receiver.files] if cluster.notify else []
     )
@@ -40,7 +40,10 @@ def list_named_files(cluster: Cluster) -> list[tuple[Path, int]]:
 
 
 def read_named_files(file: ClusterFile, on_hosts: Cluster) -> dict[Path, File]:
-    """Those that this machine has, by their paths on the hosts. The file's directory stands for /etc/yrnode."""
+    """Read the secrets and scripts that the cluster file names and this machine has, by their paths on the hosts.
+
+    The directory of the cluster file stands for /etc/yrnode.
+    """
     config_dir = Path(DEFAULT_FILE).parent
     found = {}
     for (local, _), (path, mode) in zip(list_named_files(file.cluster), list_named_files(on_hosts), strict=True):
@@ -51,12 +54,15 @@ def read_named_files(file: ClusterFile, on_hosts: Cluster) -> dict[Path, File]:
 
 
 class Certificates:
-    """Issues them in a copy of the directory `ca`, until `save`. A host that has certificates keeps them."""
+    """Issues etcd's TLS certificates for the hosts that lack them.
+
+    It works in a temporary copy of the operator's directory `ca`, which only `save` changes.
+    """
 
     def __init__(self, cluster: Cluster, ca_dir: Path, scratch: Path) -> None:
         self.ca_dir = ca_dir
         self.has_other_authority = False
-        """`issue` has found that the directory `ca` exists, but is not the hosts' CA."""
+        """Whether `issue` has found that the directory `ca` exists, but has another CA than the hosts."""
         self._cluster = cluster
         self._copy = scratch / "ca"
         tls = None if cluster.etcd.external else cluster.etcd.tls
@@ -68,7 +74,10 @@ class Certificates:
         return self._copy.exists() and not (self.ca_dir / CA_KEY).exists()
 
     def issue(self, hosts: Mapping[str, Present]) -> dict[str, dict[Path, File]]:
-        """Return the files for the nodes that lack some. Only they need the directory `ca`. Raises HostsFailed."""
+        """Issue certificates for the nodes that lack some, and return their files by node. Raises HostsFailed.
+
+        If no node lacks any, the directory `ca` is not needed.
+        """
         if not self.paths:
             return {}
         authorities = {name: present[self.paths[0]] for name, present in hosts.items() if self.paths[0] in present}
@@ -98,7 +107,10 @@ class Certificates:
         return dict.fromkeys(lacking, files)
 
     def _reject_mixed_authorities(self, authorities: Mapping[str, bytes]) -> None:
-        """`authorities`: by node, its CA's certificate. That of a renewed CA differs, but has the same key."""
+        """Raise HostsFailed if the hosts have different CAs. `authorities` has each node's CA certificate.
+
+        The certificate of a renewed CA differs, but has the same key.
+        """
         contents = [content for content, _ in Counter(authorities.values()).most_common()]
         foreign = [content for content in contents[1:] if self._are_different_authorities(contents[0], content)]
         if foreign:
@@ -114,7 +126,10 @@ class Certificates:
         return is_other_authority(scratch, scratch / "other.crt")
 
     def save(self) -> None:
-        """Before a host gets a certificate. Each file is replaced atomically, and the CA's key is first."""
+        """Write the new files to the operator's directory `ca`. Call this before a host gets a certificate.
+
+        Each file is replaced atomically, and the CA's key is first.
+        """
         for source in sorted(self._copy.rglob("*.*"), key=lambda path: path.name != CA_KEY):
             target = self.ca_dir / source.relative_to(self._copy)
             if source.is_file() and not (target.exists() and target.read_bytes() == source.read_bytes()):

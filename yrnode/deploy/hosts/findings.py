@@ -21,7 +21,7 @@ from yrnode.programs.vllm.preflight import ascend_versions, npus, yuanrong_backe
 from yrnode.programs.vllm.spec.cache_breaker import ADD_PLUGIN
 
 MAX_DIFFERENCES = 5
-"""Of one node. A wrong model has hundreds."""
+"""The most differences that are shown for one node. A wrong model has hundreds."""
 _SOURCES = {
     "bin.etcd": (
         "get 3.5.3 or later for {machine} from github.com/etcd-io/etcd, and set deploy.programs.etcd or pass "
@@ -40,7 +40,7 @@ _OF_DATASYSTEM = (yuanrong_backend.SDK, yuanrong_backend.PAIR, preflight_client.
 def merge_findings(
     hosts: Iterable[tuple[StagedMachine, Iterable[Finding]]], *, is_trial: bool = False
 ) -> list[Finding]:
-    """The findings that an operator must read. Each message begins with the nodes that have it."""
+    """Return the findings that an operator must read, with equal ones merged. Each message begins with its nodes."""
     nodes = group_pairs(
         (_advise(finding, machine), machine.name)
         for machine, findings in hosts
@@ -51,7 +51,10 @@ def merge_findings(
 
 
 def _is_shown(finding: Finding, is_trial: bool) -> bool:
-    """A trial also shows what was read of the hardware, and whether the flags and the variables were checked."""
+    """Return whether the operator sees this finding. Warnings and blockers are always shown.
+
+    A trial also shows what was read of the hardware, and whether the flags and the variables were checked.
+    """
     if finding.severity not in (Severity.OK, Severity.NOT_APPLICABLE) or (is_trial and finding.is_unchecked):
         return True
     is_reading = finding.severity is Severity.OK and finding.name in _OF_HARDWARE
@@ -82,7 +85,7 @@ def _advise(finding: Finding, machine: StagedMachine) -> Finding:
 
 
 def collect_facts(hosts: Mapping[str, Inspection]) -> dict[str, dict[str, str]]:
-    """Return by node what must be equal on all of them."""
+    """Return by node the facts that must be equal on all hosts, including the files of each model."""
     facts = {name: dict(host.facts) for name, host in hosts.items()}
     files = sorted({(model, file) for host in hosts.values() for model in host.models for file in host.models[model]})
     for name, host in hosts.items():
@@ -91,7 +94,7 @@ def collect_facts(hosts: Mapping[str, Inspection]) -> dict[str, dict[str, str]]:
 
 
 def compare_facts(facts: Mapping[str, Mapping[str, str]]) -> list[Finding]:
-    """Return a blocker for each difference. `facts`: by node."""
+    """Return a blocker for each fact in which a node differs from the others. `facts` has them by node."""
     shown = []
     for name, lines in group_pairs(find_odd_nodes(facts)).items():
         more = [f"{len(lines) - MAX_DIFFERENCES} more differences"] if lines[MAX_DIFFERENCES:] else []

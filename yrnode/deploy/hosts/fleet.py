@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class HostsFailed(SeveralFailures):
-    """`problems`: pairs of a node and a cause."""
+    """An operation has failed on some hosts. `problems` has pairs of a node and a cause."""
 
     def __init__(self, problems: Iterable[tuple[str, str]]) -> None:
         self.problems = list(problems)
@@ -33,13 +33,16 @@ class HostsFailed(SeveralFailures):
 
 
 def format_by_node(pairs: Iterable[tuple[str, str]]) -> list[str]:
-    """One line for each text, with all nodes that have it."""
+    """Format pairs of a node and a text as one line for each text, which begins with all nodes that have it."""
     nodes = group_pairs((text, node) for node, text in dict.fromkeys(pairs))
     return [f"{', '.join(names)}: {text}" for text, names in nodes.items()]
 
 
 def run_on_all(hosts: Sequence[H], work: Callable[[H], T]) -> dict[str, T]:
-    """Return the results by node. Raises HostsFailed after all have ended."""
+    """Run `work` for all hosts in parallel, and return the results by node.
+
+    Raises HostsFailed after all have ended.
+    """
     pool = ThreadPoolExecutor(MAX_PARALLEL)
     try:
         futures = {host.name: pool.submit(work, host) for host in hosts}
@@ -57,7 +60,10 @@ def run_on_all(hosts: Sequence[H], work: Callable[[H], T]) -> dict[str, T]:
 
 @contextlib.contextmanager
 def connect_all(machines: Sequence[StagedMachine], *, needs_all: bool = True) -> Iterator[dict[str, str]]:
-    """Yield by node why it is not connected. With `needs_all`, that raises HostsFailed instead."""
+    """Connect to the hosts and lock them for the duration of the block.
+
+    Yield the error of each node that is not connected. With `needs_all`, such an error raises HostsFailed instead.
+    """
     failures: dict[str, str] = {}
     with_question: set[str] = set()
 

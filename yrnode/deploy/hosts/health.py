@@ -1,4 +1,4 @@
-"""Read from a daemon's status whether a deployment can go on. It does not wait for what needs a fenced node."""
+"""Read from a daemon's status whether a deployment can go on. Groups and routers of fenced nodes are not awaited."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def list_fenced_groups(status: StatusJson) -> set[str]:
 
 
 def list_troubles(status: StatusJson | None) -> list[str]:
-    """Why a node is not healthy. A spare is never ready."""
+    """Return the reasons why a node is not healthy. A spare without components is healthy, though never ready."""
     if status is None:
         return ["yrnode does not respond"]
     if blocker := status["config"]["blocker"]:
@@ -57,7 +57,7 @@ def list_troubles(status: StatusJson | None) -> list[str]:
 
 
 def is_serving(status: StatusJson) -> bool:
-    """Whether requests are answered, and only the groups and routers of fenced nodes are missing."""
+    """Return whether the cluster serves requests, and lacks at most the groups and routers of fenced nodes."""
     service = status["service"]
     if not service["parts"].keys() <= _list_fenced_parts(status):
         return False
@@ -87,7 +87,7 @@ def find_need_for_action(status: StatusJson) -> str:
 
 
 def _needs_fenced_node(status: StatusJson) -> bool:
-    """Whether fenced nodes have all routers, or all groups that could answer some requests."""
+    """Return whether fenced nodes have all routers, or all groups that could serve some kind of request."""
     groups = list_fenced_groups(status)
     if not status["routers"]:
         return status["cluster_groups"].keys() - {CACHE_GROUP} <= groups

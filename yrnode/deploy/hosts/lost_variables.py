@@ -1,4 +1,4 @@
-"""Find the variables that the operator's ranks have, and that those of the cluster file would lack. No I/O."""
+"""Find the environment variables that the operator's own ranks have, and that yrnode's ranks would lack. No I/O."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _OF_SESSION = re.compile(
     r"|(COLOR)?TERM|TERMCAP|LINES|COLUMNS|DISPLAY|EDITOR|PAGER|LS_COLORS|MOTD_SHOWN|STY|WINDOW|TMOUT|which_declare"
     r"|INVOCATION_ID|JOURNAL_STREAM|(LESS|HIST|TMUX|(LC|SSH|SUDO|XDG|DBUS|SYSTEMD|SELINUX|TERM|VSCODE)_).*"
 )
-"""They describe a login or a terminal."""
+"""Matches the variables that only describe a login or a terminal."""
 _SET_BY_YRNODE = re.compile(r"(YRNODE|ETCD|ETCDCTL)_.*|no_proxy|NO_PROXY|DATASYSTEM_CLIENT_LOG_DIR|YR_CONFIG_PATH")
 _SYSTEM_DIRECTORY = re.compile(r"(/usr|/usr/local|/snap|/root|/root/\.local)?/(s?bin|games)")
 _SETTING_PREFIXES = (*REPORTED_PREFIXES, *ENGINE_PREFIXES, "LD_", "PYTHON", "MALLOC_", "TORCH_", "TZ")
@@ -33,7 +33,11 @@ _DEFAULT_PORT = "8000"
 def compare_variables(
     planned: Sequence[RankProcess], running: Iterable[RankProcess] | None, of_bashrc: Mapping[str, str]
 ) -> list[Finding]:
-    """Compare one host. `running`: its processes, or None outside a trial. `of_bashrc`: the exports in its image."""
+    """Warn of the variables that a host's planned ranks would lose, or get with another value.
+
+    `running` has the host's processes, or is None outside a trial. `of_bashrc` has the exports of its image's
+    .bashrc.
+    """
     pairs = list(_pair_ranks(running or (), planned))
     missing = {text for old, new in pairs for text in _list_missing(old.env, new)}
     changed = {text for old, new in pairs for text in _list_changed(old.env, new)}
@@ -73,7 +77,10 @@ def redact_variable(name: str, value: str) -> str:
 def _pair_ranks(
     running: Iterable[RankProcess], planned: Sequence[RankProcess]
 ) -> Iterator[tuple[RankProcess, RankProcess]]:
-    """Yield each running rank with its successor. Of several with its port, that is the most similar one."""
+    """Yield each running rank with the planned rank that has its port.
+
+    Of several, that with the most equal variables.
+    """
     for old in filter(_is_rank, running):
         if successors := [new for new in planned if _find_port(new) == _find_port(old)]:
             shared = [len(new.env.items() & old.env.items()) for new in successors]
@@ -81,7 +88,10 @@ def _pair_ranks(
 
 
 def _is_rank(process: RankProcess) -> bool:
-    """A wrapper such as `docker exec` has the same words, but other variables."""
+    """Return whether the process is `vllm serve` itself.
+
+    A wrapper such as `docker exec` has the same words in its command line, but other variables.
+    """
     argv = process.argv
     # The kernel puts the interpreter and at most one option before a script.
     starts = range(3 if is_python(argv[0]) else 1)

@@ -1,4 +1,7 @@
-"""A host with this version of yrnode. Until `install`, new files are on a stage that ends with the connection."""
+"""Copy yrnode and its programs to a host, first to its stage and then into the installation.
+
+The stage is a temporary directory on the host, which is removed when the connection ends.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +41,12 @@ for directory in $PATH; do
     if [ -f "$file" ] && [ -x "$file" ] && ! grep -qs {ETCD_WHEEL} "$file"; then echo "$file"; break; fi
 done
 """
-"""The etcd of the wheel does not count, so an image that has it gets the host's too."""
+"""A shell script that prints the path of a program in PATH.
+
+It skips the etcd of the Python wheel, so an image that has only that one gets the host's too.
+"""
 MOUNTED_PROGRAMS = ("etcd", "keepalived", "nft")
-"""They are taken from the host if the image lacks them."""
+"""The programs that a container gets from its host if the image lacks them."""
 _DESCRIBE_PYTHON = 'YRNODE_PYTHON=$1; python=$(find_python); version_of "$python"; uname -m; echo "$python"'
 
 
@@ -58,7 +64,10 @@ class Supplies:
 
 
 class StagedMachine:
-    """`name`: that of its node. `target`: for ssh, or empty for this machine."""
+    """A connected host with a stage: a temporary directory from which new programs run until `install`.
+
+    `name` is that of its node. `target` is the destination for ssh, or empty for this machine.
+    """
 
     def __init__(self, name: str, target: str, supplies: Supplies, *, as_root: bool = True) -> None:
         self.name = name
@@ -67,16 +76,16 @@ class StagedMachine:
         self.connection = AgentConnection(target, supplies.python, as_root=as_root)
         self.host = Shell(self.connection)
         self.shell = self.host
-        """Where yrnode runs."""
+        """Runs commands where yrnode runs: in the container if there is one, else on the host."""
         self.container: Container | None = None
         self.platform = Platform("{}.{}".format(*sys.version_info), platform.machine())
         self.stage = INSTALL_DIR / "stage"
         self.homes: dict[str, Path] = {}
-        """By program, its directory after the installation."""
+        """The directory that each program has after the installation, by its name."""
         self._staged: dict[Path, Path] = {}
-        """By such a directory, where its content is until then."""
+        """Maps a directory of `homes` to the directory on the stage that has its content until the installation."""
         self._scripts: dict[Path, Bundle] = {}
-        """By such a directory, the bundle whose script names its Python on the stage until then."""
+        """Maps a directory of `homes` to its bundle, if the installation must rewrite its script's `#!` line."""
         self.own_programs: dict[str, Path] = {}
         """The programs of the host or the image that take the place of an earlier copy."""
         self.datasystem_problem = ""
@@ -89,19 +98,19 @@ class StagedMachine:
 
     @property
     def programs(self) -> dict[str, Path]:
-        """Where the copied ones are now."""
+        """The present path of each copied program except yrnode: on the stage, or installed."""
         return {name: self._locate(name) for name in self.homes if name != YRNODE}
 
     @property
     def checked_programs(self) -> dict[str, Path]:
-        """The programs that the checks must use, because the daemon finds them only after the installation."""
+        """The program paths for the checks, which would otherwise find them only after the installation."""
         return self.programs | self.own_programs
 
     def _locate(self, name: str) -> Path:
         return self._staged.get(self.homes[name], self.homes[name]) / "bin" / name
 
     def prepare(self, paths: NodePaths) -> None:
-        """Put what the host lacks on the stage, for the container that it should have, which gets `paths`."""
+        """Choose the host's container, which mounts `paths`, and stage the programs that the host lacks."""
         self.container = found = find_container(self.host, self.supplies.container, paths)
         if found:
             self.shell = found.enter_temporary() if found.moves else found.enter_running()
@@ -140,14 +149,14 @@ class StagedMachine:
         return other
 
     def _stage_yrnode(self, chosen_python: str) -> str:
-        """Return the path of the Python that it uses."""
+        """Copy this yrnode to the stage, and return the path of the Python that it uses."""
         version, machine, python = self.shell.run_setup(_DESCRIBE_PYTHON, chosen_python).splitlines()
         self.platform = Platform(version, machine)
         self.stage_bundle(self.supplies.bundles.build_yrnode(self.platform), python, self.platform)
         return python
 
     def stage_bundle(self, bundle: Bundle, python: str, target: Platform) -> None:
-        """Put it on the stage, unless it is installed. `target`: the platform of `python`."""
+        """Unpack a program on the stage, unless it is already installed. `target` is the platform of `python`."""
         if directory := self._reserve(bundle.name, f"{bundle.digest} {python}"):
             try:
                 self._unpack(bundle, python, target, directory)
@@ -164,7 +173,10 @@ class StagedMachine:
             raise CommandFailed(f"the copy of {name} does not run on {self.platform.machine}: {e}") from None
 
     def _reserve(self, name: str, content: str) -> Path | None:
-        """Return a directory on the stage, unless this content is installed or staged."""
+        """Choose the program's directory by a hash of `content`.
+
+        Return where to unpack it on the stage, or None if it is already installed or staged.
+        """
         digest = hashlib.sha256(content.encode()).hexdigest()[:12]
         prefix = f"venvs/{__version__}" if name == YRNODE else f"programs/{name}"
         home = self.homes[name] = INSTALL_DIR / f"{prefix}-{digest}"
@@ -174,7 +186,7 @@ class StagedMachine:
         return self._staged[home]
 
     def _unpack(self, bundle: Bundle, python: str, target: Platform, directory: Path) -> None:
-        """Without pip, which the host may lack."""
+        """Unpack the bundle into `directory`, without pip, which the host may lack."""
         if bundle.entry:
             self.shell.run(python, "-I", "-B", "-m", "venv", "--without-pip", directory)
             packages = directory / f"lib/python{target.python}/site-packages"
@@ -184,7 +196,10 @@ class StagedMachine:
         self._write_program(bundle, directory, directory)
 
     def _write_program(self, bundle: Bundle, directory: Path, home: Path) -> None:
-        """`home`: where the directory is when the program runs."""
+        """Write the bundle's executable or start script to `directory/bin`.
+
+        `home` is where that directory will be.
+        """
         program = bundle.files[0]
         if entry := bundle.entry:
             code = f"import sys; from {entry.module} import {entry.attr} as main; sys.exit(main())"
@@ -202,12 +217,12 @@ class StagedMachine:
                 self._try_program(name)
 
     def put(self, name: str, content: bytes, mode: int = 0o600) -> Path:
-        """Write a file on the stage."""
+        """Write a file in the host's staging directory, and return its path."""
         self.connection.call(agent.write, self.stage / name, mode, data=content)
         return self.stage / name
 
     def call(self, function: Callable[[Any], T], request: object) -> T:
-        """Call a function of `on_host/` where yrnode runs."""
+        """Call a function of `on_host/` with the staged yrnode, on the host or in its container."""
         file = self.put("request.json", to_json(request))
         output = self.shell.run(self.python, "-I", "-m", on_host.__name__, function.__name__, file)
         result: T = TypeAdapter(get_type_hints(function)["return"]).validate_json(get_last_line(output))
@@ -218,7 +233,7 @@ class StagedMachine:
         return [name for name, target in links.items() if target != str(self.homes[name] / "bin" / name)]
 
     def install(self) -> None:
-        """Install the programs of the stage. The daemon still has its earlier version."""
+        """Move the staged programs into the installation, and link them. The daemon still has its earlier version."""
         self.keep_staged()
         self.host.run("sh", "-ec", "\n".join(self.list_link_commands()))
 
@@ -234,17 +249,17 @@ class StagedMachine:
             self.host.run_setup(script, self._staged.pop(home), home)
 
     def list_link_commands(self) -> list[str]:
-        """Return the shell commands after which the daemon finds the kept programs."""
+        """Return the shell commands that link the copied programs to where the daemon looks for them."""
         links = [_format_link(PROGRAMS_DIR / name, program) for name, program in self.programs.items()]
         return [*links, *(f"rm -f {PROGRAMS_DIR / name}" for name in self.own_programs)]
 
     def format_activation(self) -> str:
-        """Return the shell command after which the next daemon has this version."""
+        """Return the shell command that switches the version link, so that the next daemon runs this yrnode."""
         return _format_link(VERSION_LINK, self.homes[YRNODE].relative_to(INSTALL_DIR))
 
 
 def _format_link(path: Path, target: Path) -> str:
-    """The link is replaced atomically. Both paths are yrnode's own, so they need no quotes."""
+    """Return the shell command that replaces a symlink atomically. Both paths are yrnode's own, so need no quotes."""
     new = path.with_name(f".{path.name}.new")
     return f"mkdir -p {path.parent}; ln -sfn {target} {new}; mv -fT {new} {path}"
 

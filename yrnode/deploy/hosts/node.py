@@ -1,4 +1,4 @@
-"""A node of the cluster file on its machine: its files, and its daemon below systemd, a container or neither."""
+"""Inspect, start and upgrade the daemon of one node, which runs under systemd, in a container, or by itself."""
 
 from __future__ import annotations
 
@@ -57,30 +57,32 @@ daemon.sendall(f"{sys.argv[2]} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {l
 head, _, body = daemon.makefile("rb").read().partition(b"\r\n\r\n")
 sys.stdout.buffer.write(body if head.split()[1] == b"200" else b"")
 """
-"""`yrnode status` would take a second of CPU time for each poll."""
+"""A script that sends one HTTP request to the daemon's socket. `yrnode status` would take a second of CPU time."""
 
 
 class DeployedNode:
+    """One node during a deployment: its host, the files that it gets, and its daemon."""
+
     inspection: Inspection
 
     def __init__(self, machine: StagedMachine, cluster: Cluster) -> None:
         self.name = machine.name
         self.machine = machine
         self.successor: StagedMachine | None = None
-        """The machine with its next container, while it has one that does not fit."""
+        """The host as prepared for its new container, if the present container has to be replaced."""
         self.is_interrupted = False
-        """An earlier run has begun to replace its container."""
+        """Whether an earlier run has begun to replace the node's container."""
         self._has_new_daemon = False
         self.new_files: dict[Path, File] = {}
         self.present_files: set[Path] = set()
         self.status: StatusJson | None = None
-        """The last one that was read."""
+        """The daemon's status as it was last read."""
         self._cluster = cluster
         self._call = machine.connection.call
         self._own = get_node_directories(cluster, self.name)
         self.has_systemd = False
         self.lacks_unit = False
-        """Its container runs without the unit, as after a deployment by 0.4.0 or after `docker start`."""
+        """Whether its container runs without the systemd unit, as after a deployment by 0.4.0 or `docker start`."""
 
     @property
     def is_running(self) -> bool:
@@ -94,11 +96,11 @@ class DeployedNode:
 
     @property
     def container(self) -> Container:
-        """Only for a node that has one."""
+        """The node's container. Use this only for a node that has one."""
         return cast("Container", self.machine.container)
 
     def prepare(self, text: str) -> None:
-        """`text`: of the cluster file."""
+        """Stage the node's programs, and refuse a host that cannot be managed. `text` is that of the cluster file."""
         machine = self.machine
         machine.prepare(list_node_paths(self._cluster, self.name, self.new_files))
         stage_datasystem(machine, self._cluster, text)
@@ -136,7 +138,7 @@ class DeployedNode:
         return {path: bytes.fromhex(content) for path, content in contents if content is not None}
 
     def prepare_inspection(self, text: str, *, is_quick: bool, is_trial: bool) -> InspectionRequest:
-        """Put the new files on the stage."""
+        """Copy the node's new files to the stage, and return the request for checking the host with them."""
         machine = self.machine
         staged = {path: machine.put(f"files{path}", new.content, new.mode) for path, new in self.new_files.items()}
         is_in_image = bool(machine.container)
@@ -185,13 +187,19 @@ class DeployedNode:
             yield Finding.warning("mounts", stale)
 
     def describe_stale_mounts(self, *, must_be_used: bool = False) -> str:
-        """Empty if the container has the host's present files. `must_be_used`: by the current revision."""
+        """Describe the mounted files that the host has replaced since the container started, or return "".
+
+        With `must_be_used`, they count only if the current revision uses one of them.
+        """
         runtime = self.container.runtime.name
         stale, is_used, _ = self._call(describe_stale_mounts, runtime, CURRENT, self.machine.python)
         return stale if is_used or not must_be_used else ""
 
     def _check_stored_revision(self, successor: StagedMachine, request: InspectionRequest) -> list[Finding]:
-        """A new container starts with it, because the file is applied only after the last replacement."""
+        """Return a blocker for each reason why the running revision would not start in the new container.
+
+        The container starts with that revision, because the file is applied only after the last replacement.
+        """
         revision = self.inspection.revision
         if revision is None or not differ_beyond_deploy(revision.text, request.text):
             return []
@@ -213,7 +221,7 @@ class DeployedNode:
         return self.machine.call(inspect_node, request)
 
     def read_version(self) -> str:
-        """Of the daemon, or else of the installed command. Empty if there is none."""
+        """Return the yrnode version of the daemon, or else of the installed command. It is empty if there is none."""
         if self.status:
             return self.status["version"]
         command = INSTALLED_COMMAND if self.machine.container else COMMAND
@@ -224,7 +232,10 @@ class DeployedNode:
         return self.status
 
     def request_daemon(self, request: str, body: str = "") -> Any:
-        """Return the JSON of the response, or None after an error. `request`: the method and the path."""
+        """Send an HTTP request such as `GET /status` to the daemon.
+
+        Return the response's JSON, or None after an error.
+        """
         socket = self._own.run_dir / CONTROL_SOCKET
         text = self.machine.shell.query(self.machine.python, "-ISc", _REQUEST_DAEMON, socket, request, body)
         return json.loads(text) if text else None
@@ -243,7 +254,10 @@ class DeployedNode:
         return self.wait_for_status(bool, DAEMON_TIMEOUT_S, self._describe_silence)
 
     def run_yrnode(self, *arguments: object, on_line: Callable[[str], None] | None = None) -> str:
-        """The commands have their own time limits, and end with the lease."""
+        """Run a yrnode command on the node, and return its output.
+
+        There is no timeout, because the commands have their own, and exit when the deployment loses its lease.
+        """
         command = ("yrnode.cli.leased_command", self.machine.connection.lease_path)
         argv = (self.machine.python, "-I", "-m", *command, *arguments, "--node", self.name)
         try:
@@ -258,13 +272,16 @@ class DeployedNode:
                 self._call(agent.overwrite if is_mounted else agent.write, path, new.mode, data=new.content)
 
     def add_missing_unit(self) -> None:
-        """The unit adopts the running container."""
+        """Install and start the systemd unit for a container that runs without it. The container is not restarted."""
         if self.lacks_unit:
             install_unit(self.container.runtime)
             self.machine.host.run("systemctl", "start", UNIT)
 
     def create_users(self) -> bool:
-        """Return whether there are new ones. A node that has run keeps the users of its components."""
+        """Create the system users of the components on a new host, and return whether any were created.
+
+        A node that has already run keeps the users of its components.
+        """
         if self.machine.container or self.inspection.revision:
             return False
         return bool(self.machine.host.run_setup("id yrnode-router >/dev/null || { create_users; echo created; }"))
@@ -293,7 +310,7 @@ class DeployedNode:
         self.wait_for_daemon()
 
     def start_container(self) -> None:
-        """Run the container that the node should have. One that does not fit is stopped and set aside."""
+        """Start the container that the node should have. An outdated one is stopped and kept for a rollback."""
         self.machine = machine = self.successor or self.machine
         machine.shell = self.container.enter_running()
         machine.keep_staged()
@@ -317,7 +334,10 @@ class DeployedNode:
             time.sleep(POLL_PERIOD_S)
 
     def upgrade(self) -> None:
-        """Replace only the daemon. If the new one does not start, the previous one runs again."""
+        """Restart the daemon with this version, while its components keep running.
+
+        If the new daemon does not start, the previous one runs again.
+        """
         by_systemd = self._is_unit_active()
         links = {path: self._call(agent.read_link, path) for path in (VERSION_LINK, COMMAND)}
         self._activate()
@@ -330,7 +350,7 @@ class DeployedNode:
             raise CommandFailed(f"{e}; the previous version was started again") from None
 
     def restart_daemon(self) -> StatusJson:
-        """Restart it with the installed version. The components keep running."""
+        """Restart the daemon with the installed version, and return its status. The components keep running."""
         before = self.wait_for_daemon()["started_at"]
         command = self.inspection.daemon or _BACKGROUND_COMMAND
         self._replace_daemon([str(COMMAND), *command[command.index("run") :]], by_systemd=self._is_unit_active())

@@ -1,4 +1,7 @@
-"""List the paths of its host that a node uses. `init` and `deploy` mount the same ones. No I/O."""
+"""List the host paths that a node uses, so that `init` and `deploy` mount the same ones into its container.
+
+No I/O.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,7 @@ def select_host_paths(values: Iterable[Path | str | None]) -> tuple[str, ...]:
 
 
 def list_flag_paths(args: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the values of these flags of vLLM that may name a file or a directory."""
+    """Yield the values in a group's `args` that belong to a vLLM flag which may name a file or a directory."""
     return _list_texts(list(map(parse_flags(args).get, _FLAGS_WITH_PATHS)))
 
 

@@ -28,20 +28,26 @@ _COMPILED = r"uid-\d+"
 
 @dataclass(frozen=True)
 class OwnEntries:
-    """The entries of `directory` that match `pattern`. `is_own_directory`: it is removed too once it is empty."""
+    """The files in `directory` that are yrnode's, as a regular expression for their names.
+
+    With `is_own_directory`, the directory is removed too once it is empty.
+    """
 
     directory: Path
     pattern: str
     is_own_directory: bool = False
 
     def matches(self, name: str) -> bool:
-        """Also for a rotated, damaged or half written copy."""
+        """Return whether the name is yrnode's. That includes a rotated, damaged or half written copy of its file."""
         copies = rf"(\.[1-3]|\.corrupt|\.unreadable-\d+|\.yrnode-new)?|\.({self.pattern})\.new"
         return bool(re.fullmatch(f"({self.pattern}){copies}", name))
 
 
 VERSIONS = OwnEntries(INSTALL_DIR / "venvs", rf"\d.*-{_DIGEST}", is_own_directory=True)
-"""Those of the .deb and the .rpm have a shorter suffix."""
+"""The environments of the yrnode versions that deployments have installed.
+
+Those of packages have a shorter suffix.
+"""
 PROGRAM_LINKS = OwnEntries(PROGRAMS_DIR, "|".join(PROGRAMS), is_own_directory=True)
 INSTALLATION = (
     PROGRAM_LINKS,
@@ -52,13 +58,13 @@ INSTALLATION = (
 
 
 def list_run_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
-    """The records and sockets of running components."""
+    """Return the patterns for the records and sockets of running components in the node's `run_dir`."""
     pattern = rf"({_match_components(cluster)})(\.json|\.sock)?|etcd\.json|yrnode\.sock|leftover-memory\.json"
     return [OwnEntries(get_node_directories(cluster, node).run_dir, pattern)]
 
 
 def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
-    """Logs and stored data."""
+    """Return the patterns for the node's logs and stored data."""
     own = get_node_directories(cluster, node)
     components = _match_components(cluster)
     access_files = "|".join(map(re.escape, (access_log.FILE, access_log.MARK_FILE)))
@@ -76,13 +82,16 @@ def list_data_entries(cluster: Cluster, node: str) -> list[OwnEntries]:
 
 
 def list_shared_entries(clusters: Iterable[Cluster]) -> list[OwnEntries]:
-    """The compiled files in a directory that the user has named. Other hosts and clusters may use them."""
+    """Return the patterns for the compiled files in `restarts.compile_dir`, which other hosts may use too."""
     named = (cluster.restarts.compile_dir for cluster in clusters)
     return [OwnEntries(directory, _COMPILED) for directory in named if directory]
 
 
 def _match_components(cluster: Cluster) -> str:
-    """Return a pattern for their names in paths. It lacks etcd, whose directory may have the user's backups."""
+    """Return a regular expression for the components' names as they appear in file names.
+
+    It leaves out etcd, whose directory may have the user's backups.
+    """
     services = [KEEPALIVED, *(name_service(key, service.part_of) for key, service in cluster.services.items())]
     names = (re.escape(name.replace("/", "-")) for name in services)
     ranks = (rf"rank-{re.escape(group)}-\d+(\.\d\d?)?(\.standby)?" for group in cluster.groups)
@@ -90,7 +99,7 @@ def _match_components(cluster: Cluster) -> str:
 
 
 def find_own_paths(connection: AgentConnection, wanted: Iterable[OwnEntries]) -> list[Path]:
-    """Return those that the host has, in the given order."""
+    """Return the paths on the host that match `wanted`, in the order of `wanted`."""
     distinct = list(dict.fromkeys(wanted))
     names = connection.call(undo.list_directories, *{entries.directory for entries in distinct})
     found = (e.directory / name for e in distinct for name in names.get(str(e.directory), ()) if e.matches(name))

@@ -1,4 +1,4 @@
-"""The record on each host of what deployments have changed there. Only a removal decides by it."""
+"""The record on each host of what deployments have changed there, from which `deploy --remove` undoes it."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ from yrnode.model.errors import UsageError
 from yrnode.process.lock import LOCK_FILE
 
 RECORD_FILE = Path("/var/lib/yrnode-deploy.json")
-"""It is outside the installation, because it lasts as long as the stored data."""
+"""The record's path. It is outside the installation, because it lasts as long as the stored data."""
 PACKAGE_SETUP = INSTALL_DIR / "setup"
 UNIT_FILE = Path("/usr/lib/systemd/system") / UNIT
 PODMAN_UNIT = "podman-restart.service"
-"""Deployments before 0.5.0 have enabled it."""
+"""Podman's unit that starts containers at boot. Deployments before 0.5.0 have enabled it."""
 USERS = ("yrnode-etcd", "yrnode-router")
 _USER_COMMENT = "Runs a component of yrnode"
 _UNIT_DIRECTORIES = (DEFAULT_RUN_DIR, Path("/var/lib/yrnode"), Path("/var/log/yrnode"))
-"""systemd creates them, whichever the cluster file names."""
+"""The directories that systemd creates for yrnode's unit, even if the cluster file names other ones."""
 
 
 class HostRecord(BaseModel, extra="allow"):
     text: str = ""
     """The cluster file of the last deployment."""
     files: dict[Path, dict[str, Any] | None] = {}
-    """For each written file or link, the one that it has replaced, or None."""
+    """Maps each written file or link to the saved original that it has replaced, or to None."""
     directories: set[Path] = set()
-    """Those that did not exist."""
+    """The directories that did not exist before a deployment."""
     foreign: set[Path] = set()
     """Entries that have one of yrnode's names, but existed before it first ran."""
     users: set[str] = set()
@@ -55,7 +55,10 @@ class HostRecord(BaseModel, extra="allow"):
 
 
 def record_changes(site: Site, node: DeployedNode) -> None:
-    """Call this before the changes, so that an interrupted deployment can be removed too."""
+    """Add to the host's record what this deployment is about to change.
+
+    Call this before the changes, so that an interrupted deployment can be removed too.
+    """
     machine = node.machine
     host = machine.host
     record = load_record(machine, site.file) or HostRecord()
@@ -94,7 +97,7 @@ def save_record(host: Shell, record: HostRecord) -> None:
 
 
 def load_record(machine: StagedMachine, file: ClusterFile) -> HostRecord | None:
-    """Return None if no deployment has changed the host."""
+    """Read the host's record, or return None if no deployment has changed the host."""
     with contextlib.suppress(ValidationError):
         return HostRecord.model_validate_json(read_file(machine.host, RECORD_FILE))
     is_deployed = own_files.find_own_paths(machine.connection, [own_files.VERSIONS])
@@ -102,7 +105,10 @@ def load_record(machine: StagedMachine, file: ClusterFile) -> HostRecord | None:
 
 
 def _infer_record(machine: StagedMachine, file: ClusterFile) -> HostRecord:
-    """0.3.0 has kept no record. What may be the user's is left out."""
+    """Reconstruct the record of a host that 0.3.0 has deployed, which wrote none.
+
+    What may be the user's is left out.
+    """
     host = machine.host
     text = read_file(host, CLUSTER_FILE).decode(errors="replace")
     cluster = parse_stored_text(text)
@@ -152,7 +158,7 @@ def identify_package(host: Shell) -> str:
 
 
 def read_file(host: Shell, path: Path) -> bytes:
-    """A missing file is empty."""
+    """Return the content of a file on the host. It is empty if the file is missing."""
     return bytes.fromhex(host.connection.call(agent.read, path)[0] or "")
 
 

@@ -1,4 +1,4 @@
-"""The hosts of a cluster file, connected and ready to be checked. Nothing here changes them."""
+"""Connect to all hosts of a cluster file, and prepare them for the checks. Nothing is installed here."""
 
 from __future__ import annotations
 
@@ -32,8 +32,11 @@ STATUS_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True)
 class Site:
-    """`cluster`: with the paths that it has on the hosts. `report`: shows a line of progress.
-    `needs_all`: also the fenced and replaced nodes. `left_out`: by node that is no longer in `nodes`, why."""
+    """The connected hosts of one cluster file.
+
+    `cluster` has the paths as they are on the hosts, and `report` prints a line of progress. With `needs_all`, even a
+    fenced or replaced node must work. `left_out` has the reason for each node that was dropped from `nodes`.
+    """
 
     file: ClusterFile
     cluster: Cluster
@@ -47,7 +50,10 @@ class Site:
         return [node for node in self.nodes if node.name in names]
 
     def leave_out(self, problems: Mapping[str, str]) -> dict[str, str]:
-        """Go on without those of these nodes that the cluster can do without. Return the problems of the others."""
+        """Drop those of the failed nodes that the cluster can do without, such as fenced ones.
+
+        Return the problems of the others, by node.
+        """
         status = self._read_status(problems) if problems and not self.needs_all else None
         if status is None:
             return dict(problems)
@@ -64,7 +70,10 @@ class Site:
         return remaining
 
     def _read_status(self, failed: Collection[str]) -> StatusJson | None:
-        """From the first node that reaches etcd. Its installed command works before the host is prepared."""
+        """Return the cluster's status from the first node that has not failed and reaches etcd.
+
+        It uses the installed command, which works before the host is prepared.
+        """
         for node in (node for node in self.nodes if node.name not in failed):
             with contextlib.suppress(CommandFailed, ValueError, KeyError):
                 # The command exits with 1 on a node that is not ready.
@@ -76,7 +85,7 @@ class Site:
         return None
 
     def run_or_leave_out(self, work: Callable[[DeployedNode], object]) -> None:
-        """Raises HostsFailed if the work fails on a node that is needed."""
+        """Run `work` on all nodes. Drop a node on which it fails, or raise HostsFailed if that node is needed."""
         try:
             run_on_all(self.nodes, work)
         except HostsFailed as e:
@@ -92,7 +101,7 @@ class Site:
 def open_site(
     file: ClusterFile, supplies: Supplies, report: Callable[[str], None], *, needs_all: bool = True
 ) -> Iterator[Site]:
-    """Raises HostsFailed."""
+    """Connect to the hosts, lock them and stage yrnode there, for the duration of the block. Raises HostsFailed."""
     cluster = parse_for_host(file.text, str(file.path))
     machines = [StagedMachine(name, target, supplies) for name, target in list_ssh_targets(cluster).items()]
     nodes = [DeployedNode(machine, cluster) for machine in machines]
@@ -110,7 +119,7 @@ def open_site(
 
 
 def list_ssh_targets(cluster: Cluster) -> dict[str, str]:
-    """Return the name for ssh of each node. It is empty for this machine."""
+    """Return the ssh destination of each node. It is empty for this machine."""
     # A machine behind a jump host may have the same private address as this one, so `ssh` counts first.
     return {name: n.ssh or ("" if find_interface(n.address) else n.address) for name, n in cluster.nodes.items()}
 

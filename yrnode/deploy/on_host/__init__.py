@@ -1,1 +1,1 @@
-"""Functions that run on a host with the staged yrnode, or in its container."""
+"""The functions that a deployment calls on a host or in its container, with the copy of yrnode that it has staged."""

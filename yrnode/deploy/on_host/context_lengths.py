@@ -35,7 +35,10 @@ class LengthRequest:
 
 @dataclass(frozen=True)
 class ContextLength:
-    """The tokens of one request. `accepted`: by the API server. `fitting`: in the engine, which may be fewer."""
+    """The most tokens that one request to a group may have.
+
+    `accepted` is the API server's limit, and `fitting` the engine's, which may be lower.
+    """
 
     group: str
     accepted: int
@@ -43,7 +46,7 @@ class ContextLength:
 
 
 def read_context_lengths(request: LengthRequest) -> list[ContextLength]:
-    """A server that does not answer is left out."""
+    """Return the context length of each vLLM server of this host. One that does not respond is left out."""
     host = create_host(parse_for_host(request.text), request.node, read_environment(None, request.is_in_image))
     return asyncio.run(_read_all([rank for rank in build_rank_specs(host) if "--headless" not in rank.argv]))
 
@@ -71,7 +74,10 @@ async def _request_length(http: aiohttp.ClientSession, rank: ComponentSpec) -> i
 
 
 def _find_reduced_length(log_file: Path) -> int | None:
-    """Find that of the last start. In vLLM 0.18, only the engine gets the result of `auto`."""
+    """Return the length to which `max-model-len: auto` has reduced the context at the last start in the rank's log.
+
+    In vLLM 0.18, only the engine gets that result, and the API server does not.
+    """
     length = None
     with contextlib.suppress(OSError), open_regular(log_file) as log:
         for found in filter(None, map(_START_OR_REDUCTION.search, log)):

@@ -34,7 +34,10 @@ print(json.dumps({
     "has_sdk": any(os.path.isfile(f"{directory}/yr/datasystem/__init__.py") for directory in paths),
 }))
 """
-"""Root runs it in isolated mode, so it names the further directories of a rank itself."""
+"""A script that prints the fields of `RankPython`.
+
+Root runs it in isolated mode, so it has to add a rank's user directory and PYTHONPATH to its search itself.
+"""
 
 
 @dataclass(frozen=True)
@@ -57,12 +60,12 @@ class RankPython:
 @dataclass(frozen=True)
 class FoundDatasystems:
     own_dscli: Path | None
-    """The program of the host or the image."""
+    """The `dscli` that the host or the image has, unless it is a deployment's copy."""
     python: RankPython | None
     problem: str = ""
     """Why the ranks' Python is not known."""
     has_usable_copy: bool = False
-    """An earlier deployment has copied a datasystem for this version of Python."""
+    """Whether an earlier deployment has copied a datasystem for this version of Python."""
 
 
 def find_datasystems(request: DatasystemRequest) -> FoundDatasystems:

@@ -1,4 +1,4 @@
-"""The variables that the daemon of this host has, or will get."""
+"""Read the environment variables that the daemon of this host has, or will get."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _OF_ONE_PROCESS = (INIT_PID_VARIABLE, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDO
 
 
 def find_daemon_process(state_dir: Path, *, may_be_hidden: bool) -> psutil.Process | None:
-    """Return the running daemon. `may_be_hidden`: one of another container or user is not an error."""
+    """Return the process of the running daemon, or None.
+
+    A daemon of another container or user raises UsageError, unless `may_be_hidden` is set.
+    """
     try:
         pid = find_daemon(str(state_dir / LOCK_FILE))
         return psutil.Process(pid) if pid else None
@@ -31,7 +34,10 @@ def find_daemon_process(state_dir: Path, *, may_be_hidden: bool) -> psutil.Proce
 
 
 def read_environment(daemon: psutil.Process | None, is_in_image: bool) -> dict[str, str]:
-    """Those of a login would hide what a service lacks."""
+    """Return the running daemon's variables, or else those that it will get in its container or as a service.
+
+    The variables of the ssh login are not used, because they would hide what a service lacks.
+    """
     if daemon is not None:
         return {name: value for name, value in daemon.environ().items() if name not in _OF_ONE_PROCESS}
     if is_in_image:

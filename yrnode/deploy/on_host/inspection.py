@@ -42,7 +42,11 @@ from yrnode.programs.vllm.preflight.fast_recovery import COMPILED_FILES
 
 @dataclass(frozen=True)
 class InspectionRequest:
-    """`files`, `programs`: where those are that are not installed yet. `is_draft`: what runs here does not matter."""
+    """The arguments for checking one host against the cluster file `text`.
+
+    `files` and `programs` have the temporary paths of what is not installed yet. `is_draft` is set by `yrnode init`,
+    for which it does not matter what runs on the host.
+    """
 
     text: str
     node: str
@@ -53,13 +57,13 @@ class InspectionRequest:
     is_draft: bool = False
     is_trial: bool = False
     is_beside_daemon: bool = False
-    """The daemon may run in another container."""
+    """Whether the checks run in a temporary container, while the daemon may run in another one."""
     driver: DriverReadings | None = None
 
 
 @dataclass(frozen=True)
 class UsedRevision:
-    """The one that the node runs, or would start with. `reversal`: the changes that the new file undoes."""
+    """The revision that a node runs, or would start with. `reversal` has the changes that the new file undoes."""
 
     number: int
     text: str
@@ -77,7 +81,11 @@ class RankProcess:
 
 @dataclass(frozen=True)
 class Inspection:
-    """`models`: by directory and file, what must be equal. `daemon`: its command line, if it runs."""
+    """The findings of one host's checks, and what a deployment needs to know of that host.
+
+    `facts` and `models` must be equal on all hosts; `models` describes each file of each model directory. `daemon` is
+    the daemon's command line, or empty if none runs.
+    """
 
     findings: list[Finding]
     facts: dict[str, str]
@@ -85,10 +93,10 @@ class Inspection:
     env: dict[str, str]
     daemon: list[str]
     working_dir: str
-    """That of the daemon, whose command line may have relative paths."""
+    """The daemon's working directory, because its command line may have relative paths."""
     revision: UsedRevision | None
     ranks: list[RankProcess] = field(default_factory=list)
-    """As the new file would start them."""
+    """The node's ranks as the new file would start them."""
     missing_paths: dict[str, str] = field(default_factory=dict)
     """The paths that a rank names and the container lacks, each with its flag or variable."""
     ports: list[RequiredPort] = field(default_factory=list)
@@ -100,13 +108,13 @@ def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = Fal
 
 
 def differ_beyond_deploy(stored_text: str, text: str) -> bool:
-    """Whether the texts differ in a key that the daemons use."""
+    """Return whether two cluster files differ outside their `deploy` section, which the daemons do not use."""
     stored = parse_for_host(stored_text, is_stored=True)
     return stored.model_dump(exclude={"deploy"}) != parse_for_host(text).model_dump(exclude={"deploy"})
 
 
 def read_daemon_command(request: Path) -> list[str]:
-    """`request`: the node's state_dir. The result is empty if no daemon runs."""
+    """Return the command line of the daemon whose `state_dir` is `request`. It is empty if none runs."""
     pid = find_daemon(str(request / LOCK_FILE))
     return psutil.Process(pid).cmdline() if pid else []
 
@@ -166,7 +174,7 @@ def _describe_rank(spec: ComponentSpec) -> RankProcess:
 
 
 def use_copies(cluster: Cluster, copies: dict[str, Path]) -> Cluster:
-    """Let the checks find the programs that are not installed yet, as the daemon will."""
+    """Return the cluster with `bin` pointing at the staged programs, so that the checks find what the daemon will."""
     programs = {key: (str(copies[argv[0]]), *argv[1:]) for key, argv in cluster.bin if argv and argv[0] in copies}
     if "etcd" in copies and not (PROGRAMS_DIR / "etcd").exists():
         # A first copy only adds a choice: a member keeps its etcd if the copy does not fit its data.
@@ -176,7 +184,7 @@ def use_copies(cluster: Cluster, copies: dict[str, Path]) -> Cluster:
 
 
 def _check_unused_copies(cluster: Cluster, request: InspectionRequest) -> list[Finding]:
-    """A path under `bin`, which `init` may have written, hides the copy of a program."""
+    """Warn of each copied program that a path under `bin` hides. `init` may have written that path."""
     found = []
     for key, argv in cluster.bin:
         if argv and "/" in argv[0] and (name := os.path.basename(argv[0])) in request.programs:
@@ -186,7 +194,10 @@ def _check_unused_copies(cluster: Cluster, request: InspectionRequest) -> list[F
 
 
 def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path) -> UsedRevision | None:
-    """Raises UsageError if the host is another node, or one that a deployment cannot manage."""
+    """Return the revision that this host runs or would start with, or None if it has none.
+
+    Raises UsageError if the host is another node, or one that a deployment cannot manage.
+    """
     files = RevisionFiles(state_dir)
     saved = files.load_state()
     file = saved.file or find_file()
@@ -212,7 +223,10 @@ def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path
 
 
 def compare_with_history(text: str, current: Revision, revisions: list[Revision]) -> UsedRevision:
-    """`text`: of the new file. `revisions`: all that the node has saved."""
+    """Return the current revision, with the changes that the new file `text` would undo.
+
+    `revisions` are all that the node has saved.
+    """
     if text == current.text:
         return UsedRevision(current.number, current.text)
     earlier = [revision for revision in revisions if revision.number < current.number]
@@ -228,7 +242,10 @@ def compare_with_history(text: str, current: Revision, revisions: list[Revision]
 
 
 def check_listen_address(cluster: Cluster, node: str) -> list[Finding]:
-    """No daemon starts with an address that it cannot bind, so `warn_only` does not apply."""
+    """Return a blocker if this host cannot bind the address of `api.listen`.
+
+    No daemon would start then, so `warn_only` does not apply.
+    """
     api = get_api_settings(cluster, node)
     try:
         # The real port is left alone, because a daemon may be about to bind it.
@@ -247,7 +264,7 @@ def _describe_files(model: Path) -> dict[str, str]:
 
 
 def _replace_paths(value: Any, paths: Mapping[Path, Path]) -> Any:
-    """In a part of the cluster file."""
+    """Return a copy of a parsed cluster file, or of a part of it, in which each path is mapped through `paths`."""
     if isinstance(value, BaseModel):
         new = {key: _replace_paths(item, paths) for key, item in value}
         return value.model_copy(update={key: item for key, item in new.items() if item != getattr(value, key)})

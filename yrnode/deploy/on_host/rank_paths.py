@@ -11,13 +11,13 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight.finding import PreflightContext
 
 CANN_DIR = "/usr/local/Ascend"
-"""The image has its own."""
+"""The directory of the CANN toolkit. It is not mounted from the host, because the image has its own."""
 _SEARCH_LISTS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 PATH_IN_TEXT = re.compile(r"""(?:^|(?<=[\s"'=:,;\[]))/[^/\s"':,;\]][^\s"':,;\]\\]*""")
 
 
 def find_missing_paths(context: PreflightContext) -> dict[str, str]:
-    """Return each with its flag or variable."""
+    """Return the paths that a rank names and this container lacks, each with its flag or variable."""
     mentioned: dict[str, str] = {}
     for rank in context.select_specs("rank"):
         mentioned |= find_mentioned_paths(rank, os.environ)

@@ -1,4 +1,4 @@
-"""Recognize by its keys that a cluster file undoes later revisions. No I/O."""
+"""Recognize that a cluster file undoes recent revisions, as an outdated copy of the file does. No I/O."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ class Reversal:
     equal_revision: int = 0
     """The earlier revision from which the file differs at most in comments and formatting, or 0."""
     undone_keys: dict[int, list[str]] = field(default_factory=dict)
-    """By revision, the keys that get back the value that they had before it."""
+    """Maps a revision's number to the keys that the file sets back to their values before that revision."""
 
 
 def find_reversal(cluster: Cluster, history: Mapping[int, Cluster]) -> Reversal:
-    """`history`: the revisions by number. The highest is the current one."""
+    """Return which revisions `cluster` undoes. `history` has them by number, and the highest is the current one."""
     values = cluster.model_dump(mode="json")
     differences = {
         number: [change.key for change in diff_settings(revision.model_dump(mode="json"), values)]

@@ -37,7 +37,7 @@ _MAX_MESSAGE_LENGTH = 400
 
 @dataclass(frozen=True)
 class SurveyRequest:
-    """`user`: the one that has logged in."""
+    """The arguments of `survey_host`. `user` is the user that has logged in over ssh."""
 
     model: Path
     user: str
@@ -48,7 +48,11 @@ class SurveyRequest:
 
 @dataclass(frozen=True)
 class Survey:
-    """`interfaces`: that of the default route is first. `programs`: for `bin`, those that only a login finds."""
+    """The hardware, programs and model of one host, from which `yrnode init` drafts a cluster file.
+
+    The first of `interfaces` has the default route. `programs` has the entries for `bin`: the programs that a login
+    shell finds, and the daemon would not.
+    """
 
     interfaces: list[ipaddress.IPv4Interface]
     memory_bytes: int
@@ -101,7 +105,10 @@ def survey_host(request: SurveyRequest) -> Survey:
 
 
 def _read_devices(driver: npus.Driver) -> dict[int, NpuDevice]:
-    """Raises UsageError if the tool fails, because guessed sizes would stay in the file."""
+    """Return the NPUs that `npu-smi info` lists, by number.
+
+    Raises UsageError if the tool fails, because guessed sizes would stay in the cluster file.
+    """
     if not driver.has_tool(npus.TOOL):
         return {}
     [result] = driver.run_tools([[npus.TOOL, "info"]], TOOL_TIMEOUT_S)
@@ -115,7 +122,10 @@ def _read_devices(driver: npus.Driver) -> dict[int, NpuDevice]:
 
 
 def _has_auto_length(program: str, env: Mapping[str, str]) -> bool:
-    """All supported releases have it, so only the source of an older one counts against it."""
+    """Return whether the installed vLLM takes `--max-model-len auto`.
+
+    All supported releases do, so the result is False only if the source shows an older one.
+    """
     script = shutil.which(program, path=env["PATH"]) or program
     sources = read_installed_sources(script, env, "vllm/engine/arg_utils.py")
     return all("human_readable_int_or_auto" in source for source in sources)
@@ -130,7 +140,10 @@ def _list_interfaces() -> list[ipaddress.IPv4Interface]:
 
 
 def _find_login_programs(user: str, service_path: str) -> dict[str, str]:
-    """conda and the like change PATH only in an interactive shell."""
+    """Return by key of `bin` the programs that the user's login shell finds, and the daemon would not.
+
+    The shell is interactive, because conda and the like change PATH only there.
+    """
     switch = [] if user == getpass.getuser() else ["sudo", "-n", "-H", "-u", user]
     output = run_command([*switch, "bash", "-lic", 'echo "PATH=$PATH"'], None, TOOL_TIMEOUT_S).output
     directories = [*output.rpartition("PATH=")[2].partition("\n")[0].split(":"), *os.get_exec_path()]

@@ -95,7 +95,7 @@ def collect_node(request: CollectionRequest) -> list[dict[str, str]]:
 
 
 def _list_driver_sources(driver: DriverReadings) -> dict[str, Source]:
-    """Return the host's readings, which replace those of this container without NPUs."""
+    """Return the archive's files about the NPUs from the host's readings, because this container has no NPUs."""
     texts = {"host/devices": "".join(f"/dev/davinci{number}\n" for number in driver.devices)}
     for command, result in driver.results.items():
         tool = command.split()[0]
@@ -108,7 +108,10 @@ def _list_driver_sources(driver: DriverReadings) -> dict[str, Source]:
 
 
 def _create_host(cluster: Cluster, request: InspectionRequest) -> Host:
-    """`yrnode check` reports a missing script of `env_from`. The running ranks can be reached without it."""
+    """Return the `Host` from which this node's specs are built, without the `env_from` scripts that are missing.
+
+    `yrnode check` reports such a script. The running ranks can be reached without it.
+    """
     present = list_present_scripts(cluster)
     scripts = cluster.env_from if len(present) == len(cluster.env_scripts) else present
     return create_host(cluster, request.node, read_environment(None, request.is_in_image), scripts)

@@ -46,7 +46,7 @@ def format_rounds(rounds: Sequence[Round]) -> Iterator[str]:
 
 
 def list_container_warnings(containers: Mapping[str, Container], keys: Deploy) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a node and a warning. `containers`: by node."""
+    """Yield the plan's warnings about containers, as pairs of a node and a text. `containers` has them by node."""
     do_differ = len({container.spec.image_id for container in containers.values()}) > 1
     for node, container in containers.items():
         spec = container.spec

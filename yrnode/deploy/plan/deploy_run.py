@@ -20,14 +20,14 @@ class CheckOptions:
     """The options of the read-only phases."""
 
     is_trial: bool = False
-    """The old deployment still runs, so busy ports and NPUs are expected."""
+    """Whether the operator's old deployment still runs, so that busy ports and NPUs are expected."""
     is_quick: bool = False
     allows_differences: bool = False
 
 
 @dataclass
 class DeployRun:
-    """A confirmed plan while it is carried out."""
+    """The state of a deployment while its confirmed plan is carried out. Each phase gets it."""
 
     site: Site
     plan: Plan
@@ -35,14 +35,14 @@ class DeployRun:
     confirm: Callable[[str], None] | None
     """Asks a question, and raises CommandFailed if the answer is no. None with --yes."""
     warnings: list[str] = field(default_factory=list)
-    """Those that the phases have reported, for the JSON result."""
+    """The warnings that the phases have printed, for the JSON result."""
     failures: list[str] = field(default_factory=list)
-    """They stop no phase. The command prints them after its result, and exits with 1."""
+    """The errors that stop no phase. The command prints them after its result, and exits with 1."""
     is_switch: bool = False
-    """The old deployment serves until the files are installed."""
+    """Whether --switch was given: the operator's old deployment serves until the files are installed."""
     traffic: TrafficCheckOptions = field(default_factory=TrafficCheckOptions)
     status: StatusJson = field(init=False)
-    """That of the serving cluster, from `wait_until_serving` on."""
+    """The status of the serving cluster. The phase `wait_until_serving` sets it."""
     max_model_len: dict[str, int] = field(default_factory=dict)
 
     @property

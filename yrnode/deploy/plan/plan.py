@@ -1,4 +1,4 @@
-"""What a deployment will do on checked hosts, and why it must not. No I/O."""
+"""Decide what a deployment will do on checked hosts, or refuse it. No I/O."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 @dataclass(frozen=True)
 class Plan:
     steps: dict[str, list[str]]
-    """By node, its lines in the plan."""
+    """The lines that the plan shows for each node."""
     members: list[str]
     """The nodes of the running revision. The others start after `apply`."""
     is_stopped: bool
-    """No node runs."""
+    """Whether the whole cluster is stopped: no node runs a daemon."""
     replaced: int | None
     """The number of the running revision, if the file differs from it."""
     changes: list[ChangeEffectJson]
@@ -52,7 +52,7 @@ class Plan:
 
 
 def build_plan(site: ObservedSite, *, is_unattended: bool) -> Plan:
-    """Raises CommandFailed or UsageError."""
+    """Decide what the deployment changes, or refuse it with CommandFailed or UsageError."""
     if problems := list(_find_problems(site)):
         raise HostsFailed(problems)
     pending = list_pending_targets(site.status)
@@ -86,10 +86,13 @@ def build_plan(site: ObservedSite, *, is_unattended: bool) -> Plan:
 
 
 def _find_replaced_revision(site: ObservedSite) -> UsedRevision | None:
-    """Return the latest revision of the hosts, unless it has the file's text."""
+    """Return the hosts' latest revision, which the file will replace. Return None if it has the file's text."""
 
     def get_priority(revision: UsedRevision) -> tuple[int, int, int]:
-        """A node that has joined late may lack the earlier revisions."""
+        """Prefer the latest revision, as seen by the node with the most history.
+
+        One that joined late may lack some.
+        """
         return revision.number, revision.reversal.equal_revision, len(revision.reversal.undone_keys)
 
     latest = max((node.revision for node in site.nodes if node.revision), key=get_priority, default=None)
@@ -97,7 +100,10 @@ def _find_replaced_revision(site: ObservedSite) -> UsedRevision | None:
 
 
 def _describe_reversal(site: ObservedSite, current: UsedRevision, *, is_unattended: bool) -> list[str]:
-    """Raises CommandFailed for an unattended deployment of an earlier revision."""
+    """Return the warnings that the file undoes recent revisions.
+
+    Raises CommandFailed if the file equals an earlier revision and no operator confirms the plan.
+    """
     fetch = "get the current file with yrnode config show, and restore its redacted secrets"
     undone = sorted(current.reversal.undone_keys.items())
     lines = [f"{site.path} undoes revision {number} in {shorten_names(keys)}" for number, keys in undone]

@@ -19,27 +19,27 @@ class ObservedContainer:
 
     image: str
     change: str = ""
-    """The plan's line, if the container is outdated or its replacement was interrupted."""
+    """The plan's line about the container, if it is outdated or its replacement was interrupted."""
     is_outdated: bool = False
     changes_image: bool = False
     has_moves: bool = False
     lacks_unit: bool = False
     image_id: str = ""
     keeps_image: bool = False
-    """See `Container`."""
+    """Whether the present container's image stays, because none is requested or the host lacks the requested tag."""
 
 
 @dataclass(frozen=True)
 class ObservedNode:
     name: str
     version: str = ""
-    """That of the daemon, or else of the installed command."""
+    """The yrnode version of the daemon, or else of the installed command."""
     status: StatusJson | None = None
     revision: UsedRevision | None = None
     container: ObservedContainer | None = None
     is_running: bool = False
     is_interrupted: bool = False
-    """An earlier run has begun to replace its container."""
+    """Whether an earlier run has begun to replace the node's container."""
     needs_upgrade: bool = False
     has_systemd: bool = True
     new_programs: Sequence[str] = ()
@@ -47,7 +47,7 @@ class ObservedNode:
     """The datasystem of the host or image, if it replaces an earlier copy."""
     new_files: Sequence[Path] = ()
     overwritten_files: Sequence[Path] = ()
-    """Those of the new files that exist with another content, except for the cluster file."""
+    """The new files that replace an existing one with other content, except for the cluster file."""
 
     @property
     def has_outdated_container(self) -> bool:
@@ -68,7 +68,7 @@ class ObservedSite:
     nodes: Sequence[ObservedNode]
     left_out: Mapping[str, str] = field(default_factory=dict)
     new_ca_dir: Path | None = None
-    """Where the deployment creates a CA."""
+    """The directory in which the deployment creates a certificate authority, if it needs a new one."""
     unused_ca_dir: Path | None = None
     """The operator's directory `ca`, if the hosts have another CA."""
     kept_programs: Mapping[str, Path] = field(default_factory=dict)

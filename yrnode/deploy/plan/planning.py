@@ -17,7 +17,7 @@ from yrnode.model.text import WARNING_MARK
 
 
 def plan_deployment(site: Site, *, is_unattended: bool) -> Plan:
-    """Raises CommandFailed or UsageError."""
+    """Observe the hosts, and return the plan. Raises CommandFailed or UsageError if the deployment is refused."""
     plan = build_plan(_observe_site(site), is_unattended=is_unattended)
     return _add_effects(site, plan) if plan.replaced else plan
 
@@ -73,7 +73,10 @@ def _observe_container(node: DeployedNode) -> ObservedContainer:
 
 
 def _add_effects(site: Site, plan: Plan) -> Plan:
-    """Only a daemon can preview the effect of each change, and it rejects new keys until all nodes are upgraded."""
+    """Add to the plan what each changed key will restart, as `apply --dry-run` on a node reports it.
+
+    Only a daemon can preview that. It rejects new keys until all nodes are upgraded, so an upgrade has no preview.
+    """
     ready = [node for node in site.select(plan.members) if node.status and not node.status["config"]["blocker"]]
     if not ready or any(node.needs_upgrade for node in site.nodes):
         return plan

@@ -15,13 +15,13 @@ Batch = tuple[str, ...]
 
 @dataclass(frozen=True)
 class RoleHealth:
-    """The roles of the nodes, and which of them work."""
+    """Which nodes run the groups, etcd and the routers, and which of those are ready."""
 
     groups: Mapping[str, Collection[str]] = field(default_factory=dict)
-    """By group, its nodes."""
+    """The nodes of each group."""
     replica_sets: Sequence[Sequence[str]] = ()
     members: frozenset[str] = frozenset()
-    """The nodes of etcd."""
+    """The nodes that run a member of etcd."""
     routers: frozenset[str] = frozenset()
     ready_groups: frozenset[str] = frozenset()
     ready_members: frozenset[str] = frozenset()
@@ -56,19 +56,25 @@ class RoleHealth:
 
 @dataclass(frozen=True)
 class Round:
-    """Nodes that are drained together, and return together. `batches`: those that get another container, in order."""
+    """One step of a rolling update: nodes that are drained together, and rolled back together.
+
+    `batches` has those of them that get another container, in order.
+    """
 
     nodes: tuple[str, ...]
     batches: tuple[Batch, ...]
     groups: tuple[str, ...]
     outages: tuple[str, ...]
     is_at_once: bool = False
-    """Nothing serves anyway, so members of etcd and routers do not wait for each other."""
+    """Whether the service is down anyway, so that members of etcd and routers need not wait for each other."""
 
 
 @dataclass(frozen=True)
 class NodeChange:
-    """`has_begun`: an earlier run was interrupted here. `has_moves`: the right container does not run yet."""
+    """A node whose container is to be replaced.
+
+    `has_begun`: an earlier run was interrupted here. `has_moves`: the right container does not run yet.
+    """
 
     name: str
     is_running: bool = True
@@ -77,14 +83,17 @@ class NodeChange:
 
 
 def plan_rounds(changes: Sequence[NodeChange], health: RoleHealth, joined: Iterable[Sequence[str]]) -> list[Round]:
-    """Return one round for each replica. `joined`: the sets of groups that have to change together."""
+    """Divide the nodes into the rounds of a rolling update, usually one for each replica.
+
+    `joined` has the sets of groups that have to change together.
+    """
     # Stopped members of etcd may need each other for a quorum.
     unfinished = {change.name for change in changes if change.has_begun or not change.is_running}
     links = [unfinished, *map(set, health.groups.values())]
     links += ({node for group in groups for node in health.groups.get(group, ())} for groups in joined)
 
     def get_priority(nodes: list[str]) -> tuple[bool, bool, bool]:
-        """What is down anyway is first. A node without ranks cannot show that an image works, so it is last."""
+        """Sort first what is down anyway. A node without ranks cannot show that an image works, so it is last."""
         groups = health.list_groups(nodes)
         return unfinished.isdisjoint(nodes), not groups, health.ready_groups.issuperset(groups)
 
@@ -115,7 +124,10 @@ def _join_nodes(nodes: Sequence[str], links: Iterable[set[str]]) -> list[list[st
 def divide_into_batches(
     changes: Sequence[NodeChange], health: RoleHealth, *, is_at_once: bool = False
 ) -> tuple[Batch, ...]:
-    """Running members of etcd and routers change one at a time, after the other nodes. Broken ones are first."""
+    """Divide the nodes of a round into batches, whose containers are replaced one batch after another.
+
+    Running members of etcd and routers change one at a time, after the other nodes. Broken ones are first.
+    """
     with_role = frozenset() if is_at_once else health.members | health.routers
     broken = (health.members - health.ready_members) | (health.routers - health.ready_routers)
     singles = [change.name for change in changes if change.is_running and change.name in with_role]
@@ -125,7 +137,10 @@ def divide_into_batches(
 
 
 def order_drains(batches: Sequence[Batch], health: RoleHealth) -> list[Batch]:
-    """One router of a batch is drained last. Otherwise each would stop and leave its requests to the others."""
+    """Return the batches in which the nodes are drained, with one router of each batch after the others.
+
+    Otherwise each router would stop at once and leave its requests to the others.
+    """
     drains: list[Batch] = []
     for batch in batches:
         routers = [node for node in batch if node in health.ready_routers]
@@ -169,7 +184,7 @@ def list_unplanned_outages(
 def choose_watched_groups(
     planned: Round, rounds: Sequence[Round], health: RoleHealth, restart_s: float
 ) -> list[WatchedGroup]:
-    """Return the groups whose traffic is checked after a round."""
+    """Return the groups whose requests the traffic check watches after a round."""
     earlier = [name for each in rounds[: rounds.index(planned)] for name in each.groups]
     serving = health.ready_groups.union(planned.groups)
     replica_sets = ([name for name in names if name in serving] for names in health.replica_sets)

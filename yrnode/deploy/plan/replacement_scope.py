@@ -18,12 +18,14 @@ from yrnode.model.layout import name_service
 
 @dataclass(frozen=True)
 class ReplacementScope:
+    """The plan for a rolling update of containers: its rounds, and what need not work after them."""
+
     rounds: Sequence[Round] = ()
     has_begun: bool = False
-    """One of the nodes is stopped, or an earlier run was interrupted there."""
+    """Whether one of the nodes is already stopped, or an earlier run was interrupted there."""
     idle_groups: frozenset[str] = frozenset()
     ignored: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """By node, the components whose failure does not count against its new container."""
+    """The components of each node whose failure does not count against its new container."""
 
     @property
     def nodes(self) -> list[str]:
@@ -31,9 +33,10 @@ class ReplacementScope:
 
 
 def plan_replacement(site: ObservedSite, running: Cluster, *, has_other_changes: bool) -> ReplacementScope:
-    """`running`: the stored revision, with which the new containers start.
+    """Plan the rolling update of the outdated containers. It has no rounds if the cluster is stopped.
 
-    `has_other_changes`: a rollout follows, which may repair the groups that do not serve now.
+    `running` is the stored revision, with which the new containers start. `has_other_changes` means that a rollout
+    follows, which may repair the groups that do not serve now.
     """
     members = [node for node in site.nodes if node.name in running.nodes]
     _reject_mixed_images(members, running)
@@ -60,7 +63,7 @@ def plan_replacement(site: ObservedSite, running: Cluster, *, has_other_changes:
 
 
 def _reject_mixed_images(members: Sequence[ObservedNode], running: Cluster) -> None:
-    """A host must not keep its image by default while another host of its replica changes to a different one."""
+    """Raise CommandFailed if one host of a replica would keep its image by default while another changes it."""
     containers = {node.name: node.container for node in members if node.container}
     for (one, changed), (other, kept) in permutations(containers.items(), 2):
         if not (changed.changes_image and kept.keeps_image) or changed.image_id == kept.image_id:

@@ -1,4 +1,4 @@
-"""What the statuses of the nodes mean for a replacement of containers. No I/O."""
+"""Read from the nodes' statuses whether new containers serve, are still starting or have failed. No I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ _BLOCKING = {reason.value for reason in (*HOST_PROBLEMS, Reason.START_STUCK)}
 
 
 def build_health(statuses: Mapping[str, StatusJson | None], idle: Collection[str] = ()) -> RoleHealth:
-    """`statuses`: of all nodes that are deployed. `idle`: further groups that need not serve."""
+    """Summarize the statuses of all deployed nodes as a `RoleHealth`.
+
+    `idle` has further groups that need not serve.
+    """
     present = {node: status for node, status in statuses.items() if status}
     if not present:
         return RoleHealth()
@@ -59,7 +62,7 @@ def are_ready(status: StatusJson, *names: str) -> bool:
 
 
 def list_unready(status: StatusJson | None) -> list[str]:
-    """Return the single components that should run, but do not work."""
+    """Return the node's components outside any group that should run, but are not ready."""
     components = status["components"].items() if status else ()
     singles = ((name, each) for name, each in components if each["group"] is None)
     return [name for name, each in singles if each["should_run"] and each["state"] != "ready"]
@@ -92,7 +95,10 @@ def list_awaited(status: StatusJson, groups: Collection[str], ignored: Collectio
 
 
 def _is_awaited(check: CheckJson) -> bool:
-    """A test that is off or impossible is not awaited. A daemon before 0.4.0 reports only the status."""
+    """Return whether a rolling update still waits for this check to pass.
+
+    It does not wait for one that is off or impossible. A daemon before 0.4.0 reports only the status.
+    """
     return check["status"] == "fail" or check.get("is_awaited", check["status"] != "ok")
 
 

@@ -1,6 +1,7 @@
-"""The near end of a forwarded command: shows its output, passes on answers and signals, and saves its files.
+"""The operator's end of a command that runs on a node or in a container. `runner.py` is the other end.
 
-A host with a container runs this with Python 3.7 or later.
+It shows the command's output, passes on typed input and signals, and saves the files that the command writes. A host
+with a container runs this with Python 3.7 or later.
 """
 
 from __future__ import annotations
@@ -21,12 +22,18 @@ from yrnode.model.text import QUESTION_END
 
 _STDIN, _STDOUT, _STDERR = range(3)
 _VARIABLES = ("TERM", "COLORTERM", "NO_COLOR")
-"""They describe the terminal. The far end removes those that are missing here, since sudo sets TERM=unknown."""
+"""The variables that describe the terminal.
+
+The runner unsets those that are missing here, since sudo sets TERM=unknown.
+"""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGWINCH)
 
 
 class ForwardedCommand:
-    """`runner`: the connection to `runner.py`. `place`: where that runs, for messages."""
+    """A yrnode command that runs on a node or in a container, attached to this terminal.
+
+    `runner` is the connection to `runner.py`. `place` names where that runs, for messages.
+    """
 
     def __init__(self, runner: MessagePipes, files: FileArguments, place: str) -> None:
         self._runner = runner
@@ -41,7 +48,10 @@ class ForwardedCommand:
         self._received = tempfile.SpooledTemporaryFile(CHUNK_BYTES)  # noqa: SIM115  `run` closes it
 
     def run(self, *program: str) -> int:
-        """Return the exit code. `program`: the command that starts yrnode at the far end."""
+        """Run the command, and return its exit code.
+
+        `program` is the command line that starts yrnode at the far end.
+        """
         self._runner.send(
             argv=[*program, *self._files.argv],
             env={name: os.environ.get(name) for name in _VARIABLES},
@@ -78,7 +88,7 @@ class ForwardedCommand:
                 return int(message["code"])
 
     def _receive_messages(self) -> Iterator[dict[str, Any]]:
-        """While it waits, it passes on an answer and the end of stdout's reader."""
+        """Yield the runner's messages. Meanwhile, pass on the operator's input, and that stdout was closed."""
         self._poll.register(self._runner.reader, select.POLLIN)
         # Errors and hang-ups are reported without being requested.
         self._poll.register(_STDOUT, 0)
@@ -129,7 +139,10 @@ class ForwardedCommand:
                 signal.signal(number, handler)
 
     def _forward_signal(self, number: int, frame: object) -> None:
-        """The command ends by itself, and can restore the terminal. A second signal does not wait for that."""
+        """Pass a signal on to the command, which can then restore the terminal and exit.
+
+        A second Ctrl-C or other ending signal does not wait for that.
+        """
         if number != signal.SIGWINCH:
             if self._ending_signal:
                 raise EOFError

@@ -18,9 +18,12 @@ from yrnode.deploy.remote.runner import OUTPUT_DIR, encode_bytes
 from yrnode.model.errors import CommandFailed, UsageError
 
 CONFIG_DIR = "/etc/yrnode/"
-"""A container has that of its host."""
+"""The directory whose files are not sent, because a container mounts that of its host."""
 MAX_SENT_BYTES = 16 * 1024**2
-"""More than a cluster file may have, so that the command reports the limit."""
+"""The most bytes that are sent of one file.
+
+It is more than a cluster file may have, so the command reports the limit.
+"""
 COMMANDS_WITH_PATH = ("apply", "check", "render", "collect", "files")
 SWITCHES = (
     "--help",
@@ -34,7 +37,7 @@ SWITCHES = (
     "--schema",
     "--quick",
 )
-"""The long options of those commands that have no value."""
+"""The long options of `COMMANDS_WITH_PATH` that take no value."""
 _ARCHIVE_SUFFIX = ".tar.gz"
 
 
@@ -67,14 +70,17 @@ def _find_positional(argv: Sequence[str]) -> int | None:
 
 
 class FileArguments:
-    """`argv`: the command with the paths of the far end. Raises UsageError for a file that cannot be used here."""
+    """Finds the paths in a forwarded command's arguments, and carries those files to and from the far end.
+
+    The attribute `argv` has the paths of the far end. Raises UsageError for a file that cannot be used here.
+    """
 
     def __init__(self, argv: Sequence[str], default_config: str = "") -> None:
         self.argv, config = split_config(argv)
         self.sent: list[tuple[str, int, str]] = []
-        """Each file with its name in the temporary directory, its mode and its content."""
+        """The files to send, each with its name in the temporary directory, its mode and its content."""
         self.destination: Path | None = None
-        """Where the files belong that the command writes."""
+        """The local directory for the files that the command writes."""
         self._directory = f"/tmp/yrnode-{secrets.token_hex(8)}"  # noqa: S108  the runner creates it exclusively
         self._local_prefixes: dict[str, str] = {}
         # Help needs no file, and the command itself reports a wrong order of its arguments.
@@ -90,11 +96,14 @@ class FileArguments:
 
     @property
     def directory(self) -> str:
-        """Empty if the command has no files, so that it also runs with a full disk."""
+        """The temporary directory at the far end.
+
+        Empty if the command has no files, so that it runs with a full disk.
+        """
         return self._directory if self._local_prefixes else ""
 
     def restore_paths(self, output: bytes) -> bytes:
-        """Put the paths that were typed into complete lines of output."""
+        """Replace the temporary paths in complete lines of output with those that the operator has typed."""
         lines = output.splitlines(keepends=True)
         for far, local in self._local_prefixes.items():
             escaped = json.dumps(local)[1:-1]

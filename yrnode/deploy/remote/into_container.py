@@ -17,7 +17,7 @@ from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, Usa
 
 
 def main(runtime: str, container: str, program: str, *argv: str) -> int:
-    """`program`: the path of yrnode in the container."""
+    """Run `yrnode ARGV` in the container, and return its exit code. `program` is the path of yrnode there."""
     try:
         return _run_in_container(runtime, container, program, argv)
     except UsageError as e:
@@ -55,7 +55,10 @@ def _run_in_container(runtime: str, container: str, program: str, argv: Sequence
 
 
 def _warn_of_stale_mounts(runtime: str, container: str, python: str) -> str:
-    """Return the command's error if the cluster file names such a path."""
+    """Print a warning if the container still has mounted files that the host has replaced.
+
+    Return an error message if the cluster file names such a path, and otherwise an empty string.
+    """
     stale, is_used, node = describe_stale_mounts(runtime, container, python)
     if stale:
         print(f"warning: {node}: {stale}", file=sys.stderr, flush=True)
@@ -69,7 +72,10 @@ def _delivers_changes(argv: Sequence[str]) -> bool:
 
 
 def _open_standard_files() -> None:
-    """If one is missing, as in some cron jobs, a pipe would get its number."""
+    """Open /dev/null for a closed stdin, stdout or stderr, as in some cron jobs.
+
+    Otherwise a pipe would get its number.
+    """
     while os.open(os.devnull, os.O_RDWR) <= 2:
         pass
 

@@ -1,4 +1,4 @@
-"""Find a node that answers over ssh, and run one command there."""
+"""Find a node that responds over ssh, and run one command there."""
 
 from __future__ import annotations
 
@@ -22,14 +22,20 @@ if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
 
 NEXT_NODE_DELAY_S = 5.0
-"""After this time without an answer, the next node is tried too."""
+"""After this time without a response from one node, the next one is tried too."""
 STATUS_TIMEOUT_S = 30.0
 SEARCH_TIMEOUT_S = 60.0
-"""For the last node. A login may hang, which no option of ssh limits."""
+"""How long to wait after the last node was tried. A login may hang, which no option of ssh limits."""
 MAX_COMPARED_DAEMONS = 3
-"""Without etcd, every node has a problem, and a large cluster would take minutes."""
+"""The search ends after this many daemons with a problem.
+
+Without etcd, every node has one, and a large cluster would take minutes.
+"""
 _PROGRAMS = ("/usr/bin/yrnode", "yrnode")
-"""That of `deploy` and the packages comes first, because pip may have installed another one."""
+"""Where to look for yrnode.
+
+That of `deploy` and the packages comes first, because pip may have installed another one.
+"""
 
 
 class SshNode:
@@ -38,12 +44,12 @@ class SshNode:
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.name = name
         self.problem = "no response in time"
-        """Why another node is preferred. Empty if there is no reason."""
+        """Why this node is a poor choice for the command. Empty if it is a good one."""
         self.status: StatusJson | None = None
         self.is_usable = False
-        """It can run a command, perhaps without its daemon."""
+        """Whether the node can run a command, perhaps without its daemon."""
         self.needs_operator = False
-        """ssh or sudo has a question."""
+        """Whether ssh or sudo needs the operator's input, such as a password."""
         self._cluster = cluster
         self._address = cluster.nodes[name].address
         target = cluster.nodes[name].ssh or self._address
@@ -66,7 +72,7 @@ class SshNode:
             self.problem = f"ssh cannot be started: {e.strerror}"
 
     def run(self, files: FileArguments) -> int:
-        """Return the exit code of the command."""
+        """Run the command on this node, and return its exit code."""
         pipes = runner.MessagePipes(*self._connection.hand_over(Path(runner.__file__)))
         if not pipes.wait_for_greeting():
             raise CommandFailed(f"connection to {self.name} lost before the command began; run it again")
@@ -115,7 +121,10 @@ def _find_problem(status: StatusJson | None) -> str:
 
 
 def choose_node(nodes: Sequence[SshNode]) -> SshNode | None:
-    """The first one that answers without a problem. Otherwise one with etcd, one with a daemon, or any usable one."""
+    """Return the first node that responds without a problem.
+
+    If there is none, prefer one that reaches etcd, then one with a daemon, then any usable one.
+    """
     usable = []
     for node in _connect_in_turn(nodes):
         if not node.problem:
@@ -128,7 +137,7 @@ def choose_node(nodes: Sequence[SshNode]) -> SshNode | None:
 
 
 def _connect_in_turn(nodes: Sequence[SshNode]) -> Iterator[SshNode]:
-    """Yield each node when it has answered or failed."""
+    """Connect to one node after another, and yield each when it has responded or failed."""
     ended: SimpleQueue[SshNode] = SimpleQueue()
 
     def connect(node: SshNode) -> None:

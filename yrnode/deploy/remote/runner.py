@@ -24,11 +24,14 @@ CHUNK_BYTES = 64 * 1024
 EXIT_TIMEOUT_S = 10.0
 EXIT_POLL_PERIOD_S = 0.02
 OUTPUT_DIR = "written"
-"""In the temporary directory. Its files are sent to the caller."""
+"""The folder in the temporary directory whose files are sent back to the caller."""
 
 
 class MessagePipes:
-    """One end of the connection. It uses no buffered file, so `reader` can be polled."""
+    """One end of the connection between caller and runner, which carries lines of JSON.
+
+    It uses no buffered file, so `reader` can be polled.
+    """
 
     def __init__(self, reader: int, writer: int) -> None:
         self.reader = reader
@@ -36,7 +39,7 @@ class MessagePipes:
         self._incomplete = b""
 
     def wait_for_greeting(self) -> bool:
-        """Return whether the runner has started. It answers an empty message with an empty one."""
+        """Return whether the runner has started. It responds to an empty message with an empty one."""
         self.send()
         with contextlib.suppress(EOFError):
             return bool(self.wait_for_messages())
@@ -49,7 +52,7 @@ class MessagePipes:
         return messages
 
     def send(self, **message: Any) -> None:
-        """The end of the connection is reported by `receive`."""
+        """Send one message. A closed connection is ignored here, and reported by `receive`."""
         with contextlib.suppress(ConnectionError):
             write_all(self._writer, f"{json.dumps(message)}\n".encode())
 
@@ -121,7 +124,7 @@ class _Command:
             os.close(self._outputs.pop(message["closed"]))
 
     def interrupt(self) -> None:
-        """End it as Ctrl-C does, if it still runs."""
+        """End the command as Ctrl-C does, if it still runs."""
         self._process.send_signal(signal.SIGINT)
         try:
             self._process.wait(EXIT_TIMEOUT_S)

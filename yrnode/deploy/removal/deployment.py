@@ -36,11 +36,11 @@ class HostDeployment:
     host: Shell
     record: HostRecord
     clusters: list[Cluster]
-    """The deployed file, and then the node's revisions."""
+    """The deployed cluster file, followed by the revisions that the node has saved."""
     package: str
     """Identifies the installed .deb or .rpm."""
     is_local: bool
-    """The host may be the operator's machine."""
+    """Whether the host may be the operator's own machine."""
 
     @property
     def directories(self) -> NodeDirectories:
@@ -48,7 +48,10 @@ class HostDeployment:
 
 
 def find_deployment(machine: StagedMachine, file: ClusterFile) -> HostDeployment | None:
-    """The paths come from the host's own files, since the operator's may have been edited. Raises CommandFailed."""
+    """Return what is deployed on the host, or None. Raises CommandFailed if it is another cluster or node.
+
+    The paths come from the host's own files, since the operator's file may have been edited.
+    """
     name = machine.name
     host = machine.host
     address = file.cluster.nodes[name].address

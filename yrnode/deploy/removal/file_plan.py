@@ -29,11 +29,11 @@ _PACKAGE_DIRECTORIES = {INSTALL_DIR, own_files.VERSIONS.directory, CLUSTER_FILE.
 class FilePlan:
     restored: dict[Path, dict[str, Any]]
     removed: list[Path]
-    """Each with all that it contains."""
+    """The files to delete, and the directories to delete with all that they contain."""
     emptied: list[Path]
-    """The directories that are then empty, and are removed too. The deepest is first."""
+    """The directories that are empty after the deletions, and are removed too. The deepest is first."""
     kept: list[Path]
-    """What is not yrnode's, but in one of its directories."""
+    """The paths that stay in yrnode's directories, because they are not yrnode's."""
 
 
 def plan_files(deployment: HostDeployment, *, purge: bool) -> FilePlan:
@@ -68,7 +68,7 @@ def plan_files(deployment: HostDeployment, *, purge: bool) -> FilePlan:
 
 
 def _find_written_files(deployment: HostDeployment) -> dict[Path, dict[str, Any] | None]:
-    """Return those that are not as before yet, each with its original."""
+    """Return the files that deployments have written and a removal has yet to undo, each with its saved original."""
     call = deployment.host.connection.call
     files = dict(deployment.record.files)
     if files and deployment.package != deployment.record.package:
@@ -92,7 +92,7 @@ def _is_own_link(deployment: HostDeployment, path: Path) -> bool:
 
 
 def _find_foreign_etcd(deployment: HostDeployment) -> Iterator[Path]:
-    """Return the data directories without this node's mark."""
+    """Yield the etcd data directories that are not marked as this node's, and so must not be removed."""
     own = {"cluster": deployment.clusters[0].cluster, "node": deployment.name}
     for directory in {
         get_node_directories(cluster, deployment.name).etcd_data_dir for cluster in deployment.clusters
@@ -104,7 +104,7 @@ def _find_foreign_etcd(deployment: HostDeployment) -> Iterator[Path]:
 
 
 def _find_foreign_access_logs(deployment: HostDeployment) -> Iterator[Path]:
-    """Return the directories in the place of the access log that are links, or lack yrnode's mark."""
+    """Yield the access log directories that must stay, because they are links or lack yrnode's marker file."""
     call = deployment.host.connection.call
     for cluster in deployment.clusters:
         directory = get_node_directories(cluster, deployment.name).log_dir / access_log.DIRECTORY
@@ -114,7 +114,10 @@ def _find_foreign_access_logs(deployment: HostDeployment) -> Iterator[Path]:
 
 
 def _find_protected(deployment: HostDeployment, paths: list[Path]) -> set[Path]:
-    """A rank may download weights into its directory, and the user may mount something there."""
+    """Return those of the paths that must stay, because they contain weights or a mount, or link to a directory.
+
+    A rank may download weights into its directory, and the user may mount something there.
+    """
     host = deployment.host
     models = {group.model for cluster in deployment.clusters for group in cluster.groups.values()}
     mounts = parse_mounts(read_file(host, Path("/proc/self/mountinfo")).decode(errors="replace"))
@@ -124,7 +127,7 @@ def _find_protected(deployment: HostDeployment, paths: list[Path]) -> set[Path]:
 def _find_emptied(
     deployment: HostDeployment, directories: set[Path], removed: Iterable[Path]
 ) -> tuple[list[Path], set[Path]]:
-    """Return the directories that become empty, and the entries for which the others stay."""
+    """Return the directories that become empty, and the entries that remain in the other directories."""
     listings = deployment.host.connection.call(undo.list_directories, *directories)
     if listings.get(str(INSTALL_DIR)) == [_STAGE.name]:
         # It exists only for this connection.

@@ -1,4 +1,4 @@
-"""The removal from one host. The record goes last, so the run after an interruption finds all that remains."""
+"""Remove yrnode from one host. The host's record is deleted last, so a run after an interruption finds the rest."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ class HostRemoval:
         stopping.stop_node(self.deployment, timeout_s)
 
     def remove(self) -> list[str]:
-        """Call this after `stop`. Return warnings."""
+        """Remove the node's nftables tables, files and users, and return warnings. Call this after `stop`."""
         record = self.deployment.record
         for table in self._list_tables():
             self._call(undo.delete_table, table)
@@ -122,7 +122,10 @@ class HostRemoval:
         self._call(undo.remove_empty_directories, *self._files.emptied)
 
     def _repair_package(self) -> list[str]:
-        """An upgrade by a deployment has removed the package's own environment."""
+        """Set up the yrnode of an installed .deb or .rpm again, and return a warning if that fails.
+
+        An upgrade by a deployment has removed the package's own environment.
+        """
         is_broken = self.deployment.package and not self._host.list_existing(INSTALLED_COMMAND)
         if is_broken and self._host.query(PACKAGE_SETUP) is None:
             return [f"the yrnode of its package cannot be set up; run {PACKAGE_SETUP} there for the reason"]
@@ -141,7 +144,10 @@ class HostRemoval:
 
 
 def remove_from_hosts(removals: Sequence[HostRemoval], timeout_s: float, report: Callable[[str], None]) -> None:
-    """No file goes before all nodes have stopped, because hosts may share a directory. Raises HostsFailed."""
+    """Stop all nodes, and then remove yrnode from their hosts. Raises HostsFailed.
+
+    No file is removed before all nodes have stopped, because hosts may share a directory.
+    """
 
     def stop(removal: HostRemoval) -> None:
         removal.stop(timeout_s)

@@ -1,4 +1,4 @@
-"""Stop a node for good: below systemd, in a container, or with neither."""
+"""Stop a node for good, whether its daemon runs under systemd, in a container, or by itself."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ def is_running(deployment: HostDeployment) -> bool:
 
 
 def list_containers(deployment: HostDeployment) -> list[tuple[Runtime, str]]:
-    """Raises CommandFailed if a runtime does not answer, because it may start its container later."""
+    """Return the host's containers that deployments have created, each with its runtime.
+
+    Raises CommandFailed if a runtime does not respond, because it may start its container later.
+    """
     host = deployment.host
     found = []
     for runtime in sorted(deployment.record.runtimes):
@@ -34,7 +37,10 @@ def list_containers(deployment: HostDeployment) -> list[tuple[Runtime, str]]:
 
 
 def stop_node(deployment: HostDeployment, timeout_s: float) -> None:
-    """The daemon stops its components in order. Raises CommandFailed if one remains."""
+    """Stop the daemon, which stops its components in order, and remove the node's containers.
+
+    Raises CommandFailed if a component remains.
+    """
     host = deployment.host
     containers = list_containers(deployment)
     for runtime, name in containers:

@@ -27,13 +27,17 @@ _DOCKER_TRAILER = re.compile(r"\n((See|Run) '.* --help'|(Error: )?failed to \w+ 
 CLOSE_TIMEOUT_S = 10.0
 HEARTBEATS_PER_LEASE = 20
 _logins = threading.Semaphore(8)
-"""By default, the sshd of a jump host drops connections beyond ten that have not logged in."""
+"""Limits concurrent logins.
+
+By default, the sshd of a jump host drops connections beyond ten that have not logged in.
+"""
 
 
 class AgentConnection:
-    """`target`: for ssh, or empty for this machine. `python`: is tried first. Each failure is a CommandFailed.
+    """Starts the agent (`agent/agent.py`) on a host, and calls its functions. Each failure is a CommandFailed.
 
-    `outlasts_interrupt`: Ctrl-C does not end ssh, so that it can be passed on.
+    `target` is the destination for ssh, or empty for this machine. `python` is the interpreter to try first. With
+    `outlasts_interrupt`, Ctrl-C does not end ssh, so that it can be passed on to the host.
     """
 
     def __init__(self, target: str, python: str, *, as_root: bool = True, outlasts_interrupt: bool = False) -> None:
@@ -48,10 +52,13 @@ class AgentConnection:
         self.lease_path = ""
         self.user = ""
         self.address = ""
-        """The host's end of the connection."""
+        """The host's own IP address in the ssh connection."""
 
     def open(self) -> bool:
-        """Return False if ssh or sudo may have a question for the operator."""
+        """Connect without any prompt.
+
+        Return False if ssh or sudo needs input, so `open_interactively` must follow.
+        """
         try:
             with _logins:
                 self._start("", "-oBatchMode=yes")
@@ -104,7 +111,10 @@ class AgentConnection:
         threading.Thread(target=self._send_heartbeats, args=[lease_s / HEARTBEATS_PER_LEASE], daemon=True).start()
 
     def renew_lease(self) -> None:
-        """Unlike a heartbeat, this fails if the lease has ended. ssh notices a cut later than the agent does."""
+        """Renew the lock on the host with a request, and raise CommandFailed if it has expired.
+
+        A heartbeat would not show that, and ssh notices a cut connection later than the agent does.
+        """
         self.call(agent.get_python)
 
     def _send_heartbeats(self, period_s: float) -> None:
@@ -157,13 +167,13 @@ class AgentConnection:
         return f"{reason}; try: ssh {shlex.quote(self._target)}" if code == _EXIT_SSH else reason
 
     def abort(self) -> None:
-        """Close it without waiting for the host, which may be dead."""
+        """Close the connection without waiting for the host, which may be dead."""
         if self._process:
             self._process.terminate()
         self.close()
 
     def close(self) -> None:
-        """Wait until the agent has removed its temporary files."""
+        """Close the connection, and wait until the agent has removed its temporary files."""
         self._closed.set()
         if self._process is None or self._process.stdin is None:
             return
@@ -182,5 +192,8 @@ def _ask_password() -> str:
 
 
 def get_last_line(text: str) -> str:
-    """Docker's hint at its help and its list of failed containers do not count, because they follow the cause."""
+    """Return the last line of a program's output, which usually has the cause of its failure.
+
+    Docker's hint at its help and its list of failed containers are skipped, because they follow the cause.
+    """
     return _DOCKER_TRAILER.sub("", text.strip()).strip().rpartition("\n")[2].strip()

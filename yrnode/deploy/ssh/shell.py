@@ -22,31 +22,37 @@ class ProgramFailed(CommandFailed):
 
 @dataclass(frozen=True)
 class Shell:
-    """`prefix`: the words that lead into the container."""
+    """Runs commands on a host through its agent.
+
+    With a `prefix` such as `docker exec NAME`, they run in a container.
+    """
 
     connection: AgentConnection
     prefix: tuple[str, ...] = ()
     is_temporary: bool = False
-    """Each command gets a new container, which has no NPUs."""
+    """Whether each command gets a new container, which has no NPUs."""
 
     def run(self, *argv: object, timeout_s: float = TIMEOUT_S, on_line: Callable[[str], None] | None = None) -> str:
-        """Return its output."""
+        """Run a command, and return its stdout. Raises ProgramFailed if its exit code is not 0."""
         result = self.connection.call(agent.run, [*self.prefix, *argv], timeout_s, bool(on_line), on_line=on_line)
         return _require_success(argv[0], *result)
 
     def run_step(self, *argv: object, timeout_s: float = TIMEOUT_S) -> str:
-        """Like `run`, but it runs to its end even if the connection ends. The host stays locked until then."""
+        """Run a command to its end even if the connection ends, and return its stdout.
+
+        The host stays locked until then.
+        """
         return _require_success(argv[0], *self.connection.call(agent.run_step, [*self.prefix, *argv], timeout_s))
 
     def query(self, *argv: object) -> str | None:
-        """None if the program fails."""
+        """Run a command, and return its stdout, or None if it fails."""
         try:
             return self.run(*argv)
         except ProgramFailed:
             return None
 
     def run_setup(self, script: str, *arguments: object) -> str:
-        """Run a script that can call the functions of the packages' setup."""
+        """Run a shell script that can call the functions of the .deb's and .rpm's setup (`common.sh`)."""
         functions = find_shipped("packaging/scripts/common.sh").read_text()
         text = f"pythons='{' '.join(PYTHONS)}'\n{functions}\nRETRY_HINT='or name one with --python'\n{script}"
         return self.run("sh", "-c", text, "sh", *arguments)
@@ -55,7 +61,7 @@ class Shell:
         return bool(self.list_existing("/run/systemd/system"))
 
     def list_existing(self, *paths: object) -> list[str]:
-        """On the host."""
+        """Return those of the paths that exist on the host itself, even if this shell leads into a container."""
         return list(self.connection.call(agent.find, *(glob.escape(str(path)) for path in paths)))
 
 

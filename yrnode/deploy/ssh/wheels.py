@@ -27,7 +27,10 @@ _GLIBC = ("manylinux_2_17", "manylinux2014", "manylinux_2_12", "manylinux_2_5", 
 
 @dataclass(frozen=True)
 class Pin:
-    """One line of a requirements file. `marker`: where it applies; "" for everywhere."""
+    """One locked package of a requirements file.
+
+    `marker` is its environment marker, or empty if it always applies.
+    """
 
     name: str
     version: str
@@ -42,7 +45,10 @@ class Pin:
 
 @dataclass(frozen=True)
 class Platform:
-    """Such as Python "3.11" on "aarch64". `glibc`: the highest minor version that a wheel may need."""
+    """The Python version and CPU architecture that wheels must fit, such as "3.11" and "aarch64".
+
+    `glibc` is the highest minor version of glibc that a wheel may need.
+    """
 
     python: str
     machine: str
@@ -96,7 +102,7 @@ def parse_pins(text: str) -> list[Pin]:
 
 
 def download_wheels(pins: Sequence[Pin], platform: Platform, cache: Path) -> Path:
-    """Return their directory in `cache`. Only the first call for these pins needs a network."""
+    """Download the pinned wheels into `cache`, and return their directory. Only the first call needs a network."""
     # pip would evaluate the markers for this machine.
     text = "".join(replace(pin, marker="").line for pin in pins if platform.matches(pin.marker))
     directory = cache / f"{platform.machine}-{platform.python}"
@@ -121,7 +127,10 @@ def download_wheels(pins: Sequence[Pin], platform: Platform, cache: Path) -> Pat
 def select_wheels(
     required: Iterable[str], pins: Sequence[Pin] | None, platform: Platform, directory: Path
 ) -> list[Path]:
-    """The wheels of these requirements and of theirs. With `pins`, only files with a pinned hash count."""
+    """Return the wheels in `directory` for these requirements and their dependencies.
+
+    With `pins`, only files with a pinned hash count.
+    """
     hashes = {digest for pin in pins or () if platform.matches(pin.marker) for digest in pin.hashes}
     usable = (w for w in directory.glob("*.whl") if platform.can_run(w) and (pins is None or hash_file(w) in hashes))
     available = {name: wheel for name, _, wheel in sorted((*parse_wheel_filename(w.name)[:2], w) for w in usable)}
