@@ -193,7 +193,7 @@ def test_deploy_changes_no_host_beside_the_named_one(run_main, tmp_path, monkeyp
     file = tmp_path / "c.yaml"
     file.write_text(text)
     monkeypatch.setenv("YRNODE_NODE", variable)
-    for function in ("deploy.open_site", "removal.connect_all"):
+    for function in ("deploy.connect_hosts", "removal.connect_all"):
         monkeypatch.setattr(f"yrnode.cli.{function}", Mock(side_effect=UsageError("would connect")))
     code, _, err = run_main("deploy", file, "--yes", *words.split())
     assert code == 2

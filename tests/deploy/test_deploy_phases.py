@@ -17,8 +17,8 @@ from yrnode.deploy import phases, steps
 from yrnode.deploy.plan import planning
 from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.deploy.ssh.shell import ProgramFailed
-from yrnode.deploy.traffic import choose_observer, run_checked_rollout
-from yrnode.deploy.traffic_watch import STOPPED_AT_WARNING
+from yrnode.deploy.traffic_check import choose_observer, run_checked_rollout
+from yrnode.deploy.traffic_polling import STOPPED_AT_WARNING
 from yrnode.model.errors import CommandFailed
 from yrnode.programs.base.preflight.finding import Finding
 
@@ -29,9 +29,9 @@ def pretend_hosts(tmp_path, monkeypatch):
         site = Mock(file=Mock(warnings=[]), cluster=observed.cluster, nodes=[], left_out={}, select=lambda _: [])
         monkeypatch.chdir(tmp_path)
         observed.path.write_text(observed.text)
-        for name in ("yrnode.cli.deploy.open_site", "yrnode.cli.check.open_hosts"):
+        for name in ("yrnode.cli.deploy.connect_hosts", "yrnode.cli.check.open_hosts"):
             monkeypatch.setattr(name, lambda *_, **__: nullcontext(site))
-        monkeypatch.setattr(planning, "_observe_site", lambda _: observed)
+        monkeypatch.setattr(planning, "_observe_hosts", lambda _: observed)
         monkeypatch.setattr(phases, "CHECKS", [lambda *_: [Finding.warning("disk", "a: little space")]])
 
     return pretend

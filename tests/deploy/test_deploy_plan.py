@@ -21,7 +21,7 @@ from yrnode.deploy.on_host.inspection import (
     parse_for_host,
 )
 from yrnode.deploy.plan.plan import build_plan
-from yrnode.deploy.plan.plan_facts import ObservedContainer, ObservedNode, ObservedSite
+from yrnode.deploy.plan.plan_facts import ObservedContainer, ObservedHosts, ObservedNode
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Effect, Revision
 
@@ -47,7 +47,7 @@ def observe_site(edits, history=({},), **of_each_node):
     status["startup_settings"] = get_startup_settings(load(1).cluster, "a")
     serving = {"version": __version__, "status": status, "revision": used, "is_running": True} | of_each_node
     nodes = [ObservedNode(name, **(serving if name in "abc" else {})) for name in cluster.nodes]
-    return ObservedSite(Path("cluster.yaml"), text, cluster, nodes)
+    return ObservedHosts(Path("cluster.yaml"), text, cluster, nodes)
 
 
 @pytest.mark.parametrize(

@@ -153,7 +153,7 @@ def test_each_file_that_the_daemon_saves_is_known():
 )
 def test_wrong_options(tmp_path, monkeypatch, words, problem):
     monkeypatch.delattr("yrnode.cli.removal.connect_all")
-    monkeypatch.delattr("yrnode.cli.deploy.open_site")
+    monkeypatch.delattr("yrnode.cli.deploy.connect_hosts")
     (tmp_path / "cluster.yaml").write_text(TEXT)
     done = call_yrnode("deploy", str(tmp_path / "cluster.yaml"), *words)
     assert done.returncode == 2

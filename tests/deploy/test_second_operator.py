@@ -13,9 +13,9 @@ from tests.deploy.test_deploy_plan import observe_site
 from tests.deploy.test_removal_limits import TEXT
 from tests.support.cluster_file import REMOTE_CLUSTER
 from yrnode.cli.host_options import add_host_options, read_supplies
+from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts, _require_copies
 from yrnode.deploy.hosts.files import Certificates
 from yrnode.deploy.hosts.fleet import HostsFailed
-from yrnode.deploy.hosts.site import CLUSTER_FILE, Site, _require_copies
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.plan.plan import build_plan
 from yrnode.model.errors import UsageError
@@ -69,7 +69,9 @@ def test_a_host_keeps_its_copy_of_a_program_that_this_machine_lacks(deployed, ha
     node.read_files.return_value = {CLUSTER_FILE: text.replace("./etcd", deployed).encode()} if deployed else {}
     node.machine.host.list_existing.return_value = has_copy
     with nullcontext() if is_kept else pytest.raises(UsageError, match="there is no copy of it on n0"):
-        _require_copies(Site(Mock(), parse_for_host(text), [node], Mock(), print), "etcd", Path("/desk/etcd"))
+        _require_copies(
+            ConnectedHosts(Mock(), parse_for_host(text), [node], Mock(), print), "etcd", Path("/desk/etcd")
+        )
 
 
 def test_a_missing_directory_of_packages_is_only_a_warning():

@@ -10,13 +10,13 @@ from tests.node.revisions.test_fenced_nodes import RANK, fence, let_return
 from tests.node.revisions.test_revision_status import read_status
 from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.deploy import steps
-from yrnode.deploy.checks.sick_hosts import check_site
+from yrnode.deploy.checks.sick_hosts import check_hosts
 from yrnode.deploy.hosts import health
+from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
 from yrnode.deploy.hosts.fleet import HostsFailed
-from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.plan import plan
 from yrnode.deploy.plan.deploy_run import CheckOptions
-from yrnode.deploy.plan.plan_facts import ObservedNode, ObservedSite
+from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.errors import CommandFailed
 from yrnode.model.lifecycle import ComponentState
@@ -54,7 +54,7 @@ def create_site(status, /, **of_c):
     ]
     vars(nodes[-1]).update(of_c)
     cluster = SimpleNamespace(cluster="c", warn_only=())
-    return Site(SimpleNamespace(text=""), cluster, nodes, None, print, needs_all=False)
+    return ConnectedHosts(SimpleNamespace(text=""), cluster, nodes, None, print, needs_all=False)
 
 
 @pytest.mark.parametrize(
@@ -75,10 +75,10 @@ def create_site(status, /, **of_c):
 def test_on_a_serving_host_only_the_change_can_block(before, after, others, severity):
     status = read_status(TwoRevisions({}, NO_ROUTER))
     site = create_site(status, inspection=after, inspect_unchanged=lambda: before, **others)
-    assert [finding.severity.value for finding in check_site(site, CheckOptions())] == [severity]
+    assert [finding.severity.value for finding in check_hosts(site, CheckOptions())] == [severity]
     assert site.left_out == {}
     # `yrnode check --all` excuses nothing.
-    assert "blocker" in [finding.severity for finding in check_site(replace(site, needs_all=True), CheckOptions())]
+    assert "blocker" in [finding.severity for finding in check_hosts(replace(site, needs_all=True), CheckOptions())]
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_on_a_serving_host_only_the_change_can_block(before, after, others, seve
 )
 def test_a_fenced_host_is_left_out_unless_it_passes_its_checks(of_c, left_out):
     site = create_site(read_status(fence(TwoRevisions({}), "c")), status=None, **of_c)
-    assert check_site(site, CheckOptions()) == []
+    assert check_hosts(site, CheckOptions()) == []
     assert site.left_out == left_out
     assert [*(node.name for node in site.nodes), *left_out] == ["a", "b", "c"]
 
@@ -102,11 +102,11 @@ def test_an_absent_host_needs_a_fence_or_a_replacement():
     two.remove_node("c")
     site = create_site(status := read_status(two), inspect=fail)
     with pytest.raises(HostsFailed, match="run: yrnode fence c --confirm-off"):
-        check_site(site, CheckOptions())
+        check_hosts(site, CheckOptions())
     status["config"]["spares"] |= {"nodes": {"c": "it is absent"}, "successors": {"c": "b"}}
     with pytest.raises(HostsFailed):
-        check_site(replace(site, needs_all=True), CheckOptions())
-    check_site(site, CheckOptions())
+        check_hosts(replace(site, needs_all=True), CheckOptions())
+    check_hosts(site, CheckOptions())
     assert site.left_out == {"c": "it is replaced by b: Input/output error"}
 
 
@@ -135,7 +135,7 @@ def test_a_deployment_ends_without_waiting_for_a_fenced_node(both, fenced, serve
 def test_a_key_that_the_fenced_node_cannot_read_is_refused_before_any_change():
     old, new = (two := TwoRevisions({"deploy.image": "serving:2"})).loaded
     nodes = [ObservedNode("a", status=(status := read_status(two)))]
-    site = ObservedSite("cluster.yaml", new.revision.text, new.cluster, nodes, left_out={"c": "fenced"})
+    site = ObservedHosts("cluster.yaml", new.revision.text, new.cluster, nodes, left_out={"c": "fenced"})
     status["versions"]["reached"] = "0.3.0"
     with pytest.raises(CommandFailed, match=r"deploy needs yrnode 0.4.0 on all nodes, also on c; .* --image"):
         plan._reject_newer_settings(site, old.cluster, old.revision.text)

@@ -4,7 +4,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from yrnode.deploy import traffic_watch as watch
+from yrnode.deploy import traffic_polling as watch
 from yrnode.model.traffic_check import (
     NewError,
     RelayEvidence,

@@ -209,10 +209,10 @@ def _check_all_hosts(file: ClusterFile, args: argparse.Namespace, supplies: Supp
     from yrnode.deploy.trial import check_plan
 
     try:
-        with open_hosts(file, args, supplies) as site:
-            found = run_checks(site, CheckOptions(is_trial=args.trial, is_quick=args.quick))
+        with open_hosts(file, args, supplies) as hosts:
+            found = run_checks(hosts, CheckOptions(is_trial=args.trial, is_quick=args.quick))
             if args.trial:
-                found += check_plan(site)
+                found += check_plan(hosts)
             # The report has the name before each message.
             return [replace(f, message=f.message.replace(f": {f.name}: ", ": ", 1)) for f in found]
     except HostsFailed as e:

@@ -117,15 +117,15 @@ def _collect_over_ssh(args: argparse.Namespace, max_log_bytes: int) -> int:
 
     def collect(node: DeployedNode, add_file: AddFile) -> list[Entry]:
         try:
-            files = collect_host(site, node, max_log_bytes, args.log)
+            files = collect_host(hosts, node, max_log_bytes, args.log)
         except CommandFailed as e:
             raise PeerError(node.name, str(e)) from None
         return add_received_files(node.name, files, add_file)
 
     file = read_file_to_run(args.config)
     path = _choose_path(args.to, f"{file.cluster.cluster}-all")
-    with create_archive(path) as add_file, open_hosts(file, args) as site:
-        collectors = {node.name: partial(collect, node) for node in site.nodes}
+    with create_archive(path) as add_file, open_hosts(file, args) as hosts:
+        collectors = {node.name: partial(collect, node) for node in hosts.nodes}
         entries, gaps = _collect_cluster(file.cluster.cluster, collectors, add_file)
     return _report_archive(args, path, entries, gaps)
 

@@ -19,9 +19,9 @@ from yrnode.cli.table import print_json
 from yrnode.cli.traffic_check import add_traffic_options, read_traffic_options
 from yrnode.config.load import read_file_to_run
 from yrnode.deploy import phases
+from yrnode.deploy.hosts.connected_hosts import ConnectedHosts, connect_hosts
 from yrnode.deploy.hosts.findings import reject_blockers
 from yrnode.deploy.hosts.fleet import format_by_node
-from yrnode.deploy.hosts.site import Site, open_site
 from yrnode.deploy.plan.container_notes import format_rounds
 from yrnode.deploy.plan.deploy_run import CheckOptions, DeployRun
 from yrnode.deploy.plan.plan import Plan
@@ -67,17 +67,17 @@ def run(args: argparse.Namespace) -> int:
     supplies = read_supplies(args, file.cluster.deploy)
     with contextlib.ExitStack() as connections:
         with _report_interruption("nothing was changed"):
-            site = connections.enter_context(open_site(file, supplies, report, needs_all=False))
-            warnings = _check_hosts(site, args)
-            plan = plan_deployment(site, is_unattended=args.yes)
-            report(*(f"warning: {line}" for line in plan.warnings), *_format_plan(site, plan))
+            hosts = connections.enter_context(connect_hosts(file, supplies, report, needs_all=False))
+            warnings = _check_hosts(hosts, args)
+            plan = plan_deployment(hosts, is_unattended=args.yes)
+            report(*(f"warning: {line}" for line in plan.warnings), *_format_plan(hosts, plan))
             if args.switch and plan.is_stopped:
                 report("  before the start, wait until you have stopped the old deployment")
             if plan.has_work and not args.dry_run:
                 require_confirmation(args, "deploy", "Deploy?")
         confirm = None if args.yes else partial(require_confirmation, args, "deploy")
         deployment = DeployRun(
-            site,
+            hosts,
             plan,
             args.timeout,
             confirm,
@@ -105,16 +105,16 @@ def _report_interruption(state: str, *advice: str) -> Iterator[None]:
         raise
 
 
-def _check_hosts(site: Site, args: argparse.Namespace) -> list[str]:
+def _check_hosts(hosts: ConnectedHosts, args: argparse.Namespace) -> list[str]:
     """Print and return the warnings. Raises SeveralFailures with the blockers."""
-    findings = phases.run_checks(site, CheckOptions(is_trial=args.switch, allows_differences=args.allow_differences))
+    findings = phases.run_checks(hosts, CheckOptions(is_trial=args.switch, allows_differences=args.allow_differences))
     if args.switch:
         findings = [f for f in findings if f.severity is not Severity.EXPECTED or f.is_unchecked]
     shown = (finding.line for finding in findings if finding.severity in (Severity.WARNING, Severity.EXPECTED))
-    warnings = [*site.file.warnings, *shown]
+    warnings = [*hosts.file.warnings, *shown]
     print_progress(args, *(f"warning: {line}" for line in warnings))
     has_port_blocker = any(f.name == ports.NAME and f.severity is Severity.BLOCKER for f in findings)
-    if has_port_blocker and not args.switch and not any(node.is_running for node in site.nodes):
+    if has_port_blocker and not args.switch and not any(node.is_running for node in hosts.nodes):
         print_progress(args, "if your old deployment serves on the ports below, leave it running and add --switch")
     reject_blockers(findings, "nothing was changed")
     return warnings
@@ -130,22 +130,22 @@ def _describe_result(deployment: DeployRun, *, is_dry_run: bool) -> DeploymentJs
             for r in plan.replacement.rounds
         ],
         "warnings": deployment.warnings,
-        "left_out": deployment.site.left_out,
+        "left_out": deployment.hosts.left_out,
         "endpoints": [] if is_dry_run else deployment.status["traffic"]["endpoints"],
         "max_model_len": deployment.max_model_len,
     }
 
 
-def _format_plan(site: Site, plan: Plan) -> Iterator[str]:
+def _format_plan(hosts: ConnectedHosts, plan: Plan) -> Iterator[str]:
     if not plan.has_work:
         yield "the hosts have this file and this yrnode"
         return
-    yield f"plan for cluster {site.cluster.cluster}:"
+    yield f"plan for cluster {hosts.cluster.cluster}:"
     yield from (f"  warning: {line}" for line in plan.reversals)
     yield from (f"  {line}" for line in format_by_node((name, "; ".join(s)) for name, s in plan.steps.items() if s))
     yield from (f"  {line}" for line in format_rounds(plan.replacement.rounds))
     if plan.pending:
         yield f"  roll out what a previous apply left pending: {', '.join(plan.pending)}"
     if plan.replaced:
-        yield f"  apply and roll out {site.file.path}, which differs from the running revision {plan.replaced}:"
+        yield f"  apply and roll out {hosts.file.path}, which differs from the running revision {plan.replaced}:"
         yield from (f"  {line}" for line in format_changes(plan.changes) or ["  no value has changed"])

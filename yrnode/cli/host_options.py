@@ -15,8 +15,8 @@ from yrnode.model.errors import UsageError
 
 if TYPE_CHECKING:
     from yrnode.config.load import ClusterFile
+    from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
     from yrnode.deploy.hosts.machine import Supplies
-    from yrnode.deploy.hosts.site import Site
 
 
 def add_host_options(
@@ -116,11 +116,11 @@ def build_deploy_keys(args: argparse.Namespace, directory: Path) -> dict[str, ob
 
 def open_hosts(
     file: ClusterFile, args: argparse.Namespace, supplies: Supplies | None = None
-) -> AbstractContextManager[Site]:
+) -> AbstractContextManager[ConnectedHosts]:
     """Connect to all hosts of the file. Raises HostsFailed."""
-    from yrnode.deploy.hosts.site import open_site
+    from yrnode.deploy.hosts.connected_hosts import connect_hosts
 
-    return open_site(file, supplies or read_supplies(args, file.cluster.deploy), partial(print_progress, args))
+    return connect_hosts(file, supplies or read_supplies(args, file.cluster.deploy), partial(print_progress, args))
 
 
 def is_trial_over_ssh(args: argparse.Namespace) -> bool:

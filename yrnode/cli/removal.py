@@ -12,9 +12,9 @@ from yrnode.cli.control import require_confirmation
 from yrnode.cli.table import print_json
 from yrnode.config.load import ClusterFile, read_file_to_run
 from yrnode.deploy.hosts.bundles import Bundles
+from yrnode.deploy.hosts.connected_hosts import list_ssh_targets
 from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, format_by_node, run_on_all
 from yrnode.deploy.hosts.machine import StagedMachine, Supplies
-from yrnode.deploy.hosts.site import list_ssh_targets
 from yrnode.deploy.removal.deployment import find_deployment
 from yrnode.deploy.removal.host_removal import HostRemoval, remove_from_hosts
 from yrnode.model.errors import SeveralFailures, UsageError

@@ -25,7 +25,7 @@ from yrnode.cli.traffic_check import (
     list_updated_replicas,
     read_traffic_options,
 )
-from yrnode.deploy.traffic_watch import CONTINUE_QUESTION, STOPPED_AT_WARNING
+from yrnode.deploy.traffic_polling import CONTINUE_QUESTION, STOPPED_AT_WARNING
 from yrnode.model.cause import Reason
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, UnknownRequest
-from yrnode.deploy.traffic_watch import EVIDENCE_PATH, describe_missing_relay, format_result, watch_traffic
+from yrnode.deploy.traffic_polling import EVIDENCE_PATH, describe_missing_relay, format_result, watch_traffic
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.traffic_check import TrafficCheck, TrafficCheckOptions
 from yrnode.model.versions import SIXTH_VERSION

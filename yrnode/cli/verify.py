@@ -62,8 +62,8 @@ def run(args: argparse.Namespace) -> int:
     if is_trial_over_ssh(args):
         from yrnode.deploy.trial import verify_hosts
 
-        with open_hosts(read_file_to_run(args.config), args) as site:
-            report = verify_hosts(site)
+        with open_hosts(read_file_to_run(args.config), args) as hosts:
+            report = verify_hosts(hosts)
     else:
         report = run_verification(args.config, args.node, all_nodes=args.all)
     print_result(args, report.to_dict(), format_text(report, is_trial=args.trial))

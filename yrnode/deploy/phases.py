@@ -9,9 +9,9 @@ from yrnode.deploy import steps
 from yrnode.deploy.checks.endpoint_check import request_endpoints
 from yrnode.deploy.checks.network_check import check_connections
 from yrnode.deploy.checks.old_ranks import check_rank_variables
-from yrnode.deploy.checks.sick_hosts import check_site
+from yrnode.deploy.checks.sick_hosts import check_hosts
+from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
 from yrnode.deploy.hosts.fleet import HostsFailed
-from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.lease import require_leases
 from yrnode.deploy.plan.deploy_run import CheckOptions, DeployRun
 from yrnode.deploy.switch import wait_for_old_deployment
@@ -33,8 +33,8 @@ _REPLACING = (
     "and otherwise stays down"
 )
 
-CHECKS: tuple[Callable[[Site, CheckOptions], list[Finding]], ...] = (
-    check_site,
+CHECKS: tuple[Callable[[ConnectedHosts, CheckOptions], list[Finding]], ...] = (
+    check_hosts,
     check_connections,
     check_rank_variables,
 )
@@ -59,16 +59,16 @@ CHANGES = (
 )
 
 
-def run_checks(site: Site, options: CheckOptions) -> list[Finding]:
+def run_checks(hosts: ConnectedHosts, options: CheckOptions) -> list[Finding]:
     """Run all checks, also after a blocker. They leave the hosts unchanged. Raises HostsFailed."""
-    return [finding for check in CHECKS for finding in check(site, options)]
+    return [finding for check in CHECKS for finding in check(hosts, options)]
 
 
 def run_change(phase: DeployPhase, run: DeployRun) -> None:
     """Run one phase. Raises CommandFailed instead if this deployment has lost its lock on a host."""
-    require_leases(run.site.nodes)
+    require_leases(run.hosts.nodes)
     try:
         phase.run(run)
     except HostsFailed as e:
-        require_leases(run.site.select(dict(e.problems)))
+        require_leases(run.hosts.select(dict(e.problems)))
         raise

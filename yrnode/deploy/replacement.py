@@ -26,7 +26,7 @@ from yrnode.deploy.plan.replacement_plan import (
 )
 from yrnode.deploy.plan.replacement_scope import ReplacementScope
 from yrnode.deploy.ssh.shell import ProgramFailed
-from yrnode.deploy.traffic import ContainerTraffic
+from yrnode.deploy.traffic_check import ContainerTraffic
 from yrnode.model.cluster import REQUEST_MARK
 from yrnode.model.errors import CommandFailed, SeveralFailures
 from yrnode.model.layout import ETCD_COMPONENT

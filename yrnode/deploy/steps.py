@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING
 
 from yrnode.compat.deprecated.messages import read_rejecting_nodes
 from yrnode.deploy import lease
+from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
 from yrnode.deploy.hosts.findings import merge_findings, reject_blockers
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.deploy.hosts.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
 from yrnode.deploy.hosts.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
 from yrnode.deploy.hosts.record import record_changes
-from yrnode.deploy.hosts.site import CLUSTER_FILE, Site
 from yrnode.deploy.lengths import report_lengths
 from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.deploy.plan.plan import Plan, list_pending_targets, list_restart_keys
 from yrnode.deploy.replacement import ContainerRollout
-from yrnode.deploy.traffic import ContainerTraffic, choose_observer, run_checked_rollout
+from yrnode.deploy.traffic_check import ContainerTraffic, choose_observer, run_checked_rollout
 from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
 
@@ -40,15 +40,15 @@ def announce_deployment(run: DeployRun) -> None:
 
     Checks and dry runs do not announce themselves, and so do not prolong such a stop.
     """
-    run_on_all(run.site.nodes, lease.announce_deployment)
+    run_on_all(run.hosts.nodes, lease.announce_deployment)
 
 
 def install_files(run: DeployRun) -> None:
     """Copy the programs and files. Nothing starts yet."""
-    site, plan = run.site, run.plan
+    hosts, plan = run.hosts, run.plan
 
     def install(node: DeployedNode) -> bool:
-        record_changes(site, node)
+        record_changes(hosts, node)
         is_replaced = node.name in plan.replacement.nodes
         # The programs of a new container are installed when the old one has stopped.
         if node.is_running or not is_replaced:
@@ -57,28 +57,28 @@ def install_files(run: DeployRun) -> None:
         keeps_file = node.is_running or is_replaced
         node.write_files(*(path for path in node.new_files if path != CLUSTER_FILE or not keeps_file))
         node.add_missing_unit()
-        site.report(f"{node.name}: files copied")
+        hosts.report(f"{node.name}: files copied")
         return node.create_users()
 
-    site.certificates.save()
-    has_new_users = run_on_all([node for node in site.nodes if plan.steps[node.name]], install)
+    hosts.certificates.save()
+    has_new_users = run_on_all([node for node in hosts.nodes if plan.steps[node.name]], install)
     # New users may be unable to read a program.
-    changed = [node for node in site.nodes if has_new_users.get(node.name)]
-    run_on_all(changed, partial(site.inspect_host, is_quick=True, is_trial=run.is_switch))
+    changed = [node for node in hosts.nodes if has_new_users.get(node.name)]
+    run_on_all(changed, partial(hosts.inspect_host, is_quick=True, is_trial=run.is_switch))
     findings = merge_findings((node.machine, node.inspection.findings) for node in changed)
     reject_blockers(findings, "nothing was started")
 
 
 def apply_to_stopped_cluster(run: DeployRun) -> None:
     """Store the new file on the nodes of a stopped cluster, because their saved revision may be unable to start."""
-    site = run.site
+    hosts = run.hosts
     if run.plan.is_stopped:
-        outdated = [n for n in site.nodes if n.inspection.revision and n.inspection.revision.text != site.file.text]
+        outdated = [n for n in hosts.nodes if n.inspection.revision and n.inspection.revision.text != hosts.file.text]
         run_on_all(outdated, lambda node: node.run_yrnode("apply", "--local", "--yes"))
 
 
 def start_members(run: DeployRun) -> None:
-    _start_nodes(run.site, _list_members_to_start(run))
+    _start_nodes(run.hosts, _list_members_to_start(run))
 
 
 def _list_members_to_start(run: DeployRun) -> list[DeployedNode]:
@@ -96,35 +96,35 @@ def replace_containers(run: DeployRun) -> None:
 
 
 def _run_replacement(run: DeployRun) -> None:
-    ContainerRollout(run.plan.replacement, run.members, run.site.report, ContainerTraffic(run)).run(run.timeout_s)
+    ContainerRollout(run.plan.replacement, run.members, run.hosts.report, ContainerTraffic(run)).run(run.timeout_s)
 
 
 def apply_file(run: DeployRun) -> None:
-    site, plan = run.site, run.plan
+    hosts, plan = run.hosts, run.plan
     if plan.replaced and not plan.is_stopped:
         _wait_for_etcd(run.members)
-        run_on_all(run.members[:1], lambda node: _apply_on_node(site, node, plan))
-    run_on_all(site.nodes, lambda node: node.write_files(CLUSTER_FILE))
+        run_on_all(run.members[:1], lambda node: _apply_on_node(hosts, node, plan))
+    run_on_all(hosts.nodes, lambda node: node.write_files(CLUSTER_FILE))
 
 
 def start_new_nodes(run: DeployRun) -> None:
     """Start the nodes that the file adds, and wait until all nodes have joined the cluster."""
-    site = run.site
-    _start_nodes(site, [node for node in site.nodes if not node.is_running and node.name not in run.plan.members])
-    _wait_for_etcd(site.nodes)
-    _wait_for_returned_nodes(site, run.timeout_s)
+    hosts = run.hosts
+    _start_nodes(hosts, [node for node in hosts.nodes if not node.is_running and node.name not in run.plan.members])
+    _wait_for_etcd(hosts.nodes)
+    _wait_for_returned_nodes(hosts, run.timeout_s)
 
 
-def _start_nodes(site: Site, nodes: Sequence[DeployedNode]) -> None:
+def _start_nodes(hosts: ConnectedHosts, nodes: Sequence[DeployedNode]) -> None:
     def start(node: DeployedNode) -> None:
         node.start()
-        site.report(f"{node.name}: yrnode runs")
+        hosts.report(f"{node.name}: yrnode runs")
 
     run_on_all(nodes, start)
 
 
 def upgrade_nodes(run: DeployRun) -> None:
-    site = run.site
+    hosts = run.hosts
     # The ranks of a node that has just started need time to load.
     timeout_s = run.timeout_s if _list_members_to_start(run) else min(run.timeout_s, HEALTH_TIMEOUT_S)
 
@@ -136,61 +136,61 @@ def upgrade_nodes(run: DeployRun) -> None:
         )
 
     def upgrade(node: DeployedNode) -> None:
-        site.report(f"{node.name}: upgrading")
+        hosts.report(f"{node.name}: upgrading")
         wait_for_health("before", node)
         node.upgrade()
         wait_for_health("after", node)
         node.machine.host.run_setup("prune")
-        site.report(f"{node.name}: upgraded")
+        hosts.report(f"{node.name}: upgraded")
 
-    if waiting := [node for node in site.nodes if node.needs_upgrade]:
+    if waiting := [node for node in hosts.nodes if node.needs_upgrade]:
         # One of them may have ended the last run.
-        run_on_all([n for n in site.nodes if n.is_running and n not in waiting], partial(wait_for_health, "after"))
+        run_on_all([n for n in hosts.nodes if n.is_running and n not in waiting], partial(wait_for_health, "after"))
     for node in waiting:
         run_on_all([node], upgrade)
 
 
-def _apply_on_node(site: Site, node: DeployedNode, plan: Plan) -> None:
+def _apply_on_node(hosts: ConnectedHosts, node: DeployedNode, plan: Plan) -> None:
     if node.status and node.status["config"]["revision"] != plan.replaced:
         raise CommandFailed("another revision was applied since the plan; deploy again to compare with it")
-    file = node.machine.put(site.file.path.name, site.file.text.encode())
+    file = node.machine.put(hosts.file.path.name, hosts.file.text.encode())
     try:
         node.run_yrnode("apply", file, "--yes")
     except CommandFailed:
         # The revision is the current one although a node rejects it.
-        rejecting = _report_new_revision(site, node, plan)
-        if not rejecting or not rejecting <= _list_sick_nodes(site):
+        rejecting = _report_new_revision(hosts, node, plan)
+        if not rejecting or not rejecting <= _list_sick_nodes(hosts):
             raise
     else:
-        _report_new_revision(site, node, plan)
+        _report_new_revision(hosts, node, plan)
 
 
-def _report_new_revision(site: Site, node: DeployedNode, plan: Plan) -> set[str]:
+def _report_new_revision(hosts: ConnectedHosts, node: DeployedNode, plan: Plan) -> set[str]:
     """Report the revision if it was stored. Return the nodes that reject it."""
     config = node.wait_for_daemon()["config"]
     if config["revision"] == plan.replaced:
         return set()
-    site.report(f"revision {config['revision']} is current")
+    hosts.report(f"revision {config['revision']} is current")
     for line in format_by_node(config["rejected"].items()):
-        site.report(f"  rejected by {line}")
+        hosts.report(f"  rejected by {line}")
     return set(config["rejected"])
 
 
-def _list_sick_nodes(site: Site) -> set[str]:
+def _list_sick_nodes(hosts: ConnectedHosts) -> set[str]:
     """Return the nodes that may reject any revision, for a fault that the plan has named."""
-    return {*site.left_out, *(n.name for n in site.nodes if any(f.blocks_start for f in n.inspection.findings))}
+    return {*hosts.left_out, *(n.name for n in hosts.nodes if any(f.blocks_start for f in n.inspection.findings))}
 
 
-def _wait_for_returned_nodes(site: Site, timeout_s: float) -> None:
+def _wait_for_returned_nodes(hosts: ConnectedHosts, timeout_s: float) -> None:
     """Wait until no deployed node is fenced.
 
     One that is still fenced after the timeout is left out of the rollout.
     """
     deadline = time.monotonic() + min(timeout_s, DAEMON_TIMEOUT_S)
-    names = {node.name for node in site.nodes}
-    while fenced := sorted(names.intersection(list_fenced_nodes(site.nodes[0].wait_for_daemon()))):
+    names = {node.name for node in hosts.nodes}
+    while fenced := sorted(names.intersection(list_fenced_nodes(hosts.nodes[0].wait_for_daemon()))):
         if time.monotonic() > deadline:
-            site.left_out.update(dict.fromkeys(fenced, "it runs, but is still fenced; see yrnode status"))
+            hosts.left_out.update(dict.fromkeys(fenced, "it runs, but is still fenced; see yrnode status"))
             return
         time.sleep(POLL_PERIOD_S)
 
@@ -205,19 +205,19 @@ def _wait_for_etcd(nodes: Sequence[DeployedNode]) -> None:
 
 
 def roll_out(run: DeployRun) -> None:
-    site, node = run.site, choose_observer(run.members)
+    hosts, node = run.hosts, choose_observer(run.members)
     status = node.read_status()
     pending = list_pending_targets(status)
-    rejections = _find_rejected_targets(site, status) if status else {}
+    rejections = _find_rejected_targets(hosts, status) if status else {}
     for name, rejection in rejections.items():
-        site.report(f"skipping {name}: {rejection}; correct that, and deploy again")
+        hosts.report(f"skipping {name}: {rejection}; correct that, and deploy again")
     others = [name for name in pending if name not in rejections]
     if not others:
         return
     command = ("rollout", *(others if rejections else ()))
     options = (f"--traffic-check={run.traffic.check.value}", f"--traffic-timeout={run.traffic.timeout_s:.0f}s")
     if run.confirm:
-        node.run_yrnode(*command, "--dry-run", *options, on_line=site.report)
+        node.run_yrnode(*command, "--dry-run", *options, on_line=hosts.report)
         run.confirm("Roll out?")
     run_checked_rollout(run, node, (*command, "--yes", f"--timeout={run.timeout_s:.0f}s", *options))
     status = node.read_status()
@@ -226,7 +226,7 @@ def roll_out(run: DeployRun) -> None:
             raise CommandFailed(f"{target['name']} failed with this file, and runs a previous one; correct it")
 
 
-def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
+def _find_rejected_targets(hosts: ConnectedHosts, status: StatusJson) -> dict[str, str]:
     """Return the rollout targets that a sick host could not start again, each with the reason.
 
     They keep running with their present revision.
@@ -235,33 +235,33 @@ def _find_rejected_targets(site: Site, status: StatusJson) -> dict[str, str]:
     if any(target["returned"] for target in targets):
         # A rollout that names its targets would try the failed revision again.
         return {}
-    sick = _list_sick_nodes(site)
+    sick = _list_sick_nodes(hosts)
     return {t["name"]: t["rejection"] for t in targets if sick.intersection(read_rejecting_nodes(t))}
 
 
 def restart_daemons(run: DeployRun) -> None:
     """Restart, one at a time, the daemons that still use earlier values of keys such as `api.listen`."""
-    site = run.site
-    sick = _list_sick_nodes(site)
-    statuses = run_on_all(site.nodes, DeployedNode.wait_for_daemon)
-    for node in site.nodes:
+    hosts = run.hosts
+    sick = _list_sick_nodes(hosts)
+    statuses = run_on_all(hosts.nodes, DeployedNode.wait_for_daemon)
+    for node in hosts.nodes:
         status = statuses[node.name]
-        keys = ", ".join(list_restart_keys(status["startup_settings"], site.cluster, node.name))
+        keys = ", ".join(list_restart_keys(status["startup_settings"], hosts.cluster, node.name))
         if not keys:
             continue
         if node.name in sick or node.name in status["config"]["rejected"]:
             warning = f"{node.name}: its daemon might not start again, so it keeps its {keys}; see yrnode status"
-            site.report(f"warning: {warning}")
+            hosts.report(f"warning: {warning}")
             run.warnings.append(warning)
         else:
-            site.report(f"{node.name}: restarting the daemon for {keys}")
+            hosts.report(f"{node.name}: restarting the daemon for {keys}")
             run_on_all([node], partial(_restart_daemon, run))
 
 
 def _restart_daemon(run: DeployRun, node: DeployedNode) -> None:
     was_healthy = not list_troubles(node.read_status())
     status = node.restart_daemon()
-    if keys := list_restart_keys(status["startup_settings"], run.site.cluster, node.name):
+    if keys := list_restart_keys(status["startup_settings"], run.hosts.cluster, node.name):
         raise CommandFailed(f"its daemon has restarted without the file's {', '.join(keys)}; deploy again")
     if was_healthy:
         node.wait_for_status(
@@ -276,26 +276,26 @@ def wait_until_serving(run: DeployRun) -> None:
 
     Raises CommandFailed after the timeout, or as soon as an operator has to act.
     """
-    site, timeout_s = run.site, run.timeout_s
+    hosts, timeout_s = run.hosts, run.timeout_s
     deadline = time.monotonic() + timeout_s
     shown: set[tuple[str, str]] = set()
     while True:
-        statuses = run_on_all(site.nodes, DeployedNode.wait_for_daemon)
+        statuses = run_on_all(hosts.nodes, DeployedNode.wait_for_daemon)
         troubles = {name: found[0] for name, status in statuses.items() if (found := list_troubles(status))}
         for name, status in statuses.items():
             components = status["components"].items()
             awaited = next((f"waiting for {key}" for key, c in components if c["state"] != "ready"), "")
             if (text := awaited if name in troubles else "ready") and (name, text) not in shown:
                 shown.add((name, text))
-                site.report(f"{name}: {text}")
-        first = statuses[site.nodes[0].name]
-        if not troubles and is_serving(first) and (final := site.nodes[0].read_status("?traffic=1")):
+                hosts.report(f"{name}: {text}")
+        first = statuses[hosts.nodes[0].name]
+        if not troubles and is_serving(first) and (final := hosts.nodes[0].read_status("?traffic=1")):
             run.status = final
             return
         if reason := find_need_for_action(first):
             raise CommandFailed(f"{reason}; see yrnode status")
         if time.monotonic() > deadline:
-            troubles = troubles or {site.nodes[0].name: first["service"]["headline"]}
+            troubles = troubles or {hosts.nodes[0].name: first["service"]["headline"]}
             raise HostsFailed(
                 (name, f"after {format_time_span(timeout_s)}: {text}") for name, text in troubles.items()
             )
@@ -303,16 +303,16 @@ def wait_until_serving(run: DeployRun) -> None:
 
 
 def compare_mounts(run: DeployRun) -> None:
-    nodes = [node for node in run.site.nodes if node.machine.container]
+    nodes = [node for node in run.hosts.nodes if node.machine.container]
     problems = run_on_all(nodes, lambda node: node.describe_stale_mounts(must_be_used=True))
     run.failures += format_by_node((name, problem) for name, problem in problems.items() if problem)
 
 
 def report_service(run: DeployRun) -> None:
-    site = run.site
-    site.report(run.status["service"]["headline"])
-    if site.left_out:
-        site.report(f"skipped: {', '.join(site.left_out)}")
-    run.max_model_len = report_lengths(site)
+    hosts = run.hosts
+    hosts.report(run.status["service"]["headline"])
+    if hosts.left_out:
+        hosts.report(f"skipped: {', '.join(hosts.left_out)}")
+    run.max_model_len = report_lengths(hosts)
     for endpoint in run.status["traffic"]["endpoints"]:
-        site.report(f"for clients: model {', '.join(endpoint['models'])} at {endpoint['url']}")
+        hosts.report(f"for clients: model {', '.join(endpoint['models'])} at {endpoint['url']}")

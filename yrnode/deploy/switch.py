@@ -23,8 +23,8 @@ def wait_for_old_deployment(run: DeployRun) -> None:
     """
     if not run.is_switch:
         return
-    site = run.site
-    nodes = [node for node in site.nodes if not node.is_running]
+    hosts = run.hosts
+    nodes = [node for node in hosts.nodes if not node.is_running]
     deadline = time.monotonic() + run.timeout_s
     shown: list[str] = []
     while busy := _describe_busy_ports(nodes):
@@ -32,14 +32,14 @@ def wait_for_old_deployment(run: DeployRun) -> None:
             problem = f"the old deployment did not stop within {format_time_span(run.timeout_s)}"
             raise SeveralFailures(*busy, f"deploy: {problem}, so nothing was started; run the same command again")
         if not shown:
-            site.report("ready to switch: stop the old deployment now; yrnode starts when these ports are free")
+            hosts.report("ready to switch: stop the old deployment now; yrnode starts when these ports are free")
         for line in busy:
             if line not in shown:
-                site.report(f"  {line}")
+                hosts.report(f"  {line}")
         shown = busy
         time.sleep(POLL_PERIOD_S)
     if nodes:
-        site.report("the ports are free; starting yrnode")
+        hosts.report("the ports are free; starting yrnode")
 
 
 def _describe_busy_ports(nodes: list[DeployedNode]) -> list[str]:

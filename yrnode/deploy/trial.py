@@ -6,8 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from yrnode.config.layout import list_node_servers
+from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
 from yrnode.deploy.hosts.node import DeployedNode
-from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.trial import CollectionRequest, collect_node, verify_node
 from yrnode.deploy.plan.planning import plan_deployment
 from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
@@ -18,11 +18,11 @@ from yrnode.programs.vllm.client.cache_verification import NO_SECOND_RANK
 from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankReport, VerificationReport
 
 
-def check_plan(site: Site) -> list[Finding]:
+def check_plan(hosts: ConnectedHosts) -> list[Finding]:
     """Return the warnings of the plan that `yrnode deploy` would show, or its reasons to refuse."""
     name = "deploy"
     try:
-        plan = plan_deployment(site, is_unattended=False)
+        plan = plan_deployment(hosts, is_unattended=False)
     except (SeveralFailures, UsageError) as e:
         return [Finding.blocker(name, line) for line in e.lines]
     except CommandFailed as e:
@@ -30,22 +30,22 @@ def check_plan(site: Site) -> list[Finding]:
     return [Finding.warning(name, line) for line in (*plan.reversals, *plan.warnings)]
 
 
-def verify_hosts(site: Site) -> VerificationReport:
+def verify_hosts(hosts: ConnectedHosts) -> VerificationReport:
     """Test one host after another, so that the test requests do not add up."""
     reports = {}
     gaps = {}
-    for node in site.nodes:
+    for node in hosts.nodes:
         try:
-            request = node.prepare_inspection(site.file.text, is_quick=True, is_trial=True)
+            request = node.prepare_inspection(hosts.file.text, is_quick=True, is_trial=True)
             reports[node.name] = node.machine.call(verify_node, request)
-            site.report(f"{node.name}: tested")
+            hosts.report(f"{node.name}: tested")
         except CommandFailed as e:
             gaps[node.name] = sanitize_text(e)
-    hazard = find_prompt_hazard(site.cluster)
+    hazard = find_prompt_hazard(hosts.cluster)
     return VerificationReport(
         ranks=tuple(_explain_single_rank(rank) for report in reports.values() for rank in report.ranks),
         router=f"not tested: {hazard}" if hazard else _join_router_results(reports),
-        cluster_ranks=sum(len(list_node_servers(site.cluster, name)) for name in site.cluster.nodes),
+        cluster_ranks=sum(len(list_node_servers(hosts.cluster, name)) for name in hosts.cluster.nodes),
         gaps=gaps,
     )
 
@@ -65,9 +65,9 @@ def _join_router_results(reports: dict[str, VerificationReport]) -> str:
 
 
 def collect_host(
-    site: Site, node: DeployedNode, max_log_bytes: int, further_logs: list[Path]
+    hosts: ConnectedHosts, node: DeployedNode, max_log_bytes: int, further_logs: list[Path]
 ) -> list[dict[str, str]]:
     """Collect a host's files for the support archive, each with its name and text. Raises CommandFailed."""
     machine = node.machine
-    inspection = node.prepare_inspection(site.file.text, is_quick=True, is_trial=True)
+    inspection = node.prepare_inspection(hosts.file.text, is_quick=True, is_trial=True)
     return machine.call(collect_node, CollectionRequest(inspection, max_log_bytes, further_logs))

@@ -23,9 +23,9 @@ TIMEOUT_S = 5.0
 
 def request_endpoints(run: DeployRun) -> None:
     urls = [endpoint["url"] for endpoint in run.status["traffic"]["endpoints"]]
-    for warning in check_endpoints(run.site.cluster, urls):
+    for warning in check_endpoints(run.hosts.cluster, urls):
         run.warnings.append(warning)
-        run.site.report(f"warning: {warning}")
+        run.hosts.report(f"warning: {warning}")
 
 
 def check_endpoints(cluster: Cluster, urls: Sequence[str]) -> list[str]:

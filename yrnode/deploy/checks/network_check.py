@@ -11,10 +11,10 @@ from yrnode.config.ports import list_node_ports
 from yrnode.deploy.agent import packets
 from yrnode.deploy.checks.network_needs import NeededConnection, choose_connections
 from yrnode.deploy.checks.network_results import NAME, Reachability, classify_attempt, evaluate_connections
+from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
 from yrnode.deploy.hosts.fleet import format_by_node, run_on_all
 from yrnode.deploy.hosts.health import find_dispensable_nodes
 from yrnode.deploy.hosts.machine import StagedMachine
-from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.model.errors import CommandFailed, UsageError
@@ -28,20 +28,20 @@ Linux sends at least three SYNs in this time, so one lost packet does not count.
 """
 
 
-def check_connections(site: Site, _options: CheckOptions) -> list[Finding]:
+def check_connections(hosts: ConnectedHosts, _options: CheckOptions) -> list[Finding]:
     """Test the ports that the hosts need of each other, and return the findings.
 
     The hosts must have been inspected.
     """
-    results, failures = probe_connections(site.cluster, [node.machine for node in site.nodes])
-    dispensable = {name for node in site.nodes if node.status for name in find_dispensable_nodes(node.status)}
-    findings = evaluate_connections(site.cluster, results, _find_serving_revision(site), dispensable)
+    results, failures = probe_connections(hosts.cluster, [node.machine for node in hosts.nodes])
+    dispensable = {name for node in hosts.nodes if node.status for name in find_dispensable_nodes(node.status)}
+    findings = evaluate_connections(hosts.cluster, results, _find_serving_revision(hosts), dispensable)
     untested = format_by_node((name, f"its connections were not tested: {why}") for name, why in failures.items())
     return [*findings, *(Finding.warning(NAME, line).as_unchecked() for line in untested)]
 
 
-def _find_serving_revision(site: Site) -> Cluster | None:
-    for node in site.nodes:
+def _find_serving_revision(hosts: ConnectedHosts) -> Cluster | None:
+    for node in hosts.nodes:
         if node.status and node.status["service"]["state"] in ("serving", "reduced") and node.inspection.revision:
             with contextlib.suppress(UsageError):
                 return parse_for_host(node.inspection.revision.text, is_stored=True)

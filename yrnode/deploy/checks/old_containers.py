@@ -14,9 +14,9 @@ from yrnode.deploy.checks import deploy_section
 from yrnode.deploy.checks.deploy_section import OldContainer
 from yrnode.deploy.containers.container_state import shorten_id
 from yrnode.deploy.containers.runtime import RUNTIMES, Runtime
+from yrnode.deploy.hosts.connected_hosts import list_ssh_targets
 from yrnode.deploy.hosts.fleet import HostsFailed, connect_all, format_by_node, run_on_all
 from yrnode.deploy.hosts.machine import StagedMachine, Supplies
-from yrnode.deploy.hosts.site import list_ssh_targets
 from yrnode.deploy.plan.container_notes import MISSING_IMAGE
 from yrnode.programs.base.preflight.finding import Finding
 

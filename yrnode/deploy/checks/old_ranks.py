@@ -7,11 +7,11 @@ import json
 from yrnode.deploy.agent import agent
 from yrnode.deploy.containers.container_state import Move
 from yrnode.deploy.containers.image_environment import parse_variables
+from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
 from yrnode.deploy.hosts.findings import merge_findings
 from yrnode.deploy.hosts.fleet import run_on_all
 from yrnode.deploy.hosts.lost_variables import NAME, compare_variables
 from yrnode.deploy.hosts.node import DeployedNode
-from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.inspection import RankProcess
 from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.deploy.ssh.shell import Shell
@@ -33,13 +33,13 @@ It runs outside the agent, because reading these files can block while a process
 """
 
 
-def check_rank_variables(site: Site, options: CheckOptions) -> list[Finding]:
+def check_rank_variables(hosts: ConnectedHosts, options: CheckOptions) -> list[Finding]:
     """Warn of the environment variables that yrnode's ranks would lack.
 
     They are compared with the `.bashrc` of a new container, and in a trial with the running ranks.
     """
-    found = run_on_all(site.nodes, lambda node: _check_node(node, is_trial=options.is_trial))
-    return merge_findings([(node.machine, found[node.name]) for node in site.nodes], is_trial=options.is_trial)
+    found = run_on_all(hosts.nodes, lambda node: _check_node(node, is_trial=options.is_trial))
+    return merge_findings([(node.machine, found[node.name]) for node in hosts.nodes], is_trial=options.is_trial)
 
 
 def _check_node(node: DeployedNode, *, is_trial: bool) -> list[Finding]:

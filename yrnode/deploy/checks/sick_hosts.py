@@ -1,7 +1,7 @@
 """Check the hosts for a deployment, so that one sick host does not block the others.
 
 A fenced or replaced host with a blocker is left out. On a host that serves, only what the change causes blocks.
-Neither applies to `yrnode check`, whose site needs all hosts.
+Neither applies to `yrnode check`, which needs all hosts.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 
+from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
 from yrnode.deploy.hosts.findings import collect_facts, compare_facts, merge_findings
 from yrnode.deploy.hosts.fleet import run_on_all
 from yrnode.deploy.hosts.health import list_troubles
 from yrnode.deploy.hosts.node import DeployedNode
-from yrnode.deploy.hosts.site import Site
 from yrnode.deploy.on_host.inspection import Inspection
 from yrnode.deploy.plan.deploy_run import CheckOptions
 from yrnode.deploy.ssh.shell import ProgramFailed
@@ -27,27 +27,27 @@ Facts = Mapping[str, Mapping[str, str]]
 """The values that must be equal on all hosts, by node and then by the fact's name."""
 
 
-def check_site(site: Site, options: CheckOptions) -> list[Finding]:
+def check_hosts(hosts: ConnectedHosts, options: CheckOptions) -> list[Finding]:
     """Check each host and compare the hosts.
 
     Return the findings of those that are not left out. Raises HostsFailed.
     """
-    site.run_or_leave_out(partial(site.inspect_host, is_quick=options.is_quick, is_trial=options.is_trial))
-    site.leave_out({node.name: blockers[0].line for node in site.nodes if (blockers := _list_blockers(node))})
-    if not options.allows_differences and node_differences.NAME not in site.cluster.warn_only:
-        site.leave_out(dict(find_odd_nodes(_collect_facts(site))))
-    facts = _collect_facts(site)
+    hosts.run_or_leave_out(partial(hosts.inspect_host, is_quick=options.is_quick, is_trial=options.is_trial))
+    hosts.leave_out({node.name: blockers[0].line for node in hosts.nodes if (blockers := _list_blockers(node))})
+    if not options.allows_differences and node_differences.NAME not in hosts.cluster.warn_only:
+        hosts.leave_out(dict(find_odd_nodes(_collect_facts(hosts))))
+    facts = _collect_facts(hosts)
     do_differ = any(find_odd_nodes(facts))
-    in_use = [] if site.needs_all else filter(_is_in_use, site.nodes)
+    in_use = [] if hosts.needs_all else filter(_is_in_use, hosts.nodes)
     suspects = [node for node in in_use if do_differ or _list_blockers(node)]
     before = {name: found for name, found in run_on_all(suspects, _inspect_unchanged).items() if found}
-    reduced = ((node.machine, _reduce_findings(node, before.get(node.name))) for node in site.nodes)
+    reduced = ((node.machine, _reduce_findings(node, before.get(node.name))) for node in hosts.nodes)
     findings = merge_findings(reduced, is_trial=options.is_trial)
-    if site.needs_all and not do_differ:
+    if hosts.needs_all and not do_differ:
         findings.append(Finding.ok(node_differences.NAME, f"{len(facts)} hosts checked and compared, no differences"))
     old, new = _split_facts(facts, collect_facts(before))
     findings += (found.as_warning(NOT_CAUSED) for found in compare_facts(old))
-    for found in apply_warn_only(compare_facts(new), site.cluster):
+    for found in apply_warn_only(compare_facts(new), hosts.cluster):
         if found.severity is Severity.WARNING:
             findings.append(found)
         elif options.allows_differences:
@@ -61,8 +61,8 @@ def _list_blockers(node: DeployedNode) -> list[Finding]:
     return [finding for finding in node.inspection.findings if finding.severity is Severity.BLOCKER]
 
 
-def _collect_facts(site: Site) -> Facts:
-    return collect_facts({node.name: node.inspection for node in site.nodes})
+def _collect_facts(hosts: ConnectedHosts) -> Facts:
+    return collect_facts({node.name: node.inspection for node in hosts.nodes})
 
 
 def _is_in_use(node: DeployedNode) -> bool:

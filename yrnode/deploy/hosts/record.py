@@ -17,10 +17,10 @@ from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.containers.container_unit import UNIT_PATHS
 from yrnode.deploy.containers.runtime import RUNTIMES
 from yrnode.deploy.hosts import own_files
+from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
 from yrnode.deploy.hosts.files import SECRET, read_named_files
 from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.hosts.node import COMMAND, DeployedNode
-from yrnode.deploy.hosts.site import CLUSTER_FILE, Site
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.ssh.shell import UNIT, Shell
 from yrnode.model.errors import UsageError
@@ -54,25 +54,25 @@ class HostRecord(BaseModel, extra="allow"):
     """Identifies the .deb or .rpm that was installed at the first deployment."""
 
 
-def record_changes(site: Site, node: DeployedNode) -> None:
+def record_changes(hosts: ConnectedHosts, node: DeployedNode) -> None:
     """Add to the host's record what this deployment is about to change.
 
     Call this before the changes, so that an interrupted deployment can be removed too.
     """
     machine = node.machine
     host = machine.host
-    record = load_record(machine, site.file) or HostRecord()
+    record = load_record(machine, hosts.file) or HostRecord()
     if not record.files:
         record.package = identify_package(host)
     if not record.text and not host.list_existing(
-        get_node_directories(site.cluster, node.name).state_dir / LOCK_FILE
+        get_node_directories(hosts.cluster, node.name).state_dir / LOCK_FILE
     ):
-        entries = own_files.list_data_entries(site.cluster, node.name)
-        entries += own_files.list_run_entries(site.cluster, node.name)
+        entries = own_files.list_data_entries(hosts.cluster, node.name)
+        entries += own_files.list_run_entries(hosts.cluster, node.name)
         record.foreign = set(own_files.find_own_paths(machine.connection, entries))
-    record.text = site.file.text
+    record.text = hosts.file.text
     files = [*node.new_files, COMMAND, VERSION_LINK]
-    directories = list_node_directories(site.cluster, node.name)
+    directories = list_node_directories(hosts.cluster, node.name)
     if node.has_systemd:
         record.units.add(UNIT)
         if machine.container:

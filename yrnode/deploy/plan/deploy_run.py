@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from yrnode.model.traffic_check import TrafficCheckOptions
 
 if TYPE_CHECKING:
+    from yrnode.deploy.hosts.connected_hosts import ConnectedHosts
     from yrnode.deploy.hosts.node import DeployedNode
-    from yrnode.deploy.hosts.site import Site
     from yrnode.deploy.plan.plan import Plan
     from yrnode.interface.status import StatusJson
 
@@ -29,7 +29,7 @@ class CheckOptions:
 class DeployRun:
     """The state of a deployment while its confirmed plan is carried out. Each phase gets it."""
 
-    site: Site
+    hosts: ConnectedHosts
     plan: Plan
     timeout_s: float
     confirm: Callable[[str], None] | None
@@ -47,4 +47,4 @@ class DeployRun:
 
     @property
     def members(self) -> list[DeployedNode]:
-        return self.site.select(self.plan.members)
+        return self.hosts.select(self.plan.members)

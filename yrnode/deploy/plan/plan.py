@@ -14,7 +14,7 @@ from yrnode.config.layout import get_startup_settings
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node
 from yrnode.deploy.on_host.inspection import UsedRevision, differ_beyond_deploy, parse_for_host
-from yrnode.deploy.plan.plan_facts import ObservedNode, ObservedSite
+from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
 from yrnode.deploy.plan.replacement_scope import ReplacementScope, plan_replacement
 from yrnode.model.errors import CommandFailed
 from yrnode.model.text import shorten_names
@@ -51,33 +51,35 @@ class Plan:
         return bool(self.replaced or self.pending or self.replacement.rounds) or any(self.steps.values())
 
 
-def build_plan(site: ObservedSite, *, is_unattended: bool) -> Plan:
+def build_plan(hosts: ObservedHosts, *, is_unattended: bool) -> Plan:
     """Decide what the deployment changes, or refuse it with CommandFailed or UsageError."""
-    if problems := list(_find_problems(site)):
+    if problems := list(_find_problems(hosts)):
         raise HostsFailed(problems)
-    pending = list_pending_targets(site.status)
+    pending = list_pending_targets(hosts.status)
     has_other_changes = bool(pending)
-    running = site.cluster
+    running = hosts.cluster
     reversals = []
-    if replaced := _find_replaced_revision(site):
-        reversals = _describe_reversal(site, replaced, is_unattended=is_unattended)
+    if replaced := _find_replaced_revision(hosts):
+        reversals = _describe_reversal(hosts, replaced, is_unattended=is_unattended)
         running = parse_for_host(replaced.text, f"revision {replaced.number}", is_stored=True)
-        reject_fixed_changes(running, site.cluster, str(site.path), is_stopped=site.is_stopped)
-        if site.left_out:
-            _reject_newer_settings(site, running, replaced.text)
-        has_other_changes |= differ_beyond_deploy(replaced.text, site.text)
-    replacement = plan_replacement(site, running, has_other_changes=has_other_changes)
-    warnings = list(_list_warnings(site))
+        reject_fixed_changes(running, hosts.cluster, str(hosts.path), is_stopped=hosts.is_stopped)
+        if hosts.left_out:
+            _reject_newer_settings(hosts, running, replaced.text)
+        has_other_changes |= differ_beyond_deploy(replaced.text, hosts.text)
+    replacement = plan_replacement(hosts, running, has_other_changes=has_other_changes)
+    warnings = list(_list_warnings(hosts))
     if replacement.rounds and has_other_changes:
         warnings.append(
             "the new containers start with the running revision; the other changes are rolled out after that"
         )
     return Plan(
-        steps={node.name: list(_list_steps(node, _predict_restart_keys(site, node, running))) for node in site.nodes},
-        members=[node.name for node in site.nodes if node.name in running.nodes],
-        is_stopped=site.is_stopped,
+        steps={
+            node.name: list(_list_steps(node, _predict_restart_keys(hosts, node, running))) for node in hosts.nodes
+        },
+        members=[node.name for node in hosts.nodes if node.name in running.nodes],
+        is_stopped=hosts.is_stopped,
         replaced=(replaced.number or 1) if replaced else None,
-        changes=[{**format_config_change(change), "effect": ""} for change in diff_clusters(running, site.cluster)],
+        changes=[{**format_config_change(change), "effect": ""} for change in diff_clusters(running, hosts.cluster)],
         reversals=reversals,
         warnings=warnings,
         pending=pending,
@@ -85,7 +87,7 @@ def build_plan(site: ObservedSite, *, is_unattended: bool) -> Plan:
     )
 
 
-def _find_replaced_revision(site: ObservedSite) -> UsedRevision | None:
+def _find_replaced_revision(hosts: ObservedHosts) -> UsedRevision | None:
     """Return the hosts' latest revision, which the file will replace. Return None if it has the file's text."""
 
     def get_priority(revision: UsedRevision) -> tuple[int, int, int]:
@@ -95,20 +97,20 @@ def _find_replaced_revision(site: ObservedSite) -> UsedRevision | None:
         """
         return revision.number, revision.reversal.equal_revision, len(revision.reversal.undone_keys)
 
-    latest = max((node.revision for node in site.nodes if node.revision), key=get_priority, default=None)
-    return latest if latest and latest.text != site.text else None
+    latest = max((node.revision for node in hosts.nodes if node.revision), key=get_priority, default=None)
+    return latest if latest and latest.text != hosts.text else None
 
 
-def _describe_reversal(site: ObservedSite, current: UsedRevision, *, is_unattended: bool) -> list[str]:
+def _describe_reversal(hosts: ObservedHosts, current: UsedRevision, *, is_unattended: bool) -> list[str]:
     """Return the warnings that the file undoes recent revisions.
 
     Raises CommandFailed if the file equals an earlier revision and no operator confirms the plan.
     """
     fetch = "get the current file with yrnode config show, and restore its redacted secrets"
     undone = sorted(current.reversal.undone_keys.items())
-    lines = [f"{site.path} undoes revision {number} in {shorten_names(keys)}" for number, keys in undone]
+    lines = [f"{hosts.path} undoes revision {number} in {shorten_names(keys)}" for number, keys in undone]
     if equal := current.reversal.equal_revision:
-        stale = f"{site.path} is stale: it is revision {equal}, and the cluster has revision {current.number}"
+        stale = f"{hosts.path} is stale: it is revision {equal}, and the cluster has revision {current.number}"
         if is_unattended:
             raise CommandFailed(f"{stale}; {fetch}; to roll back, run without --yes")
         return [stale, *lines]
@@ -122,13 +124,13 @@ def list_restart_keys(started_with: Mapping[str, str], cluster: Cluster, node: s
     return [key for key, value in get_startup_settings(cluster, node).items() if started_with.get(key) != value]
 
 
-def _predict_restart_keys(site: ObservedSite, node: ObservedNode, running: Cluster) -> list[str]:
+def _predict_restart_keys(hosts: ObservedHosts, node: ObservedNode, running: Cluster) -> list[str]:
     if node.status and not (node.needs_upgrade or node.has_outdated_container):
-        return list_restart_keys(node.status["startup_settings"], site.cluster, node.name)
-    if site.is_stopped or node.name not in running.nodes:
+        return list_restart_keys(node.status["startup_settings"], hosts.cluster, node.name)
+    if hosts.is_stopped or node.name not in running.nodes:
         return []
     # Its new daemon starts before the file is applied.
-    return list_restart_keys(get_startup_settings(running, node.name), site.cluster, node.name)
+    return list_restart_keys(get_startup_settings(running, node.name), hosts.cluster, node.name)
 
 
 def list_pending_targets(status: StatusJson | None) -> list[str]:
@@ -137,25 +139,25 @@ def list_pending_targets(status: StatusJson | None) -> list[str]:
     return list(dict.fromkeys(t["name"] for t in targets if t["pending"] and not t.get("fenced_nodes")))
 
 
-def _reject_newer_settings(site: ObservedSite, running: Cluster, running_text: str) -> None:
+def _reject_newer_settings(hosts: ObservedHosts, running: Cluster, running_text: str) -> None:
     """Raise CommandFailed if `apply` would wait for the upgrade of a node that is left out."""
-    status = site.status
+    status = hosts.status
     reached = status["versions"]["reached"] if status and "versions" in status else FIRST_VERSION
     checks = list_check_versions()
     applied = find_newer_settings(running, running_text, reached, checks)
-    for setting, version in find_newer_settings(site.cluster, site.text, reached, checks).items():
+    for setting, version in find_newer_settings(hosts.cluster, hosts.text, reached, checks).items():
         if setting not in applied:
-            problem = f"{setting} needs yrnode {version} on all nodes, also on {shorten_names(list(site.left_out))}"
+            problem = f"{setting} needs yrnode {version} on all nodes, also on {shorten_names(list(hosts.left_out))}"
             flags = ", and pass flags such as --image" if setting.startswith("deploy") else ""
-            raise CommandFailed(f"{site.path}: {problem}; until then, remove it from the file{flags}")
+            raise CommandFailed(f"{hosts.path}: {problem}; until then, remove it from the file{flags}")
 
 
-def _find_problems(site: ObservedSite) -> Iterator[tuple[str, str]]:
-    for node in site.nodes:
+def _find_problems(hosts: ObservedHosts) -> Iterator[tuple[str, str]]:
+    for node in hosts.nodes:
         if is_before(__version__, node.version):
             problem = f"it has yrnode {node.version}, and this is the older {__version__}"
             yield node.name, f"{problem}; deploy with {node.version} or later"
-    revisions = {node.name: node.revision for node in site.nodes if node.revision}
+    revisions = {node.name: node.revision for node in hosts.nodes if node.revision}
     first: dict[int, str] = {}
     for name, revision in revisions.items():
         other = first.setdefault(revision.number, name)
@@ -187,25 +189,27 @@ def _list_steps(node: ObservedNode, restart_keys: list[str]) -> Iterator[str]:
         yield f"restart only the daemon for {', '.join(restart_keys)}"
 
 
-def _list_warnings(site: ObservedSite) -> Iterator[str]:
-    yield from (f"{name} is skipped because {reason}" for name, reason in site.left_out.items())
-    if site.new_ca_dir:
-        yield f"the deployment creates a CA in {site.new_ca_dir}; keep a backup for new hosts and renewals"
-    if site.unused_ca_dir:
-        yield f"the hosts keep their certificates, which were signed by a different CA than {site.unused_ca_dir}"
-    if site.absent_packages:
-        yield f"deploy.packages: {site.absent_packages} is not on this machine, so the default wheels are used"
-    for name, path in site.kept_programs.items():
+def _list_warnings(hosts: ObservedHosts) -> Iterator[str]:
+    yield from (f"{name} is skipped because {reason}" for name, reason in hosts.left_out.items())
+    if hosts.new_ca_dir:
+        yield f"the deployment creates a CA in {hosts.new_ca_dir}; keep a backup for new hosts and renewals"
+    if hosts.unused_ca_dir:
+        yield f"the hosts keep their certificates, which were signed by a different CA than {hosts.unused_ca_dir}"
+    if hosts.absent_packages:
+        yield f"deploy.packages: {hosts.absent_packages} is not on this machine, so the default wheels are used"
+    for name, path in hosts.kept_programs.items():
         yield f"deploy.programs.{name}: {path} is not on this machine, so the hosts keep their copies"
-    if bare := [node.name for node in site.nodes if not (node.is_running or node.has_systemd or node.container)]:
+    if bare := [node.name for node in hosts.nodes if not (node.is_running or node.has_systemd or node.container)]:
         yield f"{shorten_names(bare)}: without systemd, yrnode does not start after a reboot; then deploy again"
-    if old := [node.version for node in site.nodes if node.version and is_before(node.version, __version__)]:
+    if old := [node.version for node in hosts.nodes if node.version and is_before(node.version, __version__)]:
         yield (
             "the upgrade does not restart ranks, but after the last node is upgraded you cannot downgrade to "
             f"{old[-1]}"
         )
-    yield from site.container_warnings
-    yield from format_by_node((n.name, line) for n in site.nodes if n.is_running for line in _warn_of_running_node(n))
+    yield from hosts.container_warnings
+    yield from format_by_node(
+        (n.name, line) for n in hosts.nodes if n.is_running for line in _warn_of_running_node(n)
+    )
 
 
 def _warn_of_running_node(node: ObservedNode) -> Iterator[str]:

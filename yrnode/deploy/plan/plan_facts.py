@@ -59,7 +59,7 @@ class ObservedNode:
 
 
 @dataclass(frozen=True)
-class ObservedSite:
+class ObservedHosts:
     """The cluster file and its checked hosts."""
 
     path: Path

@@ -7,35 +7,35 @@ from dataclasses import replace
 
 from yrnode.config.deploy import DSCLI
 from yrnode.deploy.containers.container_state import shorten_id
+from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
 from yrnode.deploy.hosts.fleet import format_by_node, run_on_all
 from yrnode.deploy.hosts.node import DeployedNode
-from yrnode.deploy.hosts.site import CLUSTER_FILE, Site
 from yrnode.deploy.plan.container_notes import describe_container_change, list_container_warnings
 from yrnode.deploy.plan.plan import Plan, build_plan
-from yrnode.deploy.plan.plan_facts import ObservedContainer, ObservedNode, ObservedSite
+from yrnode.deploy.plan.plan_facts import ObservedContainer, ObservedHosts, ObservedNode
 from yrnode.model.text import WARNING_MARK
 
 
-def plan_deployment(site: Site, *, is_unattended: bool) -> Plan:
+def plan_deployment(hosts: ConnectedHosts, *, is_unattended: bool) -> Plan:
     """Observe the hosts, and return the plan. Raises CommandFailed or UsageError if the deployment is refused."""
-    plan = build_plan(_observe_site(site), is_unattended=is_unattended)
-    return _add_effects(site, plan) if plan.replaced else plan
+    plan = build_plan(_observe_hosts(hosts), is_unattended=is_unattended)
+    return _add_effects(hosts, plan) if plan.replaced else plan
 
 
-def _observe_site(site: Site) -> ObservedSite:
-    containers = {node.name: node.container for node in site.nodes if node.machine.container}
-    supplies = site.nodes[0].machine.supplies
-    return ObservedSite(
-        path=site.file.path,
-        text=site.file.text,
-        cluster=site.cluster,
-        nodes=list(run_on_all(site.nodes, _observe_node).values()),
-        left_out=site.left_out,
-        new_ca_dir=site.certificates.ca_dir if site.certificates.creates_authority else None,
-        unused_ca_dir=site.certificates.ca_dir if site.certificates.has_other_authority else None,
+def _observe_hosts(hosts: ConnectedHosts) -> ObservedHosts:
+    containers = {node.name: node.container for node in hosts.nodes if node.machine.container}
+    supplies = hosts.nodes[0].machine.supplies
+    return ObservedHosts(
+        path=hosts.file.path,
+        text=hosts.file.text,
+        cluster=hosts.cluster,
+        nodes=list(run_on_all(hosts.nodes, _observe_node).values()),
+        left_out=hosts.left_out,
+        new_ca_dir=hosts.certificates.ca_dir if hosts.certificates.creates_authority else None,
+        unused_ca_dir=hosts.certificates.ca_dir if hosts.certificates.has_other_authority else None,
         kept_programs=supplies.kept_programs,
         absent_packages=supplies.absent_packages,
-        container_warnings=format_by_node(list_container_warnings(containers, site.cluster.deploy)),
+        container_warnings=format_by_node(list_container_warnings(containers, hosts.cluster.deploy)),
     )
 
 
@@ -72,15 +72,15 @@ def _observe_container(node: DeployedNode) -> ObservedContainer:
     )
 
 
-def _add_effects(site: Site, plan: Plan) -> Plan:
+def _add_effects(hosts: ConnectedHosts, plan: Plan) -> Plan:
     """Add to the plan what each changed key will restart, as `apply --dry-run` on a node reports it.
 
     Only a daemon can preview that. It rejects new keys until all nodes are upgraded, so an upgrade has no preview.
     """
-    ready = [node for node in site.select(plan.members) if node.status and not node.status["config"]["blocker"]]
-    if not ready or any(node.needs_upgrade for node in site.nodes):
+    ready = [node for node in hosts.select(plan.members) if node.status and not node.status["config"]["blocker"]]
+    if not ready or any(node.needs_upgrade for node in hosts.nodes):
         return plan
-    file = ready[0].machine.put(site.file.path.name, site.file.text.encode())
+    file = ready[0].machine.put(hosts.file.path.name, hosts.file.text.encode())
     compared = json.loads(ready[0].run_yrnode("apply", file, "--dry-run", "-o", "json"))
     warnings = [line.removeprefix(WARNING_MARK) for line in compared["warnings"] + compared["replacements"]]
     return replace(plan, changes=compared["changes"], warnings=[*plan.warnings, *warnings])

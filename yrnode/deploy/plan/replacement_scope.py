@@ -9,7 +9,7 @@ from itertools import permutations
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_node_groups
 from yrnode.config.peers import list_peers
-from yrnode.deploy.plan.plan_facts import ObservedNode, ObservedSite
+from yrnode.deploy.plan.plan_facts import ObservedHosts, ObservedNode
 from yrnode.deploy.plan.replacement_plan import NodeChange, Round, plan_rounds
 from yrnode.deploy.plan.replacement_status import build_health, list_unready
 from yrnode.model.errors import CommandFailed
@@ -32,16 +32,16 @@ class ReplacementScope:
         return [name for planned in self.rounds for name in planned.nodes]
 
 
-def plan_replacement(site: ObservedSite, running: Cluster, *, has_other_changes: bool) -> ReplacementScope:
+def plan_replacement(hosts: ObservedHosts, running: Cluster, *, has_other_changes: bool) -> ReplacementScope:
     """Plan the rolling update of the outdated containers. It has no rounds if the cluster is stopped.
 
     `running` is the stored revision, with which the new containers start. `has_other_changes` means that a rollout
     follows, which may repair the groups that do not serve now.
     """
-    members = [node for node in site.nodes if node.name in running.nodes]
+    members = [node for node in hosts.nodes if node.name in running.nodes]
     _reject_mixed_images(members, running)
     changing = [n for n in members if n.is_interrupted or (n.has_outdated_container and (n.is_running or n.revision))]
-    if site.is_stopped or not changing:
+    if hosts.is_stopped or not changing:
         return ReplacementScope()
     statuses = {node.name: node.status for node in members}
     for status in filter(None, statuses.values()):

@@ -13,6 +13,7 @@ from yrnode.config.layout import NodeDirectories, get_node_directories
 from yrnode.config.load import ClusterFile
 from yrnode.config.local_node import NAME_FILE, find_interface
 from yrnode.deploy.agent import agent, undo
+from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE
 from yrnode.deploy.hosts.files import list_named_files
 from yrnode.deploy.hosts.machine import StagedMachine
 from yrnode.deploy.hosts.record import (
@@ -23,7 +24,6 @@ from yrnode.deploy.hosts.record import (
     parse_stored_text,
     read_file,
 )
-from yrnode.deploy.hosts.site import CLUSTER_FILE
 from yrnode.deploy.ssh.shell import Shell
 from yrnode.model.errors import CommandFailed
 

@@ -13,9 +13,9 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.paths import DEFAULT_RUN_DIR, INSTALL_DIR, INSTALLED_COMMAND, VERSION_LINK
 from yrnode.deploy.agent import agent, undo
 from yrnode.deploy.hosts import own_files
+from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE
 from yrnode.deploy.hosts.node import COMMAND
 from yrnode.deploy.hosts.record import UNIT_FILE, read_file
-from yrnode.deploy.hosts.site import CLUSTER_FILE
 from yrnode.deploy.removal.deployment import HostDeployment
 from yrnode.process.paths import parse_mounts
 from yrnode.programs.etcd.etcd_data_dir import OWNER_FILE

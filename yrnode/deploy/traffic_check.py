@@ -12,7 +12,7 @@ from typing import Any
 from yrnode.deploy.hosts.node import DeployedNode
 from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.deploy.ssh.shell import ProgramFailed
-from yrnode.deploy.traffic_watch import (
+from yrnode.deploy.traffic_polling import (
     CONTINUE_QUESTION,
     EVIDENCE_PATH,
     STOPPED_AT_WARNING,
@@ -62,7 +62,7 @@ def run_checked_rollout(run: DeployRun, node: DeployedNode, command: Sequence[st
 
 
 def _report(run: DeployRun, line: str) -> None:
-    run.site.report(line)
+    run.hosts.report(line)
     if line.startswith(WARNING_PREFIX):
         run.warnings.append(line.removeprefix(WARNING_PREFIX))
 
@@ -81,7 +81,7 @@ class ContainerTraffic:
         run = self._run
         if run.traffic.check is TrafficCheck.OFF or not groups:
             return False
-        results = watch_traffic(groups, run.traffic, self._read_evidence, run.site.report, has_new_image=True)
+        results = watch_traffic(groups, run.traffic, self._read_evidence, run.hosts.report, has_new_image=True)
         if failed := next((result for result in results if result.failure), None):
             raise CommandFailed(f"{failed.group.name} {failed.failure}")
         for result in results:

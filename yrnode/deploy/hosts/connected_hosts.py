@@ -31,7 +31,7 @@ STATUS_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)
-class Site:
+class ConnectedHosts:
     """The connected hosts of one cluster file.
 
     `cluster` has the paths as they are on the hosts, and `report` prints a line of progress. With `needs_all`, even a
@@ -98,24 +98,24 @@ class Site:
 
 
 @contextlib.contextmanager
-def open_site(
+def connect_hosts(
     file: ClusterFile, supplies: Supplies, report: Callable[[str], None], *, needs_all: bool = True
-) -> Iterator[Site]:
+) -> Iterator[ConnectedHosts]:
     """Connect to the hosts, lock them and stage yrnode there, for the duration of the block. Raises HostsFailed."""
     cluster = parse_for_host(file.text, str(file.path))
     machines = [StagedMachine(name, target, supplies) for name, target in list_ssh_targets(cluster).items()]
     nodes = [DeployedNode(machine, cluster) for machine in machines]
     with tempfile.TemporaryDirectory() as scratch, connect_all(machines, needs_all=needs_all) as failures:
         certificates = Certificates(cluster, file.path.absolute().parent / "ca", Path(scratch))
-        site = Site(file, cluster, nodes, certificates, report, needs_all)
-        if problems := site.leave_out(failures):
+        hosts = ConnectedHosts(file, cluster, nodes, certificates, report, needs_all)
+        if problems := hosts.leave_out(failures):
             raise HostsFailed(problems.items())
         for name, path in supplies.kept_programs.items():
-            _require_copies(site, name, path)
-        _choose_files(site)
-        report(f"checking {shorten_names([node.name for node in site.nodes])}")
-        site.run_or_leave_out(lambda node: node.prepare(file.text))
-        yield site
+            _require_copies(hosts, name, path)
+        _choose_files(hosts)
+        report(f"checking {shorten_names([node.name for node in hosts.nodes])}")
+        hosts.run_or_leave_out(lambda node: node.prepare(file.text))
+        yield hosts
 
 
 def list_ssh_targets(cluster: Cluster) -> dict[str, str]:
@@ -124,7 +124,7 @@ def list_ssh_targets(cluster: Cluster) -> dict[str, str]:
     return {name: n.ssh or ("" if find_interface(n.address) else n.address) for name, n in cluster.nodes.items()}
 
 
-def _require_copies(site: Site, program: str, path: Path) -> None:
+def _require_copies(hosts: ConnectedHosts, program: str, path: Path) -> None:
     """Raise UsageError unless the hosts have their copies of a program that this machine lacks."""
 
     def lacks_copy(node: DeployedNode) -> bool:
@@ -134,30 +134,30 @@ def _require_copies(site: Site, program: str, path: Path) -> None:
         except UsageError:
             return True
         # Another path may stand for another version.
-        is_same = source == site.cluster.deploy.programs[program]
+        is_same = source == hosts.cluster.deploy.programs[program]
         return not (is_same and node.machine.host.list_existing(PROGRAMS_DIR / program))
 
     problem = f"deploy.programs.{program}: {path} is not a file or directory"
-    lacking = [name for name, lacks in run_on_all(site.nodes, lacks_copy).items() if lacks]
-    if needed := site.leave_out(dict.fromkeys(lacking, problem)):
+    lacking = [name for name, lacks in run_on_all(hosts.nodes, lacks_copy).items() if lacks]
+    if needed := hosts.leave_out(dict.fromkeys(lacking, problem)):
         raise UsageError(f"{problem}, and there is no copy of it on {shorten_names(list(needed))}")
 
 
-def _choose_files(site: Site) -> None:
-    named = dict(list_named_files(site.cluster))
-    wanted = {**read_named_files(site.file, site.cluster), CLUSTER_FILE: File(site.file.text.encode(), SECRET)}
+def _choose_files(hosts: ConnectedHosts) -> None:
+    named = dict(list_named_files(hosts.cluster))
+    wanted = {**read_named_files(hosts.file, hosts.cluster), CLUSTER_FILE: File(hosts.file.text.encode(), SECRET)}
     present: dict[str, dict[Path, bytes]] = {}
 
     def read_files(node: DeployedNode) -> None:
-        present[node.name] = node.read_files(CLUSTER_FILE, *named, *site.certificates.paths)
+        present[node.name] = node.read_files(CLUSTER_FILE, *named, *hosts.certificates.paths)
 
-    site.run_or_leave_out(read_files)
-    senders = [name for name in site.cluster.senders if name in present]
+    hosts.run_or_leave_out(read_files)
+    senders = [name for name in hosts.cluster.senders if name in present]
     secrets = [path for path, mode in named.items() if mode == SECRET and path not in wanted]
     if missing := [(name, path) for name in senders for path in secrets if path not in present[name]]:
         raise HostsFailed((name, f"{path} is neither there nor on this machine; create it") for name, path in missing)
-    certificates = site.certificates.issue({node.name: present[node.name] for node in site.nodes})
-    for node in site.nodes:
+    certificates = hosts.certificates.issue({node.name: present[node.name] for node in hosts.nodes})
+    for node in hosts.nodes:
         changed = {path: new for path, new in wanted.items() if present[node.name].get(path) != new.content}
         node.present_files = set(present[node.name])
         node.new_files = certificates.get(node.name, {}) | changed
