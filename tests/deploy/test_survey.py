@@ -7,10 +7,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from yrnode.deploy.lengths import format_lengths
 from yrnode.deploy.on_host.context_lengths import LengthRequest, read_context_lengths
 from yrnode.deploy.on_host.inspection import parse_for_host
 from yrnode.deploy.on_host.survey import SurveyRequest, survey_host
+from yrnode.deploy.steps import format_lengths
 from yrnode.model.errors import UsageError
 from yrnode.programs.specs import create_host
 from yrnode.programs.vllm.spec.rank_spec import build_rank_specs

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from yrnode.compat.deprecated.messages import read_rejecting_nodes
+from yrnode.config.layout import list_node_groups
 from yrnode.deploy import lease
 from yrnode.deploy.hosts.connected_hosts import CLUSTER_FILE, ConnectedHosts
 from yrnode.deploy.hosts.findings import merge_findings, reject_blockers
@@ -15,12 +16,14 @@ from yrnode.deploy.hosts.fleet import HostsFailed, format_by_node, run_on_all
 from yrnode.deploy.hosts.health import find_need_for_action, is_serving, list_fenced_nodes, list_troubles
 from yrnode.deploy.hosts.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
 from yrnode.deploy.hosts.record import record_changes
-from yrnode.deploy.lengths import report_lengths
+from yrnode.deploy.on_host.context_lengths import ContextLength, LengthRequest, read_context_lengths
 from yrnode.deploy.plan.deploy_run import DeployRun
 from yrnode.deploy.plan.plan import Plan, list_pending_targets, list_restart_keys
 from yrnode.deploy.replacement import ContainerRollout
 from yrnode.deploy.traffic_check import ContainerTraffic, choose_observer, run_checked_rollout
 from yrnode.model.errors import CommandFailed
+from yrnode.model.grouping import group_pairs
+from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
@@ -313,6 +316,37 @@ def report_service(run: DeployRun) -> None:
     hosts.report(run.status["service"]["headline"])
     if hosts.left_out:
         hosts.report(f"skipped: {', '.join(hosts.left_out)}")
-    run.max_model_len = report_lengths(hosts)
+    run.max_model_len = _report_lengths(hosts)
     for endpoint in run.status["traffic"]["endpoints"]:
         hosts.report(f"for clients: model {', '.join(endpoint['models'])} at {endpoint['url']}")
+
+
+def _report_lengths(hosts: ConnectedHosts) -> dict[str, int]:
+    """Print the context length of each group, and return it in tokens by group.
+
+    With `max-model-len: auto`, it is known only after the start. The cluster serves, so a failure is only a warning.
+    """
+
+    def read(node: DeployedNode) -> list[ContextLength]:
+        request = LengthRequest(hosts.file.text, node.name, bool(node.machine.container))
+        try:
+            return node.machine.call(read_context_lengths, request)
+        except CommandFailed as e:
+            hosts.report(f"warning: {node.name}: max-model-len was not read: {e}")
+            return []
+
+    by_node = run_on_all([node for node in hosts.nodes if list_node_groups(hosts.cluster, node.name)], read)
+    by_group = group_pairs((length.group, length) for lengths in by_node.values() for length in lengths)
+    shortest = [min(lengths, key=lambda length: length.fitting) for lengths in by_group.values()]
+    for line in format_lengths(shortest):
+        hosts.report(line)
+    return {length.group: length.fitting for length in shortest}
+
+
+def format_lengths(lengths: Sequence[ContextLength]) -> Iterator[str]:
+    """Yield one line for each distinct context length, with its groups. `lengths` has one entry for each group."""
+    for tokens, equal in group_pairs((length.fitting, length) for length in lengths).items():
+        line = f"max-model-len: {tokens} tokens in {shorten_names([length.group for length in equal])}"
+        if any(length.accepted > tokens for length in equal):
+            line += "; this vLLM accepts longer requests that it cannot serve, so replace auto with this number"
+        yield line
