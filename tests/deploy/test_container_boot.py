@@ -8,14 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from yrnode.deploy.containers import container_script
+from yrnode.deploy import agent
 from yrnode.deploy.containers.container_script import ContainerScript
 from yrnode.deploy.containers.container_state import ContainerSpec, Goal, Move, list_differences, list_moves
 from yrnode.deploy.containers.container_unit import install_unit, is_runtime_disabled
 from yrnode.deploy.containers.runtime import Runtime, format_labels
 from yrnode.util.shipped import find_shipped
 
-UNIT_COMMANDS = Path(container_script.__file__).with_name("on_host") / "container.sh"
+UNIT_COMMANDS = Path(agent.__file__).with_name("container.sh")
 SPEC = ContainerSpec("i:1", "id1")
 LABELS = dict(label.removeprefix("--label=").split("=", 1) for label in format_labels(SPEC))
 RESTART_DAEMON = "docker exec yrnode sh -c kill -USR1 1"
