@@ -152,6 +152,15 @@ def test_no_other_file_is_written(install, line, name):
         FileArguments(line.split()).save_file(name, 0o600, io.BytesIO(b"new"))
 
 
+@pytest.mark.parametrize("verb", ["check", "render"])
+def test_a_file_that_the_container_has_stays_beside_its_relative_paths(verb, tmp_path, monkeypatch):
+    monkeypatch.setattr("yrnode.deploy.remote.file_arguments.CONFIG_DIR", f"{tmp_path}/")
+    monkeypatch.chdir(tmp_path)
+    Path("new.yaml").write_text("env_from: [./env.sh]")
+    files = FileArguments([verb, "--all", "new.yaml"])
+    assert (files.argv, files.sent) == ([verb, "--all", f"{tmp_path}/new.yaml"], [])
+
+
 def test_a_stopped_container_and_an_earlier_yrnode(install):
     assert run(install("", "echo not running >&2; exit 125"), "status") == (125, "", "not running\n")
     os.unlink("venv/lib/python3/site-packages")

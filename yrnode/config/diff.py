@@ -45,7 +45,7 @@ def _compare(key: str, old: Any, new: Any, *, is_secret: bool) -> Iterator[Confi
             names_secret = is_secret_name(name) and path.rpartition(".")[0] != "services"
             yield from _compare(path, old.get(name), new.get(name), is_secret=is_secret or names_secret)
         return
-    if key.partition(".")[0] == "services":
+    if key.partition(".")[0] in ("services", "env_from"):
         old = redact_service(old, key.rpartition(".")[2])
         new = redact_service(new, key.rpartition(".")[2])
     if key.partition(".")[0] == "notify":

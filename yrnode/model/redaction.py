@@ -36,6 +36,8 @@ _NAME = rf"(?<![a-z0-9])(?!(?<![\w-])(?-i:PWD)=){SECRET_NAMES}(?:[-_.](?!(?:file
 _HARMLESS_NAME = re.compile(r"[-_.](?:file|path|dir)$|key[-_.]prefix$", re.IGNORECASE)
 _SERVICE_SECRET_NAME = re.compile(r"(?i:passw(?:or)?d)$|(?:^|_)(?:AUTH|PASS|PW)$")
 """Further names, such as PGPASSWORD. Only in services and commands: elsewhere, they would reject valid files."""
+_PRINTS_FILE = re.compile(r"cat +/[\w./-]+\s*")
+"""A command that has only the path of its secret."""
 _SHELL_NAME = re.compile(r"(?<![\w.${-])(?:([\w.-]+)=|(-[\w.-]+)[ \t]+)")
 _SCHEME = re.compile(rf"[\w.-]*{AUTHORIZATION}")
 _SHELL_PART = re.compile(r""""([^"]*)"|'([^']*)'|\\(.)|([^\s;&|"'\\]+)""")
@@ -113,11 +115,13 @@ def find_secret_values(data: object, name: str = "") -> list[str]:
             # A service may be called `key-store`.
             services = list(data.values())
             return find_secret_values(services) + find_service_secrets(services)
+        if name == "env_from":
+            commands = {key: value for key, value in data.items() if not _PRINTS_FILE.fullmatch(f"{value}")}
+            return find_secret_values(commands) + find_service_secrets(commands)
         # Below the name of a secret, the names of its parts do not matter.
         below = {key: name if _holds_secret(name) else f"{key}" for key in data}
         found = [secret for key, value in data.items() for secret in find_secret_values(value, below[key])]
-        commands = list(data.values()) if name == "bin" else data.get("argv")
-        return found + find_service_secrets(commands)
+        return found + find_service_secrets(list(data.values()) if name == "bin" else data.get("argv"))
     if isinstance(data, str):
         passwords = [match[2].rpartition(":")[2] for match in _URL_CREDENTIALS.finditer(data)]
         return [data, *passwords] if _holds_secret(name) else passwords

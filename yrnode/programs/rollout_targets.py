@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from yrnode.config.cluster import Cluster
@@ -60,10 +60,19 @@ def select_revision_settings(cluster: Cluster, nodes: tuple[str, ...], scripts_c
     by_target: dict[str, TargetSettings] = {}
     for program in PROGRAMS.values():
         by_target |= program.rollout.describe_targets(cluster, nodes)
-    scripts: dict[str, object] = {"env_from": [str(script) for script in cluster.env_from]}
+    scripts: dict[str, object] = {"env_from": list(_list_entries(cluster))}
     if cluster.env_from and scripts_changed_in:
         scripts["env_from, last edited for revision"] = scripts_changed_in
     return RevisionSettings(by_target, scripts)
+
+
+def _list_entries(cluster: Cluster) -> Iterator[str | dict[str, str]]:
+    """Yield the entries of `env_from`. Each command is one, because a digest ignores the order in a mapping."""
+    for source in cluster.env_from:
+        if isinstance(source, dict):
+            yield from ({name: command} for name, command in source.items())
+        else:
+            yield str(source)
 
 
 def build_group_layouts(

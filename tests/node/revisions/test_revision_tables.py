@@ -133,10 +133,30 @@ def test_fixed_keys_always_come_from_the_current_revision(key: str, value: objec
         ({"groups.blue.args.long-prefill-token-threshold": 131072}, ""),
         ({"groups.blue.args.fake-token-time": 0.02}, ""),
         ({"nodes.secret-1": {"address": "10.0.0.4"}, "etcd.tls": "/etc/yrnode/certs"}, ""),
+        ({"env_from": [{"VLLM_API_KEY": "cat /absent/api-key"}, {"A": "uname -m"}]}, ""),
+        ({"env_from": [{"HF_TOKEN": "echo hunter22"}]}, "env_from"),
+        ({"env_from": [{"A": "true --password hunter22"}]}, "env_from"),
+        ({"env_from": [{"A": "PGPASSWORD=hunter22 true"}]}, "env_from"),
     ],
 )
 def test_the_key_of_a_secret_is_found(edits: Edits, key: str) -> None:
     assert find_secret_key(load(1, edits).cluster.model_dump(mode="json")) == key
+
+
+@pytest.mark.parametrize(
+    ("name", "command", "shown"),
+    [
+        ("A", "uname -m", "uname -m"),
+        ("HF_TOKEN", "echo hunter22", "***"),
+        ("DB_PASS", "echo hunter22", "***"),
+        ("A", "PGPASSWORD=hunter22 true", "PGPASSWORD=*** true"),
+    ],
+)
+def test_a_changed_command_of_env_from_is_shown_without_its_secret(name: str, command: str, shown: str) -> None:
+    old, new = load(1), load(2, {"env_from": [{name: command}]})
+    expected = [ConfigChange("env_from", [], [{name: shown}])]
+    assert list(old.select_settings(new).list_changes("blue", new.select_settings(new))) == expected
+    assert [change.new_value for change in diff_clusters(old.cluster, new.cluster)] == [[{name: shown}]]
 
 
 @pytest.mark.parametrize(

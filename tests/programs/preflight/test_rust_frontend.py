@@ -65,6 +65,22 @@ def test_the_frontend_of_a_rank(tmp_path, router, in_file, in_script, value, has
     assert len(lines) <= 1
 
 
+@pytest.mark.parametrize(
+    ("keys", "has_key"), [({}, False), ({"args": {"api-key": "k"}}, True), ({"env": {"VLLM_API_KEY": "k"}}, True)]
+)
+def test_the_warning_names_a_key_that_the_frontend_may_ignore(tmp_path, keys, has_key):
+    cluster = {
+        "cluster": "c",
+        "nodes": {"n0": {"address": "127.0.0.1"}},
+        "env": {VARIABLE: "1"},
+        "groups": {"a": {"ranks": {"n0": 1}, "model": "m", **keys}},
+        "router": {"node": "n0", "kind": "relay"},
+        **{f"{name}_dir": f"./{name}" for name in ("state", "run", "log")},
+    }
+    (found,) = check_rust_frontend(create_context(tmp_path, json.dumps(cluster), path="/usr/bin:/bin"))
+    assert ("accept requests without the API key" in found.line) == has_key
+
+
 def test_an_earlier_version_does_not_get_the_name_of_the_check(tmp_path):
     text = f"{CLUSTER}warn_only: [{NAME}]\n"
     cluster = create_context(tmp_path, text).host.cluster

@@ -91,8 +91,7 @@ class FileArguments:
             self._replace_positional()
         config = config or default_config
         if config:
-            path = os.path.abspath(config)
-            self.argv.insert(1, f"--config={path if path.startswith(CONFIG_DIR) else self._send_file(config)}")
+            self.argv.insert(1, f"--config={self._locate_config(config)}")
 
     @property
     def directory(self) -> str:
@@ -131,11 +130,17 @@ class FileArguments:
     def _replace_positional(self) -> None:
         verb = self.argv[0]
         at = _find_positional(self.argv)
-        replace = {"collect": self._expect_archive, "files": self._expect_directory}.get(verb, self._send_file)
+        others = {"apply": self._send_file, "collect": self._expect_archive, "files": self._expect_directory}
+        replace = others.get(verb, self._locate_config)
         if at:
             self.argv[at] = replace(self.argv[at])
         elif verb == "collect":
             self.argv.insert(1, replace("."))
+
+    def _locate_config(self, given: str) -> str:
+        """Return the cluster file's path at the far end. A copy would lack the files of its relative paths."""
+        path = os.path.abspath(given)
+        return path if path.startswith(CONFIG_DIR) else self._send_file(given)
 
     def _send_file(self, given: str) -> str:
         try:

@@ -6,7 +6,7 @@ from yrnode.config import layout
 from yrnode.config.layout import Server
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.vllm.spec.rank_spec import build_environment
+from yrnode.programs.vllm.spec.rank_spec import build_environment, get_request_settings
 from yrnode.programs.vllm.spec.rust_frontend import VARIABLE, is_turned_on, needs_middleware, parse_value
 
 NAME = "Rust frontend"
@@ -34,4 +34,7 @@ def _check_server(host: Host, server: Server) -> Finding | None:
     if is_needed:
         return Finding.blocker(NAME, f"{_CONFLICT}, which group {group} needs as prefill or decode", advice=advice)
     cost = "its interrupted streams end with an error, and its stuck requests are not retried"
+    # That frontend has no API keys yet. It rejects the flag, but a rank behind a relay gets the variable.
+    if get_request_settings(host, host.cluster.groups[group], server)[1]:
+        cost += "; with vLLM 0.23, its own ports accept requests without the API key"
     return Finding.warning(NAME, f"{_CONFLICT}, so group {group} runs without it: {cost}", advice=advice)
