@@ -6,28 +6,39 @@ import subprocess
 import pytest
 
 from tests.support.ascend import build_env
+from tests.support.vllm_spellings import SPELLINGS
 from tests.support.waiting import scale
 from yrnode.config import vllm_switches
+from yrnode.config.vllm_arguments import ABBREVIATIONS, normalize_flag
 from yrnode.programs.vllm.spec import block_settings
 
 pytestmark = [pytest.mark.ascend, pytest.mark.foreign, pytest.mark.timeout(1800)]
 
 DESCRIBE_PARSER = """
 import json
+import shlex
+import sys
 import torch
 from vllm.entrypoints.cli.serve import ServeSubcommand
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 parser = ServeSubcommand().subparser_init(FlexibleArgumentParser().add_subparsers())
 actions = ((name[2:], a) for name, a in parser._option_string_actions.items() if name.startswith("--"))
-print(json.dumps({name: {"values": a.nargs, "default": str(a.default)} for name, a in actions}))
+flags = {name: {"values": a.nargs, "default": str(a.default), "names": a.option_strings} for name, a in actions}
+parsed = {}
+for line, names in json.loads(sys.argv[1]).items():
+    values = vars(parser.parse_args(["/m", *shlex.split(line)]))
+    # The parser keeps this number as text.
+    values["optimization_level"] = int(values["optimization_level"])
+    parsed[line] = {name: values[name.replace("-", "_")] for name in names}
+print(json.dumps({"flags": flags, "parsed": parsed}))
 """
 
 
 @pytest.fixture(scope="module")
-def flags(lab):
+def parser(lab):
     done = subprocess.run(
-        [lab.python, "-c", DESCRIBE_PARSER],
+        [lab.python, "-c", DESCRIBE_PARSER, json.dumps(SPELLINGS)],
         capture_output=True,
         text=True,
         env=build_env(),
@@ -35,7 +46,27 @@ def flags(lab):
         check=False,
     )
     assert done.returncode == 0, done.stderr[-3000:]
-    return {name: flag for name, flag in json.loads(done.stdout.splitlines()[-1]).items() if name != "help"}
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+@pytest.fixture(scope="module")
+def flags(parser):
+    return {name: flag for name, flag in parser["flags"].items() if name != "help"}
+
+
+def test_the_parser_reads_all_spellings_as_yrnode_does(parser):
+    assert parser["parsed"] == SPELLINGS
+
+
+def test_each_short_name_gets_its_full_name(flags):
+    short_names = {name: flag["names"] for flag in flags.values() for name in flag["names"] if name[1] != "-"}
+    assert "-tp" in short_names
+    assert [name for name, names in short_names.items() if normalize_flag(name) not in {*names} - {name}] == []
+
+
+def test_an_abbreviation_fits_only_its_flag(flags):
+    for start, full in ABBREVIATIONS.items():
+        assert [name for name in flags if name.startswith(start)] == [full]
 
 
 def test_a_flag_that_false_switches_off_has_a_negation(flags):

@@ -100,6 +100,7 @@ def test_a_revision_of_the_first_version_keeps_its_command(configure, tmp_path):
         ("pipeline-parallel-size: 2", {"args": {"pipeline-parallel-size": 2}}, ""),
         ("root-path: /x", {}, "set it in groups.serve.args too"),
         ("kv-transfer-config: {kv_role: kv_consumer}", {}, "set role: consumer"),
+        ("kv_transfer_config.kv_role: kv_consumer", {}, "set role: consumer"),
         ("kv-transfer-config: {kv_role: kv_consumer}", {"role": "consumer"}, ""),
         ("kv-transfer-config: {a: 1}", {"kv_connector": {"ascend_store": {}}}, "remove it from that file"),
         ("- a", {}, "its values are not checked"),

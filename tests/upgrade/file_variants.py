@@ -199,6 +199,11 @@ FOURTH_LAYOUTS = ((STORE, FOURTH_CHOICES), ({**REPLICAS, **STORE, "router.kind":
 FIFTH_CHOICES = {
     "datasystem.breaker": ("{enabled: false}", "{lookup_timeout: 2s, copy_timeout: 10s, batch_size: 32MB}"),
     "deploy": ("{programs: {dscli: ./dscli}}",),
+    "groups.p.args": (
+        "{max-model-len: [4096, -tp, 2, -ep, -O3, -cc.mode=3, --seed, -1]}",
+        "{max-model-len: [4096, -asc, 2, --served, a, b], pipeline: 2, tp: 2}",
+        "{seed: [1, --kv_t.kv_connector=AscendStoreConnector, --kv-transfer.kv_role, kv_both]}",
+    ),
     "warn_only": ("[handoff, connections]",),
 }
 RELAYED_STAGES = {**PAIR, "router.node": "a", "router.kind": "relay", "router.prefill": "p", "router.decode": "d"}

@@ -6,6 +6,7 @@ from typing import Any
 from yrnode.config.cluster import Cluster
 from yrnode.config.fields import to_json
 from yrnode.config.group import Group, GroupNode, RankSettings
+from yrnode.config.vllm_arguments import parse_command_line
 from yrnode.config.yaml import KeyPath
 
 _NO_SETTINGS = RankSettings()
@@ -26,6 +27,11 @@ def format_arguments(args: Mapping[str, Any]) -> list[str]:
         elif value is not True:
             words.append(value)
     return words
+
+
+def parse_flags(args: Mapping[str, Any], *, as_written: bool = False) -> dict[str, Any]:
+    """Read `args` as vLLM reads their command line (`parse_command_line`). A list may contain further flags."""
+    return parse_command_line(format_arguments(args), as_written=as_written)
 
 
 def merge_node_args(group: Group, node: str) -> dict[str, Any]:

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from yrnode.config.characters import describe_character, find_punctuation
-from yrnode.config.fields import ValueKind, normalize_vllm_flag
+from yrnode.config.fields import ValueKind
 from yrnode.config.spellings import BOOLEAN_WORDS
 from yrnode.config.value_kinds import list_values
+from yrnode.config.vllm_arguments import normalize_name
 from yrnode.config.vllm_switches import WITH_SEVERAL_VALUES
 from yrnode.config.yaml import Document, KeyPath, KeyProblem
 from yrnode.model.json_text import parse_json_or
@@ -73,7 +74,7 @@ def _check_text(document: Document, kind: ValueKind, path: KeyPath, text: Any) -
 
 
 def _check_flag(document: Document, path: KeyPath, value: Any) -> Iterator[KeyProblem]:
-    flag = normalize_vllm_flag(str(path[-1]))
+    flag = normalize_name(str(path[-1]))
     is_word = isinstance(value, str) and document.unquoted.get(path, "").lower() in BOOLEAN_WORDS
     # The worker and etcd have no flags without a value, and a dotted key has got its boolean as text.
     if is_word and path[0] in ("groups", "router") and "." not in flag:

@@ -24,6 +24,7 @@ from pydantic import (
 from pydantic.functional_validators import AfterValidator, BeforeValidator, field_validator
 from pydantic_core import CoreSchema, PydanticCustomError
 
+from yrnode.config.vllm_arguments import normalize_name
 from yrnode.model import units
 from yrnode.model.versions import FIRST_VERSION
 
@@ -175,13 +176,6 @@ def _check_address(value: str) -> str:
     return value
 
 
-def normalize_vllm_flag(name: str) -> str:
-    """Write a flag like vLLM does: `max_model_len` becomes `max-model-len`. After a dot, keys of JSON stay as they
-    are."""
-    head, dot, rest = name.partition(".")
-    return head.replace("_", "-") + dot + rest
-
-
 def _check_spellings(value: object) -> object:
     if isinstance(value, dict):
         seen: set[str] = set()
@@ -253,7 +247,7 @@ _ARG_SCHEMA = {"type": ["string", "number", "boolean", "array", "object"]}
 _Arg = Annotated[Any, BeforeValidator(_parse_arg), WithJsonSchema(_ARG_SCHEMA)]
 _Flag = Annotated[str, require(_FLAG.fullmatch, '"{}" is not a flag; use its long name, such as max-model-len')]
 Args = Annotated[
-    dict[Annotated[_Flag, AfterValidator(normalize_vllm_flag)], _Arg],
+    dict[Annotated[_Flag, AfterValidator(normalize_name)], _Arg],
     BeforeValidator(_check_spellings),
     ValueKind.ARGS,
 ]

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from yrnode.config.arguments import merge_rank_args
+from yrnode.config.arguments import merge_rank_args, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import LEASE_KEY, Connector, describe_lease, list_connectors
 from yrnode.config.group import Group
@@ -11,7 +11,6 @@ from yrnode.config.layout import list_distinct_servers
 from yrnode.config.peers import list_peers, list_routed_peers
 from yrnode.config.router import Router
 from yrnode.config.served_models import list_request_names
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.config.yaml import KeyProblem
 from yrnode.relay.protocol.messages import ANY_MODEL
 

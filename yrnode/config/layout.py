@@ -11,7 +11,7 @@ from math import prod
 from pathlib import Path
 from typing import Any
 
-from yrnode.config.arguments import get_rank_settings, merge_rank_args
+from yrnode.config.arguments import get_rank_settings, merge_node_args, merge_rank_args, parse_flags
 from yrnode.config.cluster import Api, Cluster
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.router import Router
@@ -72,6 +72,14 @@ def get_data_parallel_size(group: Group) -> int:
 def list_group_nodes(group: Group) -> tuple[str, ...]:
     """List the nodes that run a rank of the group, in rank order."""
     return tuple(node for node, count in group.ranks.items() if count)
+
+
+@derive_once
+def is_encoder_group(group: Group) -> bool:
+    """Whether the group's ranks run only the encoder of a multimodal model."""
+    flags = parse_flags(merge_node_args(group, next(iter(list_group_nodes(group)), "")))
+    transfer = flags.get("ec-transfer-config")
+    return "mm-encoder-only" in flags or (isinstance(transfer, dict) and transfer.get("ec_role") == "ec_producer")
 
 
 def list_node_groups(cluster: Cluster, node: str) -> dict[str, Group]:

@@ -5,10 +5,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from yrnode.config import layout
-from yrnode.config.arguments import list_arg_tables, list_env_tables
+from yrnode.config.arguments import list_arg_tables, list_env_tables, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
-from yrnode.config.vllm_arguments import parse_flags
+from yrnode.config.vllm_arguments import SHORT_NAMES, complete_name
 from yrnode.config.yaml import KeyProblem
 
 GROUP_KEYS = {
@@ -21,14 +21,8 @@ GROUP_KEYS = {
     "device-ids": "devices",
     "port": "port",
 }
-"""By flag, the key of a group from which it follows."""
+"""The key of a group from which yrnode derives each of these flags."""
 _DEVICES = "ASCEND_RT_VISIBLE_DEVICES"
-_SHORT_NAMES = {
-    "tp": "tensor-parallel-size",
-    "dp": "data-parallel-size",
-    "pp": "pipeline-parallel-size",
-    "pcp": "prefill-context-parallel-size",
-}
 
 
 def find_layout_flags(cluster: Cluster) -> Iterator[KeyProblem]:
@@ -55,20 +49,15 @@ def _list_problems(group: Group, args: Mapping[str, Any], key: str) -> Iterator[
         elif needed != given:
             yield f"with it, a rank uses {needed} NPUs, and it gets {given}; set it only in the group's args"
     # A list may contain further flags.
-    for written, parsed in parse_flags({key: value}).items():
-        flag = _expand_flag(written)
+    for name, parsed in parse_flags({key: value}).items():
+        # A key such as `tp` is meant as a short flag. vLLM rejects an abbreviation that fits several flags.
+        flag = SHORT_NAMES.get(f"-{name}") or complete_name(name, (*GROUP_KEYS, *layout.PARALLEL_FLAGS))
         if flag in layout.PARALLEL_FLAGS and flag != key:
             yield f"yrnode does not count its NPUs in this spelling; set {flag} in the group's args"
         elif flag in GROUP_KEYS and parsed != get_assumed(group, flag):
             yield f"yrnode ignores it when it places the ranks; instead, set {GROUP_KEYS[flag]} of the group"
         elif (flag, parsed) == ("data-parallel-backend", "ray") and layout.get_data_parallel_size(group) > 1:
             yield "ray starts the other ranks itself, and yrnode starts them too; remove it"
-
-
-def _expand_flag(written: str) -> str:
-    """vLLM accepts abbreviations, and rejects those that fit several flags."""
-    known = (flag for flag in (*GROUP_KEYS, *layout.PARALLEL_FLAGS) if flag.startswith(written))
-    return _SHORT_NAMES.get(written) or next(known, written)
 
 
 def get_assumed(group: Group, flag: str) -> int | None:

@@ -3,11 +3,10 @@
 import json
 import re
 
-from yrnode.config.arguments import merge_rank_args
+from yrnode.config.arguments import merge_rank_args, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.layout import list_distinct_servers
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
 from yrnode.model.rendered import ProxyHazards
 

@@ -9,9 +9,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from yrnode.config.fields import ValueKind, normalize_vllm_flag, to_text
+from yrnode.config.fields import ValueKind, to_text
 from yrnode.config.spellings import BOOLEAN_WORDS
 from yrnode.config.value_kinds import convert_values, list_values
+from yrnode.config.vllm_arguments import normalize_name
 from yrnode.config.vllm_switches import ON_BY_DEFAULT, is_switch
 from yrnode.config.yaml import Document, KeyPath, KeyProblem
 from yrnode.model.versions import READINGS
@@ -54,11 +55,11 @@ class Reading:
 class SecondReading(Reading):
     def __init__(self, written: Document) -> None:
         self._switched_off = {
-            (path[:2], normalize_vllm_flag(name))
+            (path[:2], normalize_name(name))
             for kind, path, table in list_values(written.data)
             if kind is ValueKind.ARGS and path[0] == "groups" and isinstance(table, dict)
             for name, value in table.items()
-            if normalize_vllm_flag(name) in ON_BY_DEFAULT and _parse_switch(value) is False
+            if normalize_name(name) in ON_BY_DEFAULT and _parse_switch(value) is False
         }
         super().__init__(written)
 
@@ -79,7 +80,7 @@ class SecondReading(Reading):
 
     def _report_slash(self, path: KeyPath) -> None:
         args = self._written.get(path[:-1]).get("args")
-        flags = {normalize_vllm_flag(name): value for name, value in args.items()} if isinstance(args, dict) else {}
+        flags = {normalize_name(name): value for name, value in args.items()} if isinstance(args, dict) else {}
         if flags.get("served-model-name"):
             self._add_difference(path, "its trailing slash is removed; omit the slash", is_surprise=False)
         else:
@@ -100,7 +101,7 @@ class SecondReading(Reading):
         return value
 
     def _read_flag(self, path: KeyPath, value: Any) -> Any:
-        flag = normalize_vllm_flag(str(path[-1]))
+        flag = normalize_name(str(path[-1]))
         if isinstance(value, dict):
             return self._read_json(path, value)
         if isinstance(value, list):
@@ -149,11 +150,11 @@ class SecondReading(Reading):
 
     def _add_negations(self, path: KeyPath, args: Mapping[str, Any]) -> dict[str, Any]:
         """Tables override each other key by key. So `true` also removes the `no-…` that another table has got."""
-        flags = {normalize_vllm_flag(name) for name in args}
+        flags = {normalize_name(name) for name in args}
         result = {}
         for name, value in args.items():
             result[name] = value
-            flag = normalize_vllm_flag(name)
+            flag = normalize_name(name)
             if (path[:2], flag) in self._switched_off and isinstance(value, bool) and f"no-{flag}" not in flags:
                 result[f"no-{flag}"] = not value
                 if self._written.get((*path, name)) is False:

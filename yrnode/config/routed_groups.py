@@ -1,9 +1,8 @@
 """Divide the groups behind the router into pools: those with the same role and model. Any one of a pool is enough."""
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_router_groups
+from yrnode.config.layout import is_encoder_group, list_router_groups
 from yrnode.config.served_models import divide_by_model
-from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import RouterLayout
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.handoff_problems import find_handoff_problem
+from yrnode.config.layout import is_encoder_group
 from yrnode.config.relay import Relay
 from yrnode.config.routed_groups import list_ordinary_groups, list_pipelines, list_pools
 from yrnode.config.router import Router
@@ -14,7 +15,6 @@ from yrnode.config.served_models import (
     divide_by_model,
     list_request_names,
 )
-from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.config.yaml import KeyPath, KeyProblem
 from yrnode.model.layout import RELAY
 from yrnode.relay.protocol.messages import ANY_MODEL

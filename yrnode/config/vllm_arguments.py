@@ -1,59 +1,129 @@
-"""Read `args` of the cluster file as vLLM reads the command line, which has several spellings for one flag."""
+"""Read the command line of `vllm serve`, which has several spellings for one flag.
+
+The proof of the importer and the fake vLLM have their own readers, so that they do not share an error of this one.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
-from yrnode.config.arguments import format_arguments, merge_node_args
-from yrnode.config.group import Group
-from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.config.layout import list_group_nodes
-from yrnode.model.derived import derive_once
 from yrnode.model.json_text import parse_json_or
 
-_FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*)(?P<keys>(?:\.[^.=\s]+)*)(?:=(?P<value>.*))?", re.DOTALL)
+SHORT_NAMES = {
+    "-tp": "tensor-parallel-size",
+    "-pp": "pipeline-parallel-size",
+    "-dp": "data-parallel-size",
+    "-dpn": "data-parallel-rank",
+    "-dpr": "data-parallel-start-rank",
+    "-dpl": "data-parallel-size-local",
+    "-dpa": "data-parallel-address",
+    "-dpp": "data-parallel-rpc-port",
+    "-dpb": "data-parallel-backend",
+    "-dph": "data-parallel-hybrid-lb",
+    "-dpe": "data-parallel-external-lb",
+    "-dpm": "data-parallel-multi-port-external-lb",
+    "-dcp": "decode-context-parallel-size",
+    "-pcp": "prefill-context-parallel-size",
+    "-ep": "enable-expert-parallel",
+    "-asc": "api-server-count",
+    "-n": "nnodes",
+    "-r": "node-rank",
+    "-q": "quantization",
+    "-O": "optimization-level",
+    "-ac": "attention-config",
+    "-cc": "compilation-config",
+    "-dc": "diffusion-config",
+    "-sc": "speculative-config",
+}
+ABBREVIATIONS = {
+    "tensor": "tensor-parallel-size",
+    "pipeline": "pipeline-parallel-size",
+    "served": "served-model-name",
+    "kv-t": "kv-transfer-config",
+}
+"""The flags that are often abbreviated, by their shortest abbreviation. vLLM accepts any beginning that fits only one
+flag, which depends on its release. So any other abbreviation stays an unknown flag."""
+_FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*(?:\.[^.=\s]+)*)(?:=(?P<value>.*))?", re.DOTALL)
 
 
-def parse_flags(args: Mapping[str, Any]) -> dict[str, Any]:
-    """By flag, with JSON decoded. It parses the command line, because a list in `args` can contain further flags."""
-    return parse_command_line(format_arguments(args))
+def normalize_name(name: str) -> str:
+    """Write `max_model_len` as `max-model-len`. The keys of JSON after a dot stay as they are."""
+    head, dot, keys = name.partition(".")
+    return head.replace("_", "-") + dot + keys
 
 
-def parse_command_line(words: Iterable[str]) -> dict[str, Any]:
-    """Return the value of each flag, with JSON decoded."""
-    found: list[tuple[str, list[str], list[str]]] = []
-    for word in words:
-        if flag := _FLAG.fullmatch(word):
-            name = flag["name"].replace("_", "-")
-            # vLLM accepts abbreviations. Any other one is an unknown flag, which errs on the safe side.
-            name = KV_TRANSFER_KEY if name.startswith("kv-t") and KV_TRANSFER_KEY.startswith(name) else name
-            found.append((name, flag["keys"].split(".")[1:], [flag["value"]] if flag["value"] else []))
-        elif found:
-            found[-1][2].append(word)
+def normalize_flag(word: str) -> str:
+    """Write a flag with its full name: `-tp=2` and `--tensor=2` become `--tensor-parallel-size=2`.
+
+    Any other word stays as it is.
+    """
+    if re.fullmatch(r"-O[0-9]", word):
+        word = f"-O={word[2:]}"
+    flag, equals, value = word.partition("=")
+    flag, dot, keys = flag.partition(".")
+    if flag in SHORT_NAMES:
+        name = SHORT_NAMES[flag]
+    elif flag.startswith("--"):
+        name = normalize_name(flag[2:])
+        name = complete_name(name, (full for start, full in ABBREVIATIONS.items() if name.startswith(start)))
+    else:
+        return word
+    return f"--{name}{dot}{keys}{equals}{value}"
+
+
+def complete_name(name: str, known: Iterable[str]) -> str:
+    """Return the first known flag that this name may abbreviate, or else the name itself."""
+    return next((full for full in known if full.startswith(name)), name)
+
+
+def convert_to_args(words: Iterable[str]) -> dict[str, Any]:
+    """Convert a command line to `args`: `--a 1 --b` becomes `{"a": "1", "b": True}`."""
+    flags = _split_flags(map(normalize_flag, words))
+    return {name: values[0] if len(values) == 1 else values or True for name, values in flags}
+
+
+def parse_command_line(words: Iterable[str], *, as_written: bool = False) -> dict[str, Any]:
+    """Return the value of each flag by its full name, with JSON decoded and dotted keys merged.
+
+    With `as_written`, `-tp` is the flag `tp`, as in 0.5.0. That is for results which an upgrade must not change.
+    """
     whole: dict[str, Any] = {}
     dotted: dict[str, Any] = {}
-    for name, keys, values in found:
-        _set_value(dotted if keys else whole, [name, *keys], _parse_value(values))
+    for name, values in _split_flags(map(_keep_spelling if as_written else normalize_flag, words)):
+        _set_value(dotted if "." in name else whole, name.split("."), _parse_value(values))
     # Dotted keys replace the whole value of their flag.
     return whole | dotted
 
 
-@derive_once
-def is_encoder_group(group: Group) -> bool:
-    """Whether its ranks run only the encoder of a multimodal model."""
-    flags = parse_flags(merge_node_args(group, next(iter(list_group_nodes(group)), "")))
-    transfer = flags.get("ec-transfer-config")
-    return "mm-encoder-only" in flags or (isinstance(transfer, dict) and transfer.get("ec_role") == "ec_producer")
-
-
 def parse_number(value: object, default: float) -> float:
-    """A missing or invalid value of a flag counts as the default. vLLM's parser reports the latter."""
+    """Convert a flag's value to a number, or return the default. vLLM's parser reports an invalid value."""
     try:
         return float(str(value))
     except ValueError:
         return default
+
+
+def _split_flags(words: Iterable[str]) -> list[tuple[str, list[str]]]:
+    """List each flag with its values. Words before the first flag are left out."""
+    found: list[tuple[str, list[str]]] = []
+    for word in words:
+        if flag := _FLAG.fullmatch(word):
+            found.append((normalize_name(flag["name"]), [] if flag["value"] is None else [flag["value"]]))
+        elif found:
+            found[-1][1].append(word)
+    return found
+
+
+def _keep_spelling(word: str) -> str:
+    """Write a flag as 0.5.0 read it: it completed only `--kv-transfer-config`, and took `--x=` for `--x`."""
+    if not _FLAG.fullmatch(word):
+        return word
+    if (full := normalize_flag(word)).startswith("--kv-transfer-config"):
+        word = full
+    flag, _, value = word.partition("=")
+    return word if value else flag
 
 
 def _parse_value(words: list[str]) -> Any:

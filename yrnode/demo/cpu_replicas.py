@@ -20,7 +20,7 @@ from yrnode.demo import host_needs
 from yrnode.demo.client import MODEL_NAME
 from yrnode.demo.cpu_vllm import TESTED_RELEASE, CpuVllm, find_cpu_vllm
 from yrnode.demo.hub_model import download_model
-from yrnode.demo.stack import DemoStack, format_installation, parse_flags, require_etcd
+from yrnode.demo.stack import DemoStack, format_installation, parse_extra_flags, require_etcd
 from yrnode.injected.cache_plugin.stores import CPU_STORE_MODULE
 from yrnode.model.errors import UsageError
 from yrnode.model.units import MB, format_size
@@ -87,7 +87,7 @@ def create_model_stack(name: str, extra: Sequence[str] = ()) -> DemoStack:
 
 def parse_replica_flags(words: Sequence[str]) -> dict[str, Any]:
     """Parse the user's flags for vLLM. Raises UsageError for those with which the demo cannot work."""
-    flags = {name.replace("_", "-") if "." not in name else name: value for name, value in parse_flags(words).items()}
+    flags = parse_extra_flags(words)
     if fixed := next((name for name in flags if name in _FIXED_FLAGS), None):
         raise UsageError(f"--{fixed}: with --hub-model, the demo depends on its own value; remove this flag")
     return flags

@@ -22,6 +22,7 @@ from packaging.requirements import Requirement
 from ruamel.yaml import YAML
 
 from yrnode.config.programs import list_programs
+from yrnode.config.vllm_arguments import convert_to_args, normalize_flag
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.secrets import is_secret_name
 from yrnode.process import termination
@@ -51,7 +52,7 @@ def require_etcd() -> None:
 
 
 def _remove_cache(data: Any) -> str:
-    """Return a note for the operator."""
+    """Remove the external cache from the cluster file, and return a note for the operator."""
     data["datasystem"] = False
     data["groups"]["serve"].pop("kv_connector", None)
     command = format_installation("openyuanrong-datasystem")
@@ -99,7 +100,7 @@ class DemoStack:
         self, model: Path | None = None, extra: Sequence[str] = (), nodes: int = 1, has_relay: bool = False
     ) -> None:
         vllm = shutil.which("vllm")
-        flags = parse_flags(extra)
+        flags = parse_extra_flags(extra)
         if model is not None and vllm is None:
             raise UsageError("vllm is not in PATH; activate its environment first, or omit --model")
         require_etcd()
@@ -225,18 +226,9 @@ def _use_model(data: Any, vllm: str, model: Path, flags: Mapping[str, Any], call
     del group["kv_connector"]
 
 
-def parse_flags(words: Sequence[str]) -> dict[str, Any]:
-    """Parse `--a 1 --b` to {"a": "1", "b": True}. UsageError for a value without a flag."""
-    flags: dict[str, Any] = {}
-    name = ""
-    for word in words:
-        if word.startswith("--"):
-            name, equals, value = word[2:].partition("=")
-            flags[name] = value if equals else True
-        elif name and flags[name] is True:
-            flags[name] = word
-        else:
-            raise UsageError(
-                f"{word!r} does not belong to a flag; after --, pass flags of vllm serve, such as --max-model-len 512"
-            )
-    return flags
+def parse_extra_flags(words: Sequence[str]) -> dict[str, Any]:
+    """Convert the user's flags for vLLM to `args`. Raises UsageError if they do not begin with a flag."""
+    if words and not normalize_flag(words[0]).startswith("--"):
+        advice = "after --, pass flags of vllm serve, such as --max-model-len 512"
+        raise UsageError(f"{words[0]!r} does not belong to a flag; {advice}")
+    return convert_to_args(words)

@@ -1,13 +1,13 @@
-"""Read the flags of `vllm serve` as vLLM does: in all their spellings, and with those in the file of `--config`."""
+"""Collect the flags of a script's `vllm serve`, with its model and those in the file of `--config`."""
 
 import re
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
-from yrnode.config.fields import to_json, to_text
+from yrnode.config.fields import to_json
 from yrnode.config.load import read_content
+from yrnode.config.vllm_arguments import ABBREVIATIONS, SHORT_NAMES, complete_name, normalize_flag
+from yrnode.config.vllm_config_file import NULL_TEXT, parse_file_args
 from yrnode.config.vllm_switches import WITH_SEVERAL_VALUES, is_switch
-from yrnode.config.yaml import parse_yaml
 from yrnode.importer.flags import FlagValue, ParsedFlags, get_flag_words
 from yrnode.importer.model.import_notes import ImportNotes
 from yrnode.importer.model.partial_values import is_unknown_part
@@ -15,42 +15,9 @@ from yrnode.importer.model.started_process import StartedProcess
 from yrnode.importer.script_paths import find_local_file, make_absolute
 from yrnode.model.errors import UsageError
 
-_SHORT_NAMES = {
-    "-tp": "tensor-parallel-size",
-    "-pp": "pipeline-parallel-size",
-    "-dp": "data-parallel-size",
-    "-dpn": "data-parallel-rank",
-    "-dpr": "data-parallel-start-rank",
-    "-dpl": "data-parallel-size-local",
-    "-dpa": "data-parallel-address",
-    "-dpp": "data-parallel-rpc-port",
-    "-dpb": "data-parallel-backend",
-    "-dph": "data-parallel-hybrid-lb",
-    "-dpe": "data-parallel-external-lb",
-    "-dpm": "data-parallel-multi-port-external-lb",
-    "-dcp": "decode-context-parallel-size",
-    "-pcp": "prefill-context-parallel-size",
-    "-ep": "enable-expert-parallel",
-    "-asc": "api-server-count",
-    "-n": "nnodes",
-    "-r": "node-rank",
-    "-q": "quantization",
-    "-O": "optimization-level",
-    "-ac": "attention-config",
-    "-cc": "compilation-config",
-    "-dc": "diffusion-config",
-    "-sc": "speculative-config",
-}
-_ABBREVIATED = {
-    "tensor": "tensor-parallel-size",
-    "pipeline": "pipeline-parallel-size",
-    "served": "served-model-name",
-    "kv-t": "kv-transfer-config",
-}
-"""Flags that are often abbreviated, by their shortest abbreviation."""
 _OWN_FLAGS = (
-    *_SHORT_NAMES.values(),
-    *_ABBREVIATED.values(),
+    *SHORT_NAMES.values(),
+    *ABBREVIATIONS.values(),
     "model",
     "host",
     "port",
@@ -58,7 +25,7 @@ _OWN_FLAGS = (
     "config",
     "api-key",
 )
-"""yrnode has to recognize these. Whether a beginning of one stands for it depends on vLLM's other flags."""
+"""The flags that yrnode has to recognize. Whether a beginning of one stands for it depends on vLLM's other flags."""
 _LAYOUT_FLAG = re.compile(
     r"model|host|port|uds|ssl-certfile|root-path|served-model-name|api-server-count|headless|nnodes|node-rank"
     r"|master-addr|master-port|distributed-executor-backend|[a-z-]+-parallel-size|data-parallel-.+|(kv|ec)-transfer-config"
@@ -67,10 +34,10 @@ _LAYOUT_FLAG = re.compile(
 
 
 def parse_serve_flags(process: StartedProcess, notes: ImportNotes) -> ParsedFlags:
-    """The model is the flag `model`."""
+    """Return the flags of this `vllm serve` by their full names, with its model as the flag `model`."""
     flags = ParsedFlags([normalize_flag(word) for word in process.serve_arguments or ()])
     for name in flags:
-        if name not in _OWN_FLAGS and (full := next((own for own in _OWN_FLAGS if own.startswith(name)), "")):
+        if name not in _OWN_FLAGS and (full := complete_name(name, _OWN_FLAGS)) != name:
             reason = f"passed on as it is; if it stands for --{full}, write that, and import again"
             notes.unresolved.add(process.source, f"--{name}", reason)
     if config := flags.get("config"):
@@ -84,22 +51,6 @@ def parse_serve_flags(process: StartedProcess, notes: ImportNotes) -> ParsedFlag
         flags["model"] = model
     flags.report_unexpected(process.source, notes)
     return flags
-
-
-def normalize_flag(word: str) -> str:
-    """Write `--max_model_len` as `--max-model-len`, and `-tp` as `--tensor-parallel-size`."""
-    if re.fullmatch(r"-O[0-9]", word):
-        word = f"-O={word[2:]}"
-    name, equals, value = word.partition("=")
-    name, dot, key = name.partition(".")
-    if name in _SHORT_NAMES:
-        name = _SHORT_NAMES[name]
-    elif name.startswith("--"):
-        name = name[2:].replace("_", "-")
-        name = next((full for s, full in _ABBREVIATED.items() if name.startswith(s) and full.startswith(name)), name)
-    else:
-        return word
-    return f"--{name}{dot}{key}{equals}{value}"
 
 
 def _pop_late_model(flags: ParsedFlags) -> str:
@@ -119,16 +70,12 @@ def _pop_late_model(flags: ParsedFlags) -> str:
 
 
 def _read_config(path: str, process: StartedProcess, notes: ImportNotes) -> Iterable[tuple[str, FlagValue]]:
-    """Raises UsageError."""
+    """Yield the flags of a `--config` file that the cluster file needs. Raises UsageError if it cannot be read."""
     file = find_local_file(path, process)
     if file is None:
         raise UsageError("the file is neither there nor beside the script")
     notes.add_read_file(process.source, "--config", file)
-    for key, value in parse_yaml(read_content(file), file).data.items():
+    for key, value in parse_file_args(read_content(file), file).items():
         name = normalize_flag(f"--{key}")[2:]
-        if _LAYOUT_FLAG.fullmatch(name) and value is not False and value not in (None, []):
-            yield name, value is True or (tuple(map(_format, value)) if isinstance(value, list) else _format(value))
-
-
-def _format(value: Any) -> str:
-    return to_json(value) if value is None or isinstance(value, Mapping | list) else to_text(value)
+        if _LAYOUT_FLAG.fullmatch(name) and value != NULL_TEXT:
+            yield name, to_json(value) if isinstance(value, dict) else value

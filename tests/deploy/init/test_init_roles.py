@@ -16,8 +16,8 @@ from tests.deploy.init.test_init import HOST
 from tests.support.commands import call_yrnode
 from tests.support.pages import ROOT
 from tests.support.ssh_site import ADDRESS, MODEL, WITH_ETCD
+from yrnode.config.arguments import parse_flags
 from yrnode.config.load import load_cluster
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.deploy.init import draft
 from yrnode.deploy.on_host.inspection import Inspection, parse_for_host
 

@@ -11,12 +11,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path, PurePath
 from typing import Any
 
-from yrnode.config.arguments import list_arg_tables
+from yrnode.config.arguments import list_arg_tables, parse_flags
 from yrnode.config.certificates import find_relay_tls
 from yrnode.config.cluster import Cluster
 from yrnode.config.kv_pools import list_pool_files
 from yrnode.config.layout import get_node_directories, list_node_groups
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.deploy.containers.container_state import is_below
 from yrnode.deploy.containers.mounts import CONFIG_DIR, NodePaths
 from yrnode.deploy.hosts.files import list_named_files
@@ -65,7 +64,9 @@ def select_host_paths(values: Iterable[Path | str | None]) -> tuple[str, ...]:
 
 def list_flag_paths(args: Mapping[str, Any]) -> Iterator[str]:
     """Yield the values in a group's `args` that belong to a vLLM flag which may name a file or a directory."""
-    return _list_texts(list(map(parse_flags(args).get, _FLAGS_WITH_PATHS)))
+    # With a mount for `-sc` too, an upgrade would replace the container.
+    flags = parse_flags(args, as_written=True)
+    return _list_texts(list(map(flags.get, _FLAGS_WITH_PATHS)))
 
 
 def _list_texts(value: object) -> Iterator[str]:

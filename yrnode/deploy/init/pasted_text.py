@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from yrnode.config.characters import INVISIBLE, describe_character
 from yrnode.config.decoding import clean_text, replace_spaces
+from yrnode.config.vllm_arguments import normalize_name
 from yrnode.config.vllm_switches import is_switch
 from yrnode.importer.model.partial_values import PLACEHOLDER, mark_unknown
 from yrnode.importer.model.started_process import locate_serve_command
@@ -130,7 +131,7 @@ def _join_quoted_lines(found: re.Match[str]) -> str:
 
 
 def needs_value(word: str) -> bool:
-    return bool(re.fullmatch(r"--[\w.-]+", word)) and not is_switch(word[2:].replace("_", "-"))
+    return bool(re.fullmatch(r"--[\w.-]+", word)) and not is_switch(normalize_name(word[2:]))
 
 
 def _continues_command(previous: str, word: str) -> bool:

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from yrnode.config.arguments import parse_flags
 from yrnode.config.connector_kinds import ConnectorKind, list_connectors
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.deploy.init.serve_line import (
     LAUNCHER_ADVICE,
     LAUNCHER_ARGUMENT,

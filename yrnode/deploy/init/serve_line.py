@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from yrnode.config.arguments import parse_flags
 from yrnode.config.connector_kinds import list_connectors
 from yrnode.config.doubtful_values import is_broken_json
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import EXECUTOR_FLAG, PARALLEL_FLAGS
 from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.ports import LAST_PORT
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.deploy.hosts.node_paths import list_flag_paths
 from yrnode.deploy.init.pasted_command import QUOTED_COMMAND, read_pasted_command
 from yrnode.deploy.init.pasted_launcher import LAUNCHER_CALL

@@ -21,12 +21,12 @@ from yrnode.config.layout import (
     get_inner_router_url,
     get_router_health,
     get_router_host,
+    is_encoder_group,
     list_backends,
     list_router_groups,
 )
 from yrnode.config.routed_groups import build_router_layout, list_answering_groups, list_ordinary_groups
 from yrnode.config.router import Router
-from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.model.check_params import HttpParams, RouterTestParams, ServerParams
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER, RouterLayout

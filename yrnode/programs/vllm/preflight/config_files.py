@@ -9,11 +9,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from yrnode.config import layout
-from yrnode.config.arguments import get_rank_settings, merge_rank_args
+from yrnode.config.arguments import get_rank_settings, merge_rank_args, parse_flags
 from yrnode.config.group import CONFIG_FLAG, FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout_flags import GROUP_KEYS
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.errors import UsageError
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec.config_file import OPTIONAL_FLAGS, list_written_flags, read_file_args

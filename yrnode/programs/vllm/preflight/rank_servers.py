@@ -8,12 +8,11 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from yrnode.config import layout
-from yrnode.config.arguments import merge_node_args
+from yrnode.config.arguments import merge_node_args, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import Server
 from yrnode.config.paths import MAX_SOCKET_PATH_BYTES
 from yrnode.config.peers import list_peers
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
 from yrnode.programs.base.preflight.directories import check_socket_path
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from yrnode.config.arguments import merge_rank_args, merge_rank_env
+from yrnode.config.arguments import merge_rank_args, merge_rank_env, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import Connector, list_connectors
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_distinct_servers
-from yrnode.config.vllm_arguments import parse_command_line, parse_flags
+from yrnode.config.vllm_arguments import parse_command_line
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.vllm.spec.config_file import find_file_args
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config

@@ -8,12 +8,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from yrnode.config import layout
-from yrnode.config.arguments import merge_rank_args, merge_rank_env
+from yrnode.config.arguments import merge_rank_args, merge_rank_env, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import LEASE_KEY, ConnectorKind, describe_lease, list_connectors
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.injected.cache_plugin.settings import PLUGIN
 from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.layout import STORE_BACKEND, BlockFormat
@@ -110,7 +109,8 @@ def _may_use_store(cluster: Cluster, group: Group, server: layout.Server) -> boo
 
 def _read_flags(group: Group, server: layout.Server) -> tuple[dict[str, Any], Any]:
     """Return the rank's flags, and its `--kv-transfer-config`."""
-    flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
+    # The records of groups have a digest of these settings, which includes the names of the flags.
+    flags = parse_flags(merge_rank_args(group, server.node, server.first_rank), as_written=True)
     return flags, flags.get(KV_TRANSFER_KEY) or build_transfer_config(group, None, 0)
 
 

@@ -6,11 +6,10 @@ import math
 from collections.abc import Iterable
 from typing import Any
 
-from yrnode.config.arguments import merge_rank_args
+from yrnode.config.arguments import merge_rank_args, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.layout import Server, list_group_servers
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.relay.protocol.messages import DEFAULT_CAPACITY
 
 QUEUE_SHARE = 0.25

@@ -8,20 +8,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from yrnode.config.fields import to_text
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.limits import MAX_BYTES
-from yrnode.config.yaml import parse_yaml
+from yrnode.config.vllm_config_file import parse_file_args
 from yrnode.model.errors import UsageError
 from yrnode.process.paths import open_regular
 from yrnode.util import threads
 
 READ_TIMEOUT_S = 5.0
-"""The daemon must adopt its ranks even if the file's mount does not answer."""
+"""The daemon must adopt its ranks even if the file's mount hangs."""
 OPTIONAL_FLAGS = ("shutdown-timeout", "api-server-count")
 """yrnode's defaults from which nothing else follows."""
 OWN_KEYS = {"tensor-parallel-size": "tensor_parallel", "port": "port", "data-parallel-rpc-port": "rpc_port"}
-"""By flag, the key of a group that stands for it."""
+"""The key of a group that stands for each of these flags."""
 _VLLM_DEFAULTS = {"tensor-parallel-size": "1", "host": "0.0.0.0"}  # noqa: S104
 
 
@@ -36,12 +35,12 @@ def leave_to_file(group: Group, derived: Mapping[str, Any], file_args: Mapping[s
 
 
 def list_written_flags(group: Group) -> set[str]:
-    """Those whose key the cluster file has. Like `args`, they are meant to override the file."""
+    """List the flags whose keys the group sets. Like `args`, they are meant to override the `--config` file."""
     return {flag for flag, key in OWN_KEYS.items() if key in group.model_fields_set}
 
 
 def find_file_args(args: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The flags in the file that `args` names: none without one, and None if this host cannot read it."""
+    """Return the flags in the file that `args` names: none without one, and None if this host cannot read it."""
     try:
         return read_file_args(str(args[CONFIG_FLAG])) if args.get(CONFIG_FLAG) else {}
     except (OSError, UsageError):
@@ -49,23 +48,15 @@ def find_file_args(args: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def read_file_args(path: str) -> dict[str, Any]:
-    """In the form of `args`. Raises OSError, or UsageError if it is no mapping in YAML."""
+    """Return the file's flags in the form of `args`. Raises OSError, or UsageError if it is no mapping in YAML."""
     if not os.path.isabs(path):
         raise OSError("a rank looks for it in its own working directory")
     content = threads.call_with_timeout(partial(_read_file, path), READ_TIMEOUT_S)
     if content is None:
         raise TimeoutError(f"no response within {READ_TIMEOUT_S:g} s")
-    # vLLM ignores false and an empty list.
-    values = parse_yaml(content, path).data.items()
-    return {key.replace("_", "-"): _convert(value) for key, value in values if value is not False and value != []}
+    return parse_file_args(content, path)
 
 
 def _read_file(path: str) -> bytes:
     with open_regular(Path(os.path.realpath(path))) as file:
         return file.read(MAX_BYTES + 1)
-
-
-def _convert(value: object) -> object:
-    if isinstance(value, list):
-        return tuple(str(_convert(item)) for item in value)
-    return value if isinstance(value, bool | dict) else "None" if value is None else to_text(value)

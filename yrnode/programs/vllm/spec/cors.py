@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from yrnode.config.arguments import merge_rank_args
+from yrnode.config.arguments import merge_rank_args, parse_flags
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.layout import Server
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.relay.protocol.messages import CorsRules
 
 

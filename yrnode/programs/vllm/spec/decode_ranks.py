@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from yrnode.config.arguments import merge_rank_args
+from yrnode.config.arguments import merge_rank_args, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.connector_kinds import Connector, ConnectorKind, describe_unknown, list_connectors
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_distinct_servers, list_group_backends
 from yrnode.config.peers import list_peers
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from yrnode.config import layout
+from yrnode.config.arguments import parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.peers import list_peers
-from yrnode.config.vllm_arguments import parse_command_line, parse_flags
+from yrnode.config.vllm_arguments import parse_command_line
 from yrnode.model.layout import STORE_BACKEND, BlockFormat, hash_block_format
 from yrnode.programs.vllm.spec import block_format, block_settings
 from yrnode.programs.vllm.spec.config_file import find_file_args

@@ -10,18 +10,18 @@ from functools import partial
 from typing import Any
 
 from yrnode.config import layout, ports
-from yrnode.config.arguments import format_arguments, merge_rank_args, merge_rank_env
+from yrnode.config.arguments import format_arguments, merge_rank_args, merge_rank_env, parse_flags
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.config.connector_kinds import describe_unknown
 from yrnode.config.fields import to_json
 from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.config.layout import Server
+from yrnode.config.layout import Server, is_encoder_group
 from yrnode.config.peers import find_peer
 from yrnode.config.served_models import collect_adapters
 from yrnode.config.start_timeouts import compute_group_timeout
-from yrnode.config.vllm_arguments import is_encoder_group, parse_flags, parse_number
+from yrnode.config.vllm_arguments import parse_number
 from yrnode.config.yaml import format_key_path
 from yrnode.model.blocks import HASH_SEED_VARIABLE
 from yrnode.model.cause import Cause, Reason

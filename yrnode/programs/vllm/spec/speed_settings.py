@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import json
 
-from yrnode.config.arguments import merge_rank_args
+from yrnode.config.arguments import merge_rank_args, parse_flags
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.layout import Server, get_devices_per_rank, list_group_servers
-from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
 
 _FLAGS = """
