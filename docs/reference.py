@@ -23,6 +23,7 @@ from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.compat.deprecated import names as deprecated
 from yrnode.config.load import parse_cluster_file
 from yrnode.config.tested_combinations import TABLE
+from yrnode.explain.incidents.advice import ADVICE
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import BreakerState, CacheUse
@@ -150,6 +151,12 @@ def format_reasons() -> str:
         if name
     )
     return format_table(("reason", "meaning", "counts as a failure"), rows)
+
+
+def format_problems() -> str:
+    """Return the table of the problems that have a condition. Those with the same one share a row."""
+    names = group_pairs((row.condition, f"`{reason.value}`") for reason, row in ADVICE.items() if row.condition)
+    return format_table(("problem", "when"), ((", ".join(row), condition) for condition, row in names.items()))
 
 
 def read_enum(enum: type[Enum]) -> Iterator[tuple[str, str, str]]:
@@ -385,6 +392,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "paths": lambda: format_texts("path", manual.PATHS),
     "events": format_events,
     "reasons": format_reasons,
+    "problems": format_problems,
     "metrics": format_metrics,
     "labels": format_labels,
     "alerts": format_alerts,

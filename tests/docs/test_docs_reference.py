@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 
@@ -12,8 +13,9 @@ import reference
 
 from yrnode.config import limits
 from yrnode.config.cluster import Cluster
+from yrnode.explain.incidents.advice import ADVICE
 from yrnode.importer.shell import limits as script_limits
-from yrnode.model.cause import Reason
+from yrnode.model.cause import REASON_SUBSTITUTES, Reason
 from yrnode.model.event import EventType
 from yrnode.programs.health_checks import list_checks
 
@@ -46,6 +48,35 @@ def test_an_outdated_page_is_detected() -> None:
     page = PAGES["checks.md"]
     outdated = page.replace("| `etcd.read` | 1 s |", "| `etcd.read` | 9 s |")
     assert outdated != page == reference.update_page(outdated)
+
+
+# docs/reference/status.md has the condition of each problem.
+
+
+WITHOUT_CONDITION = {
+    Reason.SERVICE_FAILED,
+    Reason.NOT_ANSWERING,
+    Reason.ASLEEP,
+    Reason.WRONG_ANSWERS,
+    Reason.HOST_FAULT,
+    Reason.LOGGED_ERROR,
+    Reason.NOTIFY_FAILED,
+    Reason.DEPLOYING,
+    Reason.DEPLOY_UNFINISHED,
+}
+"""The problems that the table leaves out."""
+
+
+def test_a_new_problem_has_a_row_with_a_condition() -> None:
+    # Each problem at the end of `Reason` gets this substitute.
+    problems = {reason for reason, substitute in REASON_SUBSTITUTES.items() if substitute is Reason.CHECK_WARNING}
+    listed = {reason for reason, row in ADVICE.items() if row.condition}
+    assert problems - listed == WITHOUT_CONDITION
+
+
+def test_a_changed_condition_makes_the_page_outdated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ADVICE, Reason.OVERLOAD, replace(ADVICE[Reason.OVERLOAD], condition="it rains"))
+    assert "| `overload` | it rains |" in reference.update_page(PAGES["status.md"])
 
 
 # docs/reference/limits.md has every limit of the code.

@@ -25,9 +25,9 @@ def test_every_alert_has_a_section_and_every_section_an_alert() -> None:
     assert sorted(sections) == sorted(re.findall(r"^ *- alert: (\w+)", ALERTS, re.MULTILINE))
 
 
-@pytest.mark.parametrize("advice", TEMPLATES, ids=lambda advice: advice.runbook)
+@pytest.mark.parametrize("advice", TEMPLATES, ids=lambda advice: advice.runbook.heading)
 def test_the_section_of_an_advice_exists_and_has_its_commands(advice: AdviceTemplate) -> None:
-    section = RUNBOOK.partition(f"\n## {advice.runbook}\n")[2].partition("\n#")[0]
+    section = RUNBOOK.partition(f"\n## {advice.runbook.heading}\n")[2].partition("\n#")[0]
     assert section
     if advice.runbook != GENERAL_SECTION:
         assert [command for command in advice.commands if command.partition(" {")[0] not in section] == []
@@ -35,7 +35,7 @@ def test_the_section_of_an_advice_exists_and_has_its_commands(advice: AdviceTemp
 
 def test_the_chinese_runbook_has_every_heading_that_an_alert_or_an_advice_names() -> None:
     chinese = (ROOT / "docs/runbook.zh.md").read_text("utf-8")
-    headings = {*re.findall(r"- alert: (\w+)", ALERTS), *(advice.runbook for advice in TEMPLATES)}
+    headings = {*re.findall(r"- alert: (\w+)", ALERTS), *(advice.runbook.heading for advice in TEMPLATES)}
     assert [name for name in headings if f"## {name}\n" not in chinese and f"runbook: {name}`" not in chinese] == []
 
 
@@ -47,11 +47,16 @@ def test_every_section_says_what_the_alert_means_where_to_look_and_what_to_do() 
         assert parts == [], name
 
 
-@pytest.mark.parametrize("heading", sorted({advice.runbook for advice in TEMPLATES}))
+@pytest.mark.parametrize("heading", sorted({advice.runbook.heading for advice in TEMPLATES}))
 def test_the_terminal_and_the_page_open_the_section_of_an_advice(heading):
     for language, text in {"en": heading, "zh": WORDS_ZH.get(heading, heading)}.items():
         assert find_section(make_anchor(text)).startswith(text)
         assert f'<h2 id="{make_anchor(text)}">' in render_runbook(language)
+
+
+def test_a_section_has_one_chinese_heading():
+    sections = {advice.runbook for advice in TEMPLATES}
+    assert len(sections) == len({section.heading for section in sections})
 
 
 @pytest.mark.parametrize("commit", [FORMAT_1, *VERSIONS])

@@ -98,7 +98,7 @@ def list_problem_sections() -> dict[str, str]:
     """Return the runbook's heading for each kind of problem or incident, such as `overload`."""
     from yrnode.explain.incidents.advice import ADVICE
 
-    return {reason.value: advice.runbook for reason, advice in ADVICE.items()}
+    return {reason.value: advice.runbook.heading for reason, advice in ADVICE.items()}
 
 
 def list_keys() -> dict[str, dict[str, Any]]:

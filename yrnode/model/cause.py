@@ -1,4 +1,4 @@
-"""Why something is done. Log, events, status and metrics all show the same cause."""
+"""The cause of an action, an incident or a problem. Log, events, status and metrics all show the same cause."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.limits import Count, Delay, Name, Text, truncate_fields
 
 MAX_DETAIL_LENGTH = 300
-"""For a line of a log. It is redacted before it is cut, because half a secret is not recognized."""
+"""The length limit of a cause's detail. Redact a text before you cut it, because half a secret is not recognized."""
 
 
 class Reason(OpenEnum):
     """The kind of a cause. Decisions depend on it, and metrics have it as a label.
 
-    A new one needs advice in `explain/incidents/advice.py`. If a decision reads it, it also needs a substitute below.
+    A new one needs a row in `explain/incidents/advice.py`. If a decision reads it, it also needs a substitute below.
     """
 
     START = "start"  # first start, or a start after a shutdown
@@ -117,7 +117,7 @@ REASON_SUBSTITUTES = {
     Reason.NO_REMEDY: Reason.NOT_ROUTED,
     Reason.MODEL_COLLAPSED: Reason.CHECK_FAILED,
 }
-"""For each reason that version 0.1.0 does not know: one with which it decides the same (`substitutes.py`)."""
+"""The substitute of each reason that version 0.1.0 lacks. It leads to the same decisions there (`substitutes.py`)."""
 
 COUNTED_REASONS = frozenset(
     {
@@ -136,7 +136,7 @@ COUNTED_REASONS = frozenset(
         Reason.RING_LOST,
     }
 )
-"""A component has failed. Each such failure makes the delay before the next restart longer."""
+"""The reasons that count as a component's failure. Each such failure lengthens the delay before the next restart."""
 
 FAILURE_REASONS = COUNTED_REASONS | {
     Reason.ETCD_DATA_LOST,
@@ -158,22 +158,23 @@ HOST_PROBLEMS = frozenset(
         Reason.INTERNAL_ERROR,
     }
 )
-"""A start failed, but not because of the component. It is tried again without being counted as a failure."""
+"""The reasons for a failed start that are not the component's fault. It is retried, and no failure is counted."""
 
 
 @dataclass(frozen=True)
 class Cause(Extensible):
-    """Why something is done, and which component or node caused it.
+    """The reason for an action, an incident or a problem, and the component or node that caused it.
 
-    With a `component` or a `node`, `message` says what happened to it, so that `describe` can put its name in front:
+    With a `component` or a `node`, `message` is what happened to it, so that `describe` can put its name in front:
     "was killed by SIGKILL". `node` is empty for this node. `detail` is what was seen, such as the last line of a log.
     `stalled_s`: only for a hang that may have been long work, the limit that it has reached.
     `worked_s`: only for a start that was still working, the limit that it has reached.
     `is_symptom`: a fault of any other rank of the group has the same effect, such as a timeout.
-    `still_answers`: the ranks still answer requests that do not need the external cache.
+    `still_answers`: the ranks still serve requests that do not need the external cache.
     `error`: the name of the error that a rank's output shows (`known_errors.py`).
     `at_task_limit`: the kernel has refused new threads at that time.
-    `failed_starts`: of a group in a row, with this one, if nothing explains them (`policy/group/failed_starts.py`).
+    `failed_starts`: how many starts of a group have failed in a row without an explanation, including this one
+    (`policy/group/failed_starts.py`).
     """
 
     reason: Reason
@@ -200,7 +201,7 @@ class Cause(Extensible):
 
     @property
     def is_problem(self) -> bool:
-        """A failure, or a problem of the host that does not count as one."""
+        """Whether this is a failure, or a problem of the host that does not count as one."""
         return self.is_failure or self.reason in HOST_PROBLEMS
 
     @property
@@ -211,7 +212,7 @@ class Cause(Extensible):
         return f"{self.component} on {self.node}" if self.node else self.component
 
     def describe(self, target: str = "") -> str:
-        """The cause as text for a reader who sees the target's name: "rank/serve/1 on b was killed"."""
+        """Return a text such as "rank/serve/1 on b was killed", without the name if the `target` is the culprit."""
         if self.culprit and not (target and self.component == target):
             return f"{self.culprit} {self.message}"
         return self.message.removeprefix("was ")

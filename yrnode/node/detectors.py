@@ -38,7 +38,10 @@ def detect_drops_and_failures(snapshot: Snapshot) -> FoundProblems:
 
 
 def _is_explained_by_full_disk(failure: str, snapshot: Snapshot) -> bool:
-    """A write that names no path is one in the node's own directories, each of which has its check."""
+    """Whether the failure is a write to a directory that is already reported as full.
+
+    A write that names no path is one in the node's own directories, each of which has its check.
+    """
     full = snapshot.full_directories
     if not full or not any(os.strerror(number) in failure for number in DISK_FULL_ERRORS):
         return False
@@ -52,7 +55,7 @@ def detect_withheld_restarts(snapshot: Snapshot) -> FoundProblems:
 
 
 def detect_foreign_backends(snapshot: Snapshot) -> FoundProblems:
-    """One problem stands for all of them, because their number has no limit."""
+    """Report the router's backends that yrnode has not added, as one problem because their number has no limit."""
     if snapshot.router is None or not snapshot.router.unknown_backends:
         return {}
     message = f"has a backend that yrnode has not added: {', '.join(snapshot.router.unknown_backends)}"

@@ -1,7 +1,8 @@
 # ruff: noqa: RUF001
-"""What happens next after each kind of cause, and what an operator has to do.
+"""One row for each kind of incident or problem: what happens next, and what an operator has to do.
 
-The status and the web page get their texts from here, in English and in Chinese.
+The status, the web page and the notifications get their texts from here, in English and in Chinese.
+`make docs` writes the table of problems in docs/reference/status.md from the rows that have a condition.
 """
 
 from __future__ import annotations
@@ -12,31 +13,45 @@ from yrnode.model.cause import Reason
 
 
 @dataclass(frozen=True)
+class RunbookSection:
+    """The headings of one section in docs/runbook.md and docs/runbook.zh.md."""
+
+    heading: str
+    heading_zh: str = ""
+    """The Chinese heading. An alert's section has none, because its name is the heading in both runbooks."""
+
+
+@dataclass(frozen=True)
 class AdviceTemplate:
-    """Its placeholders are `node` and `component` of the cause, `target` for what restarts, and `etcd` for the nodes
-    of etcd."""
+    """A piece of advice with placeholders in its text and commands.
+
+    `node` and `component` are those of the cause, `target` is what restarts, and `etcd` lists the nodes of etcd.
+    """
 
     action_needed: bool
     text: str
-    runbook: str
-    """A heading of docs/runbook.md. Advice without a section of its own names `GENERAL_SECTION`."""
+    runbook: RunbookSection
     commands: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReasonAdvice(AdviceTemplate):
-    """With what the web page shows in Chinese."""
+    """The row of one reason: its advice, its Chinese texts, and its entry in the manual."""
 
     title_zh: str
     text_zh: str
+    condition: str = ""
+    """When the problem is reported, as Markdown for docs/reference/status.md. Empty if that page does not list it."""
 
 
-def _inform(title_zh: str, text: str, text_zh: str, runbook: str, *commands: str) -> ReasonAdvice:
-    return ReasonAdvice(False, text, runbook, commands, title_zh=title_zh, text_zh=text_zh)
+def _inform(
+    title_zh: str, text: str, text_zh: str, runbook: RunbookSection, *commands: str, condition: str = ""
+) -> ReasonAdvice:
+    return ReasonAdvice(False, text, runbook, commands, title_zh=title_zh, text_zh=text_zh, condition=condition)
 
 
 def _wait(title_zh: str, text: str, text_zh: str, *commands: str) -> ReasonAdvice:
-    return _inform(title_zh, f"no action needed: {text}", text_zh, "Why did it restart?", *commands)
+    return _inform(title_zh, f"no action needed: {text}", text_zh, _WHY_RESTARTED, *commands)
 
 
 def _restarts(title_zh: str) -> ReasonAdvice:
@@ -45,25 +60,40 @@ def _restarts(title_zh: str) -> ReasonAdvice:
     )
 
 
-def _watch(title_zh: str, text: str, text_zh: str, runbook: str, *commands: str) -> ReasonAdvice:
-    return _inform(title_zh, f"if this persists, {text}", text_zh, runbook, *commands)
+def _watch(
+    title_zh: str, text: str, text_zh: str, runbook: RunbookSection, *commands: str, condition: str = ""
+) -> ReasonAdvice:
+    return _inform(title_zh, f"if this persists, {text}", text_zh, runbook, *commands, condition=condition)
 
 
-def _act(title_zh: str, text: str, text_zh: str, runbook: str, *commands: str) -> ReasonAdvice:
-    return ReasonAdvice(True, f"action needed: {text}", runbook, commands, title_zh=title_zh, text_zh=text_zh)
+def _act(
+    title_zh: str, text: str, text_zh: str, runbook: RunbookSection, *commands: str, condition: str = ""
+) -> ReasonAdvice:
+    text = f"action needed: {text}"
+    return ReasonAdvice(True, text, runbook, commands, title_zh=title_zh, text_zh=text_zh, condition=condition)
 
 
-GENERAL_SECTION = "YrnodeActionNeeded"
-_DEAD_ETCD = "The only etcd's machine is dead"
+GENERAL_SECTION = RunbookSection("YrnodeActionNeeded")
+"""The section for advice that has none of its own."""
+_INTERRUPTED = RunbookSection("YrnodeDeployUnfinished")
+_HELD = RunbookSection("YrnodeComponentHeld")
+_FAILED = RunbookSection("YrnodeComponentFailed")
+_OFTEN = RunbookSection("YrnodeRestartsOften")
+_ETCD_UNAVAILABLE = RunbookSection("YrnodeEtcdUnavailable")
+_CHECK_FAILS = RunbookSection("YrnodeCheckFails")
+_NOT_SERVING = RunbookSection("YrnodeNotServing")
+_REDUCED = RunbookSection("YrnodeReduced")
+_WHY_RESTARTED = RunbookSection("Why did it restart?", "为什么重启了？")
+_DEAD_ETCD = RunbookSection("The only etcd's machine is dead", "唯一的 etcd 所在机器已损坏")
+_UNEVEN = RunbookSection("A replica is slow or idle", "副本过慢或空闲")
+_NO_ANSWERS = RunbookSection("Requests through the router fail", "经路由的请求失败")
+_START_FAILS = RunbookSection("A rank cannot start", "rank 无法启动")
+_WRONG_ANSWERS = RunbookSection("A rank gives wrong answers", "rank 回答错误")
+
 _LOGS = "yrnode logs {component}"
 _RESTART = "yrnode restart {target}"
 _DEPLOY = "yrnode deploy cluster.yaml"
-_INTERRUPTED = "YrnodeDeployUnfinished"
-_HELD = "YrnodeComponentHeld"
-_FAILED = "YrnodeComponentFailed"
-_OFTEN = "YrnodeRestartsOften"
-_UNEVEN = "A replica is slow or idle"
-_NO_ANSWERS = "Requests through the router fail"
+_DIFFERS = "a replica [differs from the others](../guides/slow.md#how-replicas-are-compared)"
 
 ADVICE = {
     Reason.EXITED: _restarts("进程退出"),
@@ -118,161 +148,56 @@ ADVICE = {
         "etcd 成员不匹配",
         "check etcd on {etcd}: yrnode replaces a member only while the others have a quorum",
         "如长时间未恢复，请检查 {etcd} 上的 etcd：只有其余成员构成多数派时，yrnode 才会更换成员。",
-        "How do I replace an etcd member?",
+        RunbookSection("How do I replace an etcd member?", "如何更换 etcd 成员？"),
     ),
     Reason.ETCD_UNAVAILABLE: _watch(
         "无法访问 etcd",
         "check {etcd}, where etcd runs, and the network",
         "如长时间未恢复，请检查运行 etcd 的 {etcd} 及网络。",
-        "YrnodeEtcdUnavailable",
-    ),
-    Reason.ETCD_OVERLOADED: _watch(
-        "etcd 过载",
-        "reduce the load on etcd, or give it a faster disk on {etcd}; restarts may be delayed",
-        "如持续如此，请降低 etcd 的负载，或在 {etcd} 上为其换用更快的磁盘；重启可能因此延迟。",
-        "YrnodeEtcdUnavailable",
-    ),
-    Reason.ETCD_ERRORS: _watch(
-        "etcd 请求失败",
-        "look for this error in the etcd log on {etcd}; restarts may be delayed",
-        "如持续如此，请在 {etcd} 上的 etcd 日志中排查该错误；重启可能因此延迟。",
-        "YrnodeEtcdUnavailable",
+        _ETCD_UNAVAILABLE,
     ),
     Reason.CHECK_WARNING: _watch(
         "检查告警",
         "read the log on {node}; this check alone restarts nothing",
         "如长时间未恢复，请在 {node} 上查看日志；仅此项检查失败不会触发重启。",
-        "YrnodeCheckFails",
+        _CHECK_FAILS,
         _LOGS,
     ),
     Reason.NOT_ANSWERING: _watch(
         "无法应答",
         "read the log on {node}; the line above shows whether and when {target} restarts",
         "如持续如此，请在 {node} 上查看日志；{target} 是否以及何时重启，见上一行。",
-        "YrnodeNotServing",
+        _NOT_SERVING,
         _LOGS,
     ),
     Reason.ASLEEP: _inform(
         "休眠中",
         "it gets no test requests and no restart until you wake it",
         "在你唤醒它之前，不会向它发送测试请求，也不会重启它。",
-        "YrnodeNotServing",
+        _NOT_SERVING,
     ),
     Reason.CHECK_POSTPONED: _watch(
         "检查的新设置尚未生效",
         "correct the settings in the cluster file and apply it",
         "如长时间未消失，请修正集群文件中的 checks 并重新执行 apply。",
-        "YrnodeCheckFails",
+        _CHECK_FAILS,
         "yrnode config diff",
     ),
-    Reason.START_STUCK: _watch(
-        "启动受阻",
-        "read the log on {node}; the start counts as failed at its time limit",
-        "如持续如此，请在 {node} 上查看日志；本次启动到达时限后即视为失败。",
-        "A rank cannot start",
-        _LOGS,
-    ),
     Reason.LOGGED_ERROR: _watch(
-        "日志报错", "read the log on {node}", "如持续如此，请在 {node} 上查看日志。", "A rank cannot start", _LOGS
-    ),
-    Reason.FEATURE_FAILS: _act(
-        "功能异常",
-        "read the errors on {node}, remove their cause, and test again; yrnode restarts nothing for this",
-        "需要处理：请在 {node} 上查看报错，排除原因后重新测试；yrnode 不会因此重启任何组件。",
-        "YrnodeCheckFails",
-        _LOGS,
-        "yrnode verify",
-    ),
-    Reason.NO_BREAKER: _inform(
-        "缺少缓存熔断器",
-        "while it uses the cache, a fault there can stall it or cause wrong responses; nothing restarts for this",
-        "该 rank 使用缓存期间，缓存故障可能导致其停顿或返回错误的响应；yrnode 不会因此重启任何组件。",
-        "A rank has no circuit breaker",
-    ),
-    Reason.KEY_COLLISION: _act(
-        "缓存键冲突",
-        "give the groups keys of their own, because responses can be wrong until then; nothing restarts for this",
-        "需要处理：请让各组使用各自的缓存键，否则响应可能出错；yrnode 不会因此重启任何组件。",
-        "Groups have the same cache keys",
-    ),
-    Reason.SLOW_REPLICA: _watch(
-        "副本过慢",
-        "check the network to {target}, and compare its NPUs, CPUs and flags with those of its replicas; "
-        "nothing restarts",
-        "如持续如此，请检查到 {target} 的网络，并对比它与其他副本的 NPU、CPU 和启动参数；不会因此重启。",
-        _UNEVEN,
-    ),
-    Reason.POOR_RESPONSES: _act(
-        "副本响应异常",
-        "check the log and the model's files of {target}, and for broken streams the network to it; nothing restarts",
-        "需要处理：请检查 {target} 的日志和模型文件；若流式响应中断，还需检查到它的网络。不会因此重启。",
-        "A replica has poor responses",
-    ),
-    Reason.REJECTING_REPLICA: _act(
-        "副本拒绝请求",
-        "look for another process on the ports of {target}, and compare its model files and vLLM with those of its "
-        "replicas; the relay prefers the others meanwhile, and nothing restarts",
-        "需要处理：请检查 {target} 的端口上是否有其他进程，并对比它与其他副本的模型文件和 vLLM；"
-        "在此期间中继优先使用其他副本，不会因此重启。",
-        "A replica rejects requests",
-    ),
-    Reason.IDLE_REPLICA: _watch(
-        "副本空闲",
-        "check how the router chooses a replica, as with the policy of vllm-router; nothing restarts",
-        "如持续如此，请检查路由选择副本的策略（如 vllm-router 的 policy）；不会因此重启。",
-        _UNEVEN,
-    ),
-    Reason.OVERLOAD: _watch(
-        "服务过载",
-        "fix any outage first, and then add capacity as the problem describes; nothing restarts",
-        "如持续如此，请先排除服务中断，再按问题详情扩容（增加副本，或调大相应上限）；不会因此重启。",
-        "The service is overloaded",
-    ),
-    Reason.DEADLY_REQUEST: _watch(
-        "请求导致引擎崩溃",
-        "get the request from its client, and report it to vLLM with the rank's log",
-        "如持续如此，请向客户端获取该请求，并连同 rank 日志反馈给 vLLM。",
-        "A request crashes the engine",
-        "yrnode incidents",
-    ),
-    Reason.HANDOFF_FAILED: _act(
-        "prefill 到 decode 的交接失败",
-        "set router.kind: ascend-proxy with its script and relay: true, or use the previous vLLM; nothing restarts",
-        "需要处理：请将 router.kind 改为 ascend-proxy（并配置 script 和 relay），或回退 vLLM；不会因此重启。",
-        "The handoff fails",
-    ),
-    Reason.ROUTER_BUSY: _act(
-        "路由无法重新加入 rank",
-        "restart the router on {node}, which aborts its requests; with router.relay, yrnode does that and holds them",
-        "需要处理：请重启 {node} 上的路由（会中断其请求）；配置 router.relay 后，yrnode 会自动重启并暂存请求。",
-        "YrnodeReduced",
-        "yrnode restart router",
-    ),
-    Reason.FOREIGN_BACKEND: _act(
-        "未知的后端",
-        "unless you have added it, restart the router on {node}, enable router.guard, and rotate the API key",
-        "需要处理：如果不是您添加的，请重启 {node} 上的路由、启用入口防护并更换 API 密钥。",
-        "The router has a foreign backend",
-        "yrnode restart router",
-    ),
-    Reason.DEGRADED: _watch(
-        "功能受损",
-        "remove the cause on {node}; nothing restarts",
-        "如持续如此，请在 {node} 上排除原因；不会因此重启。",
-        "Something is dropped or refused",
+        "日志报错", "read the log on {node}", "如持续如此，请在 {node} 上查看日志。", _START_FAILS, _LOGS
     ),
     Reason.SLOW_RECOVERY: _watch(
         "恢复缓慢",
         "check on {node} what it is waiting for",
         "如长时间未恢复，请在 {node} 上查看等待的原因。",
-        "YrnodeNodeNotReady",
+        RunbookSection("YrnodeNodeNotReady"),
         "yrnode status {target}",
     ),
     Reason.INTERNAL_ERROR: _watch(
         "内部错误",
         "report it with an archive from {node}",
         "如长时间未恢复，请在 {node} 上收集诊断包并反馈问题。",
-        "How do I report an internal error?",
+        RunbookSection("How do I report an internal error?", "如何报告内部错误？"),
         "yrnode collect",
     ),
     Reason.DEVICE_BUSY: _watch(
@@ -310,58 +235,45 @@ ADVICE = {
         "主机故障",
         "correct this on {node}; the start is then retried immediately",
         "需要处理：请在 {node} 上排除该故障，之后将立即重新尝试启动。",
-        "A rank cannot start",
-    ),
-    Reason.HOST_CHANGED: _act(
-        "主机状态变化",
-        "correct this on {node} before it stops a component or prevents its next start",
-        "需要处理：请在 {node} 上尽快排除该问题，以免组件停止或下次无法启动。",
-        GENERAL_SECTION,
-        "yrnode check --quick",
-    ),
-    Reason.RESOURCE_LOW: _act(
-        "资源即将耗尽",
-        "reduce the use or raise the limit on {node}; if a process leaks, plan its restart before the limit",
-        "需要处理：请在 {node} 上降低用量或调高上限；如进程存在泄漏，请在耗尽之前择机重启。",
-        "YrnodeResourceLow",
+        _START_FAILS,
     ),
     Reason.DISK_FULL: _act(
         "磁盘已满",
         "free space on {node}; yrnode then continues",
         "需要处理：请清理 {node} 的磁盘空间，之后 yrnode 将自动继续。",
-        "The disk is full",
+        RunbookSection("The disk is full", "磁盘已满"),
     ),
     Reason.MOUNT_UNRESPONSIVE: _act(
         "挂载点无响应",
         "repair the mount on {node}; everything then continues",
         "需要处理：请修复 {node} 上的挂载点，之后将自动恢复。",
-        "A mount does not answer",
+        RunbookSection("A mount does not answer", "挂载点无响应"),
     ),
     Reason.NODE_LOST: _act(
         "断电或断网",
         "power on or reconnect {node}; if it stays off, use a spare, or fence it and remove it from the file",
         "需要处理：请将 {node} 开机或恢复其网络；若不再开机，请改用备用节点，或将其隔离并上线不含它的修订版本。",
-        "A node is lost",
+        RunbookSection("A node is lost", "节点丢失"),
         "yrnode fence {node} --confirm-off",
     ),
     Reason.DAEMON_ABSENT: _act(
         "yrnode 未上报状态",
         "start yrnode on {node}, or repair its connection to etcd",
         "需要处理：请在 {node} 上启动 yrnode，或修复其与 etcd 的连接。",
-        "YrnodeDown",
+        RunbookSection("YrnodeDown"),
         "systemctl start yrnode",
     ),
     Reason.NODE_CONFLICT: _act(
         "节点名称或地址冲突",
         "give the name and the address of {node} to exactly one machine",
         "需要处理：请确保有且只有一台机器使用 {node} 的名称和地址。",
-        "YrnodeNodeConflict",
+        RunbookSection("YrnodeNodeConflict"),
     ),
     Reason.NODES_DIFFER: _act(
         "节点间协议版本不一致",
         "install the same version on all nodes, and restart yrnode there",
         "需要处理：请在所有节点上安装相同的版本，然后重启 yrnode。",
-        "YrnodeConfigurationDiffers",
+        RunbookSection("YrnodeConfigurationDiffers"),
         "systemctl restart yrnode",
     ),
     Reason.ETCD_MEMBERS_LOST: _act(
@@ -382,20 +294,20 @@ ADVICE = {
         "etcd 拒绝写入",
         "free space in etcd or grant the missing rights, or no group can restart",
         "需要处理：请释放 etcd 的存储空间或授予缺少的权限，否则各组都无法重启。",
-        "YrnodeEtcdRejectsWrites",
+        RunbookSection("YrnodeEtcdRejectsWrites"),
     ),
     Reason.WRONG_ANSWERS: _act(
         "回答错误",
         "restart {target}; if responses stay wrong, check the model's files, the devices of {node} and the cache",
         "需要处理：请重启 {target}；若回答仍然错误，请检查模型文件、{node} 的设备和缓存。",
-        "A rank gives wrong answers",
+        _WRONG_ANSWERS,
         _RESTART,
     ),
     Reason.MODEL_COLLAPSED: _act(
         "模型输出失效",
         "yrnode restarts it only once; check the model's files and the devices of {node}, then restart {target}",
         "需要处理：yrnode 只会自动重启一次；请检查模型文件和 {node} 的设备，然后重启 {target}。",
-        "A rank gives wrong answers",
+        _WRONG_ANSWERS,
         _RESTART,
     ),
     Reason.SERVICE_FAILED: _inform(
@@ -416,15 +328,9 @@ ADVICE = {
         "未转发请求",
         "read the router's log on {node}, then restart it",
         "需要处理：请在 {node} 上查看路由的日志，然后重启路由。",
-        "YrnodeNotServing",
+        _NOT_SERVING,
         _LOGS,
         _RESTART,
-    ),
-    Reason.RANK_UNREACHABLE: _act(
-        "路由无法连接 rank",
-        "let the firewall accept connections from {node} to the ranks, or repair the network; no restart is needed",
-        "需要处理：请在防火墙中放行 {node} 到这些 rank 的连接，或修复网络；无需重启。",
-        "The router cannot reach a rank",
     ),
     Reason.CONFIGURATION: _act(
         "配置错误",
@@ -486,7 +392,7 @@ ADVICE = {
         "已缩容",
         "not urgent: fix the cause on {node}, then plan a restart of {target}, which interrupts its service",
         "如需恢复全部 rank，请在 {node} 正常后择机重启 {target}；重启期间 {target} 不提供服务。",
-        "YrnodeReduced",
+        _REDUCED,
         _LOGS,
         _RESTART,
     ),
@@ -494,32 +400,196 @@ ADVICE = {
         "通知发送失败",
         "correct the receiver or the network of {node}, then send a test there",
         "需要处理：请修正接收方的配置或 {node} 的网络，然后在该节点上发送测试消息。",
-        "YrnodeNotificationFails",
+        RunbookSection("YrnodeNotificationFails"),
         "yrnode notify --test",
-    ),
-    Reason.RESTART_WITHHELD: _act(
-        "等待手动重启",
-        "restarts.only_exits is on; restart {target} yourself, unless it is only slow",
-        "需要处理：已开启 restarts.only_exits；如果 {target} 并非只是运行缓慢，请手动重启。",
-        "A restart is left to you",
-        _RESTART,
     ),
     Reason.PAUSED: _act(
         "自愈已暂停",
         "nothing restarts until you resume it",
         "需要处理：解除暂停之前，不会自动重启。",
-        "YrnodePausedForLong",
+        RunbookSection("YrnodePausedForLong"),
         "yrnode resume {component}",
     ),
     Reason.OPERATOR: _inform(
         "运维人员请求",
         "it stays stopped until you start it on {node}",
         "将保持停止，直到在 {node} 上手动启动。",
-        "How do I take a node out?",
+        RunbookSection("How do I take a node out?", "如何将节点下线？"),
         "yrnode start {component}",
     ),
+    # The problems of docs/reference/status.md, in the order of its table.
+    Reason.HOST_CHANGED: _act(
+        "主机状态变化",
+        "correct this on {node} before it stops a component or prevents its next start",
+        "需要处理：请在 {node} 上尽快排除该问题，以免组件停止或下次无法启动。",
+        GENERAL_SECTION,
+        "yrnode check --quick",
+        condition="a [host check](checks.md#before-a-start) that the node repeats every minute finds a change: a "
+        "certificate expires within 30 days, or a program is missing. It also appears when the model files, an NPU, "
+        "an NPU link or clock synchronization passed before and now fail. This includes an NPU that disappears from "
+        "`npu-smi`, and two consecutive failures of `npu-smi`. A `Critical` NPU is reported even if it never passed",
+    ),
+    Reason.DEGRADED: _watch(
+        "功能受损",
+        "remove the cause on {node}; nothing restarts",
+        "如持续如此，请在 {node} 上排除原因；不会因此重启。",
+        RunbookSection("Something is dropped or refused", "yrnode 丢弃了数据或操作被拒绝"),
+        condition="yrnode dropped events or log lines in the last 10 minutes, or is ignoring corrupted keys in "
+        "etcd. It also appears when one of these operations fails three times in a row over at least 20 s: saving a "
+        "file, opening a port, updating the router's ranks, running a check (such as decoding the ring), or getting "
+        "a test request accepted. [Intermittent failures](../runbook.md#something-is-dropped-or-refused) also "
+        "count. The message shows the count and the last error",
+    ),
+    Reason.ETCD_OVERLOADED: _watch(
+        "etcd 过载",
+        "reduce the load on etcd, or give it a faster disk on {etcd}; restarts may be delayed",
+        "如持续如此，请降低 etcd 的负载，或在 {etcd} 上为其换用更快的磁盘；重启可能因此延迟。",
+        _ETCD_UNAVAILABLE,
+        condition='etcd, or a proxy in front of it, rejected a request with "too many requests" or status 429. It '
+        "clears after 50 successful requests in a row",
+    ),
+    Reason.ETCD_ERRORS: _watch(
+        "etcd 请求失败",
+        "look for this error in the etcd log on {etcd}; restarts may be delayed",
+        "如持续如此，请在 {etcd} 上的 etcd 日志中排查该错误；重启可能因此延迟。",
+        _ETCD_UNAVAILABLE,
+        condition="etcd rejects this node's requests, or they fail frequently. The message shows the last error",
+    ),
+    Reason.FEATURE_FAILS: _act(
+        "功能异常",
+        "read the errors on {node}, remove their cause, and test again; yrnode restarts nothing for this",
+        "需要处理：请在 {node} 上查看报错，排除原因后重新测试；yrnode 不会因此重启任何组件。",
+        _CHECK_FAILS,
+        _LOGS,
+        "yrnode verify",
+        condition="the external cache or another feature of a rank "
+        "[has repeated errors](test-requests.md#a-feature-that-fails)",
+    ),
+    Reason.HANDOFF_FAILED: _act(
+        "prefill 到 decode 的交接失败",
+        "set router.kind: ascend-proxy with its script and relay: true, or use the previous vLLM; nothing restarts",
+        "需要处理：请将 router.kind 改为 ascend-proxy（并配置 script 和 relay），或回退 vLLM；不会因此重启。",
+        RunbookSection("The handoff fails", "交接失败"),
+        condition="the relay [cannot hand a prompt from prefill to decode](../runbook.md#the-handoff-fails)",
+    ),
+    Reason.NO_BREAKER: _inform(
+        "缺少缓存熔断器",
+        "while it uses the cache, a fault there can stall it or cause wrong responses; nothing restarts for this",
+        "该 rank 使用缓存期间，缓存故障可能导致其停顿或返回错误的响应；yrnode 不会因此重启任何组件。",
+        RunbookSection("A rank has no circuit breaker", "rank 缺少熔断器"),
+        condition="a rank uses the external cache "
+        "[without its circuit breaker](../runbook.md#a-rank-has-no-circuit-breaker)",
+    ),
+    Reason.KEY_COLLISION: _act(
+        "缓存键冲突",
+        "give the groups keys of their own, because responses can be wrong until then; nothing restarts for this",
+        "需要处理：请让各组使用各自的缓存键，否则响应可能出错；yrnode 不会因此重启任何组件。",
+        RunbookSection("Groups have the same cache keys", "多个组的缓存键相同"),
+        condition="a rank [may load the cached blocks](../runbook.md#groups-have-the-same-cache-keys) of a group "
+        "with another model or other settings",
+    ),
+    Reason.SLOW_REPLICA: _watch(
+        "副本过慢",
+        "check the network to {target}, and compare its NPUs, CPUs and flags with those of its replicas; "
+        "nothing restarts",
+        "如持续如此，请检查到 {target} 的网络，并对比它与其他副本的 NPU、CPU 和启动参数；不会因此重启。",
+        _UNEVEN,
+        condition=_DIFFERS,
+    ),
+    Reason.IDLE_REPLICA: _watch(
+        "副本空闲",
+        "check how the router chooses a replica, as with the policy of vllm-router; nothing restarts",
+        "如持续如此，请检查路由选择副本的策略（如 vllm-router 的 policy）；不会因此重启。",
+        _UNEVEN,
+        condition=_DIFFERS,
+    ),
+    Reason.POOR_RESPONSES: _act(
+        "副本响应异常",
+        "check the log and the model's files of {target}, and for broken streams the network to it; nothing restarts",
+        "需要处理：请检查 {target} 的日志和模型文件；若流式响应中断，还需检查到它的网络。不会因此重启。",
+        RunbookSection("A replica has poor responses", "副本响应异常"),
+        condition=_DIFFERS,
+    ),
+    Reason.REJECTING_REPLICA: _act(
+        "副本拒绝请求",
+        "look for another process on the ports of {target}, and compare its model files and vLLM with those of its "
+        "replicas; the relay prefers the others meanwhile, and nothing restarts",
+        "需要处理：请检查 {target} 的端口上是否有其他进程，并对比它与其他副本的模型文件和 vLLM；"
+        "在此期间中继优先使用其他副本，不会因此重启。",
+        RunbookSection("A replica rejects requests", "副本拒绝请求"),
+        condition="a replica [rejects requests](../runbook.md#a-replica-rejects-requests) that another one with "
+        "equal settings accepts",
+    ),
+    Reason.OVERLOAD: _watch(
+        "服务过载",
+        "fix any outage first, and then add capacity as the problem describes; nothing restarts",
+        "如持续如此，请先排除服务中断，再按问题详情扩容（增加副本，或调大相应上限）；不会因此重启。",
+        RunbookSection("The service is overloaded", "服务过载"),
+        condition="a request has [waited for a busy rank](../explanation/relay.md#overload) for 2 s, or the relay "
+        "reached one of the limits `processes`, `max_bytes` or `max_waiting`",
+    ),
+    Reason.DEADLY_REQUEST: _watch(
+        "请求导致引擎崩溃",
+        "get the request from its client, and report it to vLLM with the rank's log",
+        "如持续如此，请向客户端获取该请求，并连同 rank 日志反馈给 vLLM。",
+        RunbookSection("A request crashes the engine", "某个请求导致引擎崩溃"),
+        "yrnode incidents",
+        condition="the relay [blocks a poison request](../explanation/relay.md#poison-requests) that crashed engines",
+    ),
+    Reason.RANK_UNREACHABLE: _act(
+        "路由无法连接 rank",
+        "let the firewall accept connections from {node} to the ranks, or repair the network; no restart is needed",
+        "需要处理：请在防火墙中放行 {node} 到这些 rank 的连接，或修复网络；无需重启。",
+        RunbookSection("The router cannot reach a rank", "路由无法连接 rank"),
+        condition="a router [cannot connect to a healthy replica](../runbook.md#the-router-cannot-reach-a-rank)",
+    ),
+    Reason.ROUTER_BUSY: _act(
+        "路由无法重新加入 rank",
+        "restart the router on {node}, which aborts its requests; with router.relay, yrnode does that and holds them",
+        "需要处理：请重启 {node} 上的路由（会中断其请求）；配置 router.relay 后，yrnode 会自动重启并暂存请求。",
+        _REDUCED,
+        "yrnode restart router",
+        condition="the sample proxy "
+        "[does not let a rank rejoin](routers.md#the-sample-proxy-is-stuck-or-a-rank-does-not-rejoin), because it "
+        "is never idle",
+    ),
+    Reason.FOREIGN_BACKEND: _act(
+        "未知的后端",
+        "unless you have added it, restart the router on {node}, enable router.guard, and rotate the API key",
+        "需要处理：如果不是您添加的，请重启 {node} 上的路由、启用入口防护并更换 API 密钥。",
+        RunbookSection("The router has a foreign backend", "路由中有未知的后端"),
+        "yrnode restart router",
+        condition="the router has "
+        "[a backend that yrnode did not add](../runbook.md#the-router-has-a-foreign-backend)",
+    ),
+    Reason.RESTART_WITHHELD: _act(
+        "等待手动重启",
+        "restarts.only_exits is on; restart {target} yourself, unless it is only slow",
+        "需要处理：已开启 restarts.only_exits；如果 {target} 并非只是运行缓慢，请手动重启。",
+        RunbookSection("A restart is left to you", "等待手动重启"),
+        _RESTART,
+        condition="a restart is needed, but "
+        "[`restarts.only_exits`](../explanation/restarts.md#restart-only-after-exits) requires you to run it",
+    ),
+    Reason.START_STUCK: _watch(
+        "启动受阻",
+        "read the log on {node}; the start counts as failed at its time limit",
+        "如持续如此，请在 {node} 上查看日志；本次启动到达时限后即视为失败。",
+        _START_FAILS,
+        _LOGS,
+        condition="a starting process responds, but one of its checks has failed for 30 s",
+    ),
+    Reason.RESOURCE_LOW: _act(
+        "资源即将耗尽",
+        "reduce the use or raise the limit on {node}; if a process leaks, plan its restart before the limit",
+        "需要处理：请在 {node} 上降低用量或调高上限；如进程存在泄漏，请在耗尽之前择机重启。",
+        RunbookSection("YrnodeResourceLow"),
+        condition="open files, memory maps or threads have reached 80 % of a limit, or memory 90 % (95 % of the "
+        "host's). Or the file system of `state_dir`, `run_dir`, `log_dir` or etcd's data is 90 % full with at most "
+        "50 GiB free, or has used 90 % of its inodes",
+    ),
 }
-"""`RECOVERED` is for an incident whose lost node has returned or was removed."""
+"""The row of each reason. That of `RECOVERED` is for an incident whose lost node has rejoined or was removed."""
 
 ERROR_ADVICE = {
     "cannot-start": "action needed: it cannot start on {node}: {meaning}; {cure}; yrnode keeps trying, with growing "
@@ -527,8 +597,8 @@ ERROR_ADVICE = {
     "act": "{advice}; {meaning}; {cure}",
     "wait": "{advice}; {meaning}; if this repeats, {cure}",
 }
-"""For a cause with an error of `model/known_errors.py`. `advice` is that for its reason."""
-CANNOT_START = AdviceTemplate(True, ERROR_ADVICE["cannot-start"], "A rank cannot start", (_LOGS, _RESTART))
+"""The advice for a cause with an error of `model/known_errors.py`. `advice` is the text of its reason's row."""
+CANNOT_START = AdviceTemplate(True, ERROR_ADVICE["cannot-start"], _START_FAILS, (_LOGS, _RESTART))
 NO_LONGER_ACCEPTED = _act(
     "配置错误",
     "restore the previous state of {node} and restart {target}, or roll out a revision that fits its current state",
@@ -536,4 +606,4 @@ NO_LONGER_ACCEPTED = _act(
     _FAILED,
     *ADVICE[Reason.CONFIGURATION].commands,
 )
-"""For settings that have served, and that the program or the host now rejects."""
+"""The advice for settings that have served, and that the program or the host now rejects."""

@@ -1,44 +1,22 @@
 # ruff: noqa: RUF001
-"""The Chinese texts of the web page and the notifications. The advice for each reason is in `advice.py`."""
+"""The Chinese texts of the web page and the notifications. Those of a reason are in its row in `advice.py`."""
 
 from yrnode.explain.incidents.advice import ADVICE
+from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
+
+_SECTIONS = [advice.runbook for advice in (*ADVICE.values(), *PATTERN_ADVICE.values())]
 
 ADVICE_ZH = {reason.value: advice.text_zh for reason, advice in ADVICE.items()}
 
 WORDS_ZH = {
     **{reason.value: advice.title_zh for reason, advice in ADVICE.items()},
+    **{section.heading: section.heading_zh for section in _SECTIONS if section.heading_zh},
     # reasons without advice
     "start": "启动",
     "shutdown": "yrnode 停止",
     "group": "整组重启",
     "coupled": "关联组重启",
     "clock-changed": "时钟已变更",
-    # headings of the runbook
-    "The same fault returns": "同一故障反复出现",
-    "Why did it restart?": "为什么重启了？",
-    "How do I take a node out?": "如何将节点下线？",
-    "A replica rejects requests": "副本拒绝请求",
-    "A replica is slow or idle": "副本过慢或空闲",
-    "A replica has poor responses": "副本响应异常",
-    "The router has a foreign backend": "路由中有未知的后端",
-    "The service is overloaded": "服务过载",
-    "A request crashes the engine": "某个请求导致引擎崩溃",
-    "Something is dropped or refused": "yrnode 丢弃了数据或操作被拒绝",
-    "A node is lost": "节点丢失",
-    "How do I replace an etcd member?": "如何更换 etcd 成员？",
-    "The only etcd's machine is dead": "唯一的 etcd 所在机器已损坏",
-    "Requests through the router fail": "经路由的请求失败",
-    "A restart is left to you": "等待手动重启",
-    "A rank cannot start": "rank 无法启动",
-    "How do I report an internal error?": "如何报告内部错误？",
-    "A rank gives wrong answers": "rank 回答错误",
-    "The handoff fails": "交接失败",
-    "A rank has no circuit breaker": "rank 缺少熔断器",
-    "Groups have the same cache keys": "多个组的缓存键相同",
-    "The router cannot reach a rank": "路由无法连接 rank",
-    "The disk is full": "磁盘已满",
-    "A mount does not answer": "挂载点无响应",
-    "What is postponed, and why?": "哪些操作会推迟？",
     # the states of the headline, and the conditions of its parts with their details
     "SERVING": "服务正常",
     "REDUCED": "服务降级",
@@ -75,7 +53,7 @@ ERROR_ADVICE_ZH = {
     "act": "{advice}{meaning}；请{cure}。",
     "wait": "{advice}{meaning}；若反复出现，请{cure}。",
 }
-"""For `advice.ERROR_ADVICE`. The meanings and cures are those of `model/known_errors.py`."""
+"""The translation of `advice.ERROR_ADVICE`. The meanings and fixes are those of `model/known_errors.py`."""
 
 PATTERNS_ZH = {
     "time-of-day": "均发生在不同日期的 {value} 前后",
@@ -95,7 +73,7 @@ PATTERNS_ZH = {
     "clock-change": "均紧随时钟变更或主机停顿",
     "operator-command": "均紧随命令 yrnode {value}",
 }
-"""For `repetition_advice.PATTERN_TEXTS`."""
+"""The translation of `repetition_advice.PATTERN_TEXTS`."""
 
 PATTERN_ADVICE_ZH = {
     "neighbour": "为避免再次发生，请消除此前事件的根因，它很可能是诱因。",
@@ -109,10 +87,10 @@ PATTERN_ADVICE_ZH = {
     "node": "为避免再次发生，请检查 {node} 的硬件、网络和其他程序。",
     "fault": "为避免再次发生，请查明这些故障的共同原因；重启无法根除该故障。",
 }
-"""For `repetition_advice.PATTERN_ADVICE`."""
+"""The translation of `repetition_advice.PATTERN_ADVICE`."""
 
 PLACES_ZH = {"any node": "任一节点", "the hosts": "主机"}
-"""Values of placeholders that stand for an unknown place."""
+"""The translation of the placeholder values that stand for an unknown place."""
 
 FAULT_NOTICES_ZH = {
     "not-replaced": "{nodes} 不会被自动替换。",
@@ -121,7 +99,7 @@ FAULT_NOTICES_ZH = {
     "replaced": "{spare} 已接替集群文件中 {nodes} 的角色；在文件中改写为 {spare} 并应用后，此提示消失。",
     "returned": "修订版本 {failed} 运行失败，{target} 已自动回滚到修订版本 {running}；请应用修正后的文件，或重试。",
 }
-"""The notices of `api/config_notices.py` that show how a fault goes on. A notification has only these."""
+"""The notices of `api/config_notices.py` that show the progress of a fault. A notification has only these."""
 _PENDING = "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线"
 _OPEN_ETCD = "etcd 不要求证书，网络中的任何主机都能在所有节点上以 root 身份运行程序"
 NOTICES_ZH = {

@@ -125,7 +125,7 @@ def _explain_error(advice: Advice, failure: Cause, is_retried: bool, has_served:
         form = "cannot-start"
         values = values | {"node": failure.node or "any node", "component": failure.component}
         commands = tuple(command.format(**values) for command in CANNOT_START.commands)
-        advice = replace(advice, action_needed=True, commands=commands, runbook=CANNOT_START.runbook)
+        advice = replace(advice, action_needed=True, commands=commands, runbook=CANNOT_START.runbook.heading)
     cure = error.choose_cure(has_served)[0]
     text = ERROR_ADVICE[form].format(**values, advice=advice.text, meaning=error.meaning[0], cure=cure)
     return replace(advice, text=text, values=values | {"error": error.name, "error_form": form})
@@ -158,7 +158,8 @@ def advise_on_repetition(repetition: Repetition) -> Advice:
 def _fill_template(template: AdviceTemplate, kind: Reason, cause: Cause, values: dict[str, str]) -> Advice:
     values = {"node": cause.node or "any node", "component": cause.component or "COMPONENT", **values}
     commands = tuple(command.format(**values) for command in template.commands)
-    return Advice(kind, template.action_needed, template.text.format(**values), commands, template.runbook, values)
+    text = template.text.format(**values)
+    return Advice(kind, template.action_needed, text, commands, template.runbook.heading, values)
 
 
 def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:

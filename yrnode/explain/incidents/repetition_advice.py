@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from yrnode.explain.incidents.advice import AdviceTemplate
+from yrnode.explain.incidents.advice import AdviceTemplate, RunbookSection
 from yrnode.model.repetition import NeighbourKind, Pattern, PatternKind
 
-RUNBOOK = "The same fault returns"
+RUNBOOK = RunbookSection("The same fault returns", "同一故障反复出现")
 
 PATTERN_TEXTS: dict[PatternKind | NeighbourKind, str] = {
     PatternKind.TIME_OF_DAY: "at about {value}, on different days",
@@ -61,7 +61,7 @@ PATTERN_ADVICE = {
     # It comes first only if no node stands out.
     PatternKind.FAULT: _suggest("find the common cause of these incidents; restarts do not remove it", _TIMELINE),
 }
-"""By the kind of the first pattern. The placeholders are those of `ADVICE`, and the name of the `incident`."""
+"""The advice for each kind of first pattern. Its placeholders are those of `ADVICE`, and the `incident`'s name."""
 
 
 def describe_pattern(pattern: Pattern) -> str:
