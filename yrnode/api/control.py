@@ -91,10 +91,11 @@ async def _handle_control(request: web.Request) -> web.Response:
         raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(REQUESTS)}')
     route = REQUESTS[name]
     body = await _read_body(request.clone(client_max_size=route.max_body_bytes))
-    return web.json_response(await route.handler(request, _parse_body(route.body, body)))
+    return web.json_response(await route.handler(request, _parse_body(route, body)))
 
 
-def _parse_body(kind: Any, body: dict[str, Any]) -> Any:
+def _parse_body(route: Route, body: dict[str, Any]) -> Any:
+    kind = route.body
     if kind == _ANY_BODY:
         return body
     if issubclass(kind, ControlRequest):
@@ -103,8 +104,8 @@ def _parse_body(kind: Any, body: dict[str, Any]) -> Any:
     if unknown := body.keys() - kind.__annotations__.keys():
         raise web.HTTPBadRequest(text=f"unknown field {ascii(min(unknown))[:40]}")
     try:
-        json.dumps(body, ensure_ascii=False).encode()
-        return codec.load_record(kind, body)
+        encoded = json.dumps(body, ensure_ascii=False).encode()
+        return codec.load_record(kind, body) if route.converts_values else codec.decode_as(kind, encoded)
     except (codec.InvalidValueError, UnicodeEncodeError) as e:
         raise web.HTTPBadRequest(text=f"invalid request: {e}") from None
 
@@ -219,12 +220,14 @@ REQUESTS = {
         _with_requester(NodeHandle.request_apply),
         "revisions.AppliedJson | revisions.ComparisonJson",
         body=ApplyRequest,
+        converts_values=True,
     ),
     "rollout": _revision_route(
         "begin the rollout of one target",
         _with_requester(NodeHandle.request_rollout),
         "revisions.RolloutPlanJson",
         body=RolloutStep,
+        converts_values=True,
     ),
     "traffic-check": Route(
         "compare the requests of updated groups, on each relay",
@@ -243,9 +246,14 @@ REQUESTS = {
         _with_requester(NodeHandle.request_replacement),
         "spares.ReplacementPlanJson",
         body=ReplaceRequest,
+        converts_values=True,
     ),
     "revisions": _revision_route(
-        "earlier revisions", _list_revisions, "list[revisions.RevisionJson]", body=HistoryRequest
+        "earlier revisions",
+        _list_revisions,
+        "list[revisions.RevisionJson]",
+        body=HistoryRequest,
+        converts_values=True,
     ),
     "config": _revision_route(
         "compare this node's cluster file with the revisions now",
@@ -258,6 +266,7 @@ REQUESTS = {
         _with_requester(NodeHandle.request_etcd_recovery),
         "etcd_recovery.EtcdRecoveryJson",
         body=RecoveryRequest,
+        converts_values=True,
     ),
     "cleaned": Route(
         "record what `yrnode clean` has removed, also with `dry_run`",
@@ -266,7 +275,11 @@ REQUESTS = {
         body=ControlRequest,
     ),
     "notify": Route(
-        "the senders and receivers of notifications", _describe_receivers, "notify.NotifyJson", body=NotifyRequest
+        "the senders and receivers of notifications",
+        _describe_receivers,
+        "notify.NotifyJson",
+        body=NotifyRequest,
+        converts_values=True,
     ),
     **{
         f"drill-{drill}": Route(

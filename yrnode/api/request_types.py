@@ -31,6 +31,8 @@ class Route:
     query: Mapping[str, Any] = field(default_factory=dict)
     required: tuple[str, ...] = ()
     body: Any = None
+    converts_values: bool = False
+    """Whether the body may have "5" for a number, or 0 for false. Only routes that were released like this do."""
     max_body_bytes: int = MAX_BODY_BYTES
     text_type: str = ""
     messages: Mapping[str, Any] = field(default_factory=dict)
