@@ -165,7 +165,8 @@ def _list_remedies(route: RequestRoute, test: Measurements, snapshot: Snapshot) 
 def _follow_failed_start(snapshot: Snapshot) -> Change | None:
     """Restart prefill if a new decode group fails its start at the KV transfer. Its model is not tested then."""
     layout = snapshot.router_layout
-    serving = {name for route in routes.list_routes(snapshot) for name in layout.get_model(route.groups[0])}
+    routed = [route.groups[0] for route in routes.list_routes(snapshot) if route.groups]
+    serving = {name for group in routed for name in layout.get_model(group)}
     for decode in (name for name in layout.decode if name not in serving):
         if detail := _find_failed_transfer(decode, snapshot):
             ready = tuple(name for name in layout.list_prefill_groups(decode) if routes.is_ready(name, snapshot))
@@ -271,7 +272,8 @@ def _describe_step(step: Step) -> str:
 def _find_tested_model(snapshot: Snapshot) -> tuple[str, ...]:
     """Return the groups of the model that the ladder is about, or all if there is none."""
     layout = snapshot.router_layout
-    if route := routes.find_route(snapshot):
+    route = routes.find_route(snapshot)
+    if route and route.groups:
         return layout.get_model(route.groups[0])
     return routes.find_remedied_model(snapshot) or layout.groups
 

@@ -26,7 +26,7 @@ def find_route(snapshot: Snapshot) -> RequestRoute | None:
     """
     routes = list_routes(snapshot)
     remedied = find_remedied_model(snapshot)
-    if remedied and not any(route.groups[0] in remedied for route in routes):
+    if remedied and not any(name in remedied for route in routes for name in route.groups):
         # A response of another model would not show whether the remedy has helped.
         return None
     return next(iter(routes), None)

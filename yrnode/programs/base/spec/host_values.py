@@ -37,7 +37,7 @@ def evaluate_sources(sources: Sequence[EnvSource], vllm: tuple[str, ...], env: M
 
 def list_commands(sources: Sequence[EnvSource]) -> list[tuple[str, str]]:
     """List each command with the variable that gets its output."""
-    return [item for source in sources if not isinstance(source, Path) for item in source.items()]
+    return [item for source in sources if isinstance(source, Mapping) for item in source.items()]
 
 
 def _read_output(name: str, command: str, vllm: tuple[str, ...], env: Mapping[str, str]) -> str:
