@@ -3,8 +3,8 @@
 import pytest
 
 from tests.relay.test_guard import CHAT, bearer, create_rules, entry, group  # noqa: F401
-from yrnode.relay.gateways import TrustedGateways
 from yrnode.relay.key_ring import KeyRing
+from yrnode.relay.protocol.gateways import TrustedGateways
 from yrnode.relay.protocol.messages import NO_KEY
 
 GATEWAY = "10.0.0.1"

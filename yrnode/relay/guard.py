@@ -9,8 +9,8 @@ from aiohttp import web
 from yrnode.relay.access import Access
 from yrnode.relay.cors import is_preflight
 from yrnode.relay.errors import RelayError
-from yrnode.relay.gateways import TrustedGateways, is_local_address
 from yrnode.relay.key_ring import KeyRing, find_secret
+from yrnode.relay.protocol.gateways import TrustedGateways, is_local_address
 from yrnode.relay.protocol.messages import NODE_HEADER, AccessRules
 from yrnode.relay.protocol.paths import PathKind, classify_path
 from yrnode.relay.records.trace import get_trace

@@ -3,25 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING
 
+from yrnode.relay.protocol.messages import RunningReport
 from yrnode.relay.protocol.outcome import AttemptOutcome
 from yrnode.relay.protocol.record import CANCELLED, REJECTED, RequestRecord
-from yrnode.relay.protocol.sample import RecordSample, RecordSampler
+from yrnode.relay.protocol.sample import RecordSampler
 
 if TYPE_CHECKING:
     from yrnode.relay.records.trace import RequestTrace
 
 _FAILURES = (REJECTED, AttemptOutcome.RANK_ERROR.name.lower())
-
-
-class RunningReport(TypedDict):
-    """Each report replaces the previous one, so no request counts both as running and as ended."""
-
-    groups: list[str]
-    """Those that have a request. The name is empty while a request waits, or if a router has chosen its rank."""
-    compared: list[RecordSample]
-    """The records so far of the requests that a working rank has failed, and that have a further attempt."""
 
 
 def describe_running(traces: Collection[RequestTrace]) -> RunningReport:

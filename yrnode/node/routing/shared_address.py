@@ -26,7 +26,7 @@ from yrnode.process.paths import make_passable, read_text
 from yrnode.process.termination import signal_processes
 from yrnode.programs.router.address_files import CUT_OFF_FILE, WITHDRAWN_FILE
 from yrnode.programs.router.keepalived_spec import build_reload_command
-from yrnode.relay.gateways import is_local_address
+from yrnode.relay.protocol.gateways import is_local_address
 from yrnode.util.threads import Lane
 from yrnode.util.timing import Backoff
 

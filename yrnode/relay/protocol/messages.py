@@ -11,7 +11,6 @@ from typing import Literal, TypedDict
 
 from yrnode.relay.protocol.latencies import LatencyReport
 from yrnode.relay.protocol.sample import RecordSample
-from yrnode.relay.running_requests import RunningReport
 
 NO_ROUTER = "router_unavailable"
 """The code of the error for a request that does not wait."""
@@ -232,6 +231,15 @@ class DroppedLines(TypedDict):
     disk: int
     error: str
     """Why the disk has last not taken a line."""
+
+
+class RunningReport(TypedDict):
+    """The requests that have not ended. Each report replaces the previous one, so no request counts twice."""
+
+    groups: list[str]
+    """Those that have a request. The name is empty while a request waits, or if a router has chosen its rank."""
+    compared: list[RecordSample]
+    """The records so far of the requests that a working rank has failed, and that have a further attempt."""
 
 
 class RelayReport(TypedDict):
