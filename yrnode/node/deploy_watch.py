@@ -12,6 +12,8 @@ from yrnode.config.own_image import read_image_stage
 from yrnode.config.paths import INSTALL_DIR
 from yrnode.model.snapshot import ExpiredStop
 from yrnode.node.state import NodeState
+from yrnode.process.lock import try_lock
+from yrnode.process.paths import open_fd
 
 PERIOD_S = 2.0
 
@@ -32,11 +34,5 @@ async def observe_deployment(state: NodeState) -> None:
 
 def _is_lease_held() -> bool:
     """The agent of `deploy` locks the installation, which the container shares with its host."""
-    descriptor = os.open(INSTALL_DIR, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    finally:
-        os.close(descriptor)
-    return False
+    with open_fd(INSTALL_DIR, os.O_RDONLY) as fd:
+        return not try_lock(fd, fcntl.LOCK_SH)

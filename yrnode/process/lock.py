@@ -23,12 +23,13 @@ def is_node_locked(state_dir: Path) -> bool:
     """Whether a yrnode runs this node. OSError if the file cannot be opened."""
     try:
         with open_fd(state_dir / LOCK_FILE, os.O_RDONLY) as fd:
-            return not _try_lock(fd, fcntl.LOCK_SH)
+            return not try_lock(fd, fcntl.LOCK_SH)
     except FileNotFoundError:
         return False
 
 
-def _try_lock(fd: int, mode: int) -> bool:
+def try_lock(fd: int, mode: int) -> bool:
+    """Lock the file without waiting. Return False if another lock excludes this one."""
     try:
         fcntl.flock(fd, mode | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -47,7 +48,7 @@ def lock_node(state_dir: Path) -> BinaryIO:
     except OSError as e:
         raise UsageError(f"{path} cannot be opened: {e.strerror}; remove it, or use a different state_dir") from None
     deadline = time.monotonic() + LOCK_TIMEOUT_S
-    while not _try_lock(fd, fcntl.LOCK_EX):
+    while not try_lock(fd, fcntl.LOCK_EX):
         if time.monotonic() >= deadline:
             holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
             os.close(fd)

@@ -18,6 +18,7 @@ from yrnode.process.cleanup import inventory
 from yrnode.process.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.process.directories import list_foreign_entries
 from yrnode.process.instance_output import read_end
+from yrnode.process.lock import try_lock
 from yrnode.process.paths import create_file, open_regular, rename_aside
 from yrnode.programs.etcd.etcd_database import DATABASE
 from yrnode.programs.etcd.etcd_wal import is_wal_unused
@@ -85,13 +86,9 @@ def find_member_removal(log: Path) -> str:
 
 def find_lock_holder(data_dir: Path) -> str:
     """Whether another etcd uses the data."""
-    try:
-        with open_regular(data_dir / DATABASE) as f:
-            fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return f"etcd data in {data_dir} is locked by another etcd; stop that one first"
-    except OSError:
-        return ""
+    with contextlib.suppress(OSError), open_regular(data_dir / DATABASE) as f:
+        if not try_lock(f.fileno(), fcntl.LOCK_EX):
+            return f"etcd data in {data_dir} is locked by another etcd; stop that one first"
     return ""
 
 
