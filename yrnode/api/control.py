@@ -32,6 +32,7 @@ from yrnode.config.limits import MAX_BYTES
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
+from yrnode.model.json_text import parse_json
 from yrnode.node.daemon.etcd_recovery import RecoveryRequest
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.apply import ApplyRequest
@@ -112,10 +113,10 @@ def _parse_body(route: Route, body: dict[str, Any]) -> Any:
 
 async def _read_body(request: web.Request) -> dict[str, Any]:
     try:
-        body = json.loads(await asyncio.wait_for(request.read(), BODY_TIMEOUT_S))
+        body = parse_json(await asyncio.wait_for(request.read(), BODY_TIMEOUT_S))
     except asyncio.TimeoutError:
         raise web.HTTPRequestTimeout(text=f"the request was not complete within {BODY_TIMEOUT_S:g} s") from None
-    except (ValueError, RecursionError):
+    except ValueError:
         raise web.HTTPBadRequest(text="the request is not JSON") from None
     if not isinstance(body, dict):
         raise web.HTTPBadRequest(text="the request must be a JSON object")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,6 +11,7 @@ from dataclasses import dataclass
 from yrnode.config.connector_kinds import Connector
 from yrnode.config.layout import LOOPBACK
 from yrnode.config.service import ADDRESS_PLACEHOLDER
+from yrnode.model.json_text import parse_object
 
 MOONCAKE = "mooncake"
 MEMCACHE = "memcache"
@@ -116,10 +116,7 @@ def parse_pool_file(text: str) -> PoolFile:
                 for kind, default in (("dram", "1GB"), ("hbm", "0"))
             ),
         )
-    try:
-        keys = json.loads(text)
-    except (ValueError, RecursionError):
-        return PoolFile()
+    keys = parse_object(text)
     master = parse_endpoint(str(keys.get("master_server_address")))
     return PoolFile(master, lends_memory=not _is_zero(str(keys.get("global_segment_size"))))
 

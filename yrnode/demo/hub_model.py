@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
 import re
 from pathlib import Path
 from typing import Any
@@ -12,6 +10,7 @@ from yrnode.demo.cpu_vllm import CpuVllm, QueryFailed, query_python
 from yrnode.demo.host_needs import require_disk, require_memory
 from yrnode.demo.progress import show_progress
 from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.json_text import parse_object
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import MB
 from yrnode.process.paths import find_status, read_text, walk_files
@@ -85,6 +84,4 @@ def _estimate_loaded_size(directory: Path, file_bytes: int) -> int:
 
 
 def _read_object(file: Path) -> dict[str, Any]:
-    with contextlib.suppress(ValueError, TypeError):
-        return dict(json.loads(read_text(file)))
-    return {}
+    return parse_object(read_text(file))

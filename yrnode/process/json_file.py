@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+from yrnode.model.json_text import parse_json
 from yrnode.process.paths import rename_aside
 from yrnode.util.synced_files import replace_file
 
@@ -46,8 +47,8 @@ def read_json(path: Path) -> dict[str, Any] | None:
     if not content:
         raise UnreadableFile(f"{path}: the file is empty")
     try:
-        value = json.loads(content)
-    except (ValueError, RecursionError):
+        value = parse_json(content)
+    except ValueError:
         raise UnreadableFile(f"{path}: invalid JSON ({len(content)} bytes)") from None
     if not isinstance(value, dict):
         raise UnreadableFile(f"{path}: not a JSON object")
