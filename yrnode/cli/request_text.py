@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from yrnode.cli.table import format_bytes, format_seconds, format_table
+from yrnode.cli.table import format_bytes, format_latency, format_table
 from yrnode.model.request_summary import ClientUsage, LoggedAttempt, LoggedRequest, RequestSummary
 from yrnode.model.text import sanitize_text
 from yrnode.relay.protocol.record import name_client
@@ -86,9 +86,7 @@ def _name_ranks(attempt: LoggedAttempt) -> str:
 
 
 def _format_time(seconds: float | None) -> str:
-    if seconds is None:
-        return ""
-    return f"{1000 * seconds:.0f} ms" if seconds < 1 else format_seconds(seconds)
+    return "" if seconds is None else format_latency(seconds)
 
 
 def _format_moment(wall: float) -> str:

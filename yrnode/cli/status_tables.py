@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from yrnode.api.timestamps import format_age, format_local_time
-from yrnode.cli.table import ExactTitle, format_bytes, format_seconds, format_table
+from yrnode.cli.table import ExactTitle, format_bytes, format_latency, format_table
 from yrnode.model.cause import Reason
 from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import CACHE_GROUP
@@ -81,7 +81,7 @@ def _format_figures(figures: TrafficFiguresJson) -> Iterator[object]:
         yield None if rate is None else f"{round(rate, 2):.3g}" if rate < 100 else f"{rate:.0f}"
     yield from (figures["running"], figures["waiting"])
     for seconds in (figures["first_token_s"], figures["per_token_s"]):
-        yield None if seconds is None else f"{1000 * seconds:.0f} ms" if seconds < 1 else format_seconds(seconds)
+        yield None if seconds is None else format_latency(seconds)
     usage = figures["kv_cache_usage"]
     yield None if usage is None else f"{100 * usage:.0f} %"
 

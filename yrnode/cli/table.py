@@ -53,6 +53,11 @@ def format_seconds(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds < 60 else format_time_span(seconds)
 
 
+def format_latency(seconds: float) -> str:
+    """Format a time like `format_seconds`, but in milliseconds below a second."""
+    return f"{1000 * seconds:.0f} ms" if seconds < 1 else format_seconds(seconds)
+
+
 def format_bytes(count: float) -> str:
     for unit, size in (("GB", 1024**3), ("MB", 1024**2), ("kB", 1024)):
         if count >= size:
