@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from yrnode.interface.revisions import TargetJson
 
 APPLY_TIMEOUT_S = 180.0
-"""The daemon sources the scripts of env_from, and then waits for the answers of the nodes."""
+"""How long the daemon may take to source the scripts of `env_from`, and to wait for the other nodes' responses."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -100,14 +100,20 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
 
 
 def _choose_latest_reading(local: LocalConfig) -> str:
-    """The other nodes must make the same revision of the text, and may run 0.2.0 until a later version is reached."""
+    """Return the latest rules for interpreting the file's text (`config/readings.py`) that all nodes have.
+
+    The other nodes must make the same revision of the text, and may run 0.2.0 until a later version is reached.
+    """
     reached = PersistedState(local.renderer.state_dir).load_cluster_version().version
     latest = max(SECOND_VERSION, reached, local.current.reading, key=parse_version)
     return next(reading for reading in reversed(READINGS) if not is_before(latest, reading))
 
 
 def _needs_new_etcd(old: Cluster, new: Cluster, node: str) -> bool:
-    """A member takes the addresses of the others from its data, and would never reach a quorum."""
+    """Return whether the node's etcd member needs new data, because the peer addresses change.
+
+    A member takes the addresses of the others from its data, and would never reach a quorum.
+    """
     before = get_etcd_peer_urls(old)
     after = get_etcd_peer_urls(new)
     return node in after and before != after and max(len(before), len(after)) > 1
@@ -123,7 +129,10 @@ def _set_etcd_aside(cluster: Cluster, node: str) -> None:
 
 
 def _save_revision(local: LocalConfig, revision: Revision) -> None:
-    """etcd gets the revision at once, because no rollout is possible without it."""
+    """Save the revision as the current one.
+
+    The etcd component switches to it at once, because no rollout is possible without etcd.
+    """
     files = RevisionFiles(local.renderer.state_dir)
     saved = local.saved
     rollouts = dict(saved.rollouts)

@@ -11,14 +11,14 @@ MOMENT_HELP = "a time ago, such as 12h or 7d, or a date, such as 2026-03-01 or 2
 
 
 def parse_count(text: str) -> int:
-    """A number of lines or events: 0 or more."""
+    """Parse a number of lines or events, which is 0 or more."""
     if not text.isascii() or not text.isdigit():
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of 0 or more")
     return int(text)
 
 
 def add_time_option(parser: argparse.ArgumentParser, name: str, default: str, description: str) -> None:
-    """An option for a time with its unit, which becomes seconds."""
+    """Add an option for a time with its unit. Its parsed value is in seconds."""
     text = f"{description} (default: {default})"
     parser.add_argument(name, type=parse_time, default=default, metavar="TIME", help=text)
 
@@ -31,7 +31,7 @@ def parse_time(text: str) -> float:
 
 
 def parse_moment(text: str) -> float:
-    """Return wall seconds. A date without a time zone is in that of this host."""
+    """Parse a point in time into seconds since the epoch. A date without a time zone is in that of this host."""
     try:
         if re.match(r"[0-9]{4}-", text):
             return max(0.0, datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp())

@@ -41,7 +41,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def read_availability(client: DaemonClient, since: float, until: float | None = None) -> AvailabilityJson | None:
-    """None from a daemon of version 0.1.0."""
+    """Read the availability report for this period. Return None from a daemon of version 0.1.0, which has none."""
     if "single_points" not in client.get_json("/status"):
         return None
     end = "" if until is None else f"&until={math.ceil(until)}"
@@ -79,7 +79,7 @@ def _describe_percent(report: AvailabilityJson) -> str:
 
 
 def _describe_requests(report: AvailabilityJson) -> list[str]:
-    """A daemon before version 0.3.0 has no such keys."""
+    """Return a line with the requests in flight on failed components. A daemon before 0.3.0 reports none."""
     count = report.get("requests_in_flight", 0)
     parts = [str(count)] if count else []
     if unknown := report.get("incidents_without_count", 0):

@@ -5,7 +5,7 @@ import select
 import threading
 
 EXIT_BROKEN_PIPE = 1
-"""The same as after a write to a closed pipe."""
+"""The exit code when the output is closed, which is the same as after a write to a closed pipe."""
 
 
 def exit_on_broken_pipe() -> None:

@@ -47,7 +47,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 1 if a rank does not use its external cache, or if a node does not answer."""
+    """Print the hit rates. Return 1 if a rank does not use its external cache, or if a node does not respond."""
     if not MIN_WINDOW_S <= args.window <= MAX_WINDOW_S:
         raise UsageError("cache: --window: use a time from 10s to 15m")
     client = DaemonClient(locate_daemon(args))
@@ -66,7 +66,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _read_capacities(args: argparse.Namespace) -> dict[str, CacheCapacity]:
-    """The hit rates are shown even if the cluster file or the mount of a model cannot be read."""
+    """Compute the external cache's capacities, or return none if the cluster file or a model cannot be read.
+
+    The hit rates are still shown then.
+    """
     try:
         found = threads.call_with_timeout(lambda: compute_capacities(find_running_config(args).cluster), TIMEOUT_S)
     except (OSError, UsageError):
@@ -96,7 +99,7 @@ def _add_other_nodes(
 
 
 def format_text(answer: dict[str, Any], notes: Sequence[str] = ()) -> list[str]:
-    """A row for each rank and for all together, the nodes that did not answer, notes, and the circuit breakers."""
+    """Format the hit rates of each rank and in total, the nodes that failed, notes, and the circuit breakers."""
     nodes = answer.get("nodes") or {answer["node"]: answer}
     ranks = [(node, name, rank) for node, one in nodes.items() for name, rank in one.get("ranks", {}).items()]
     rows = [
@@ -111,7 +114,7 @@ def format_text(answer: dict[str, Any], notes: Sequence[str] = ()) -> list[str]:
 
 
 def _format_breakers(breakers: list[tuple[str, str, BreakerJson]]) -> list[str]:
-    """A table of the ranks that have or should have a circuit breaker, and their last errors."""
+    """Format a table of the ranks that have or should have a circuit breaker, and their last errors."""
     if not breakers:
         return []
     rows = []
@@ -131,7 +134,7 @@ def _format_failures(calls: CacheCallsJson | None) -> str:
 
 
 def _query_other_nodes(client: DaemonClient, args: argparse.Namespace, path: str) -> dict[str, Any]:
-    """The JSON of each other node, or `{"error": why there is none}`."""
+    """Request `path` from each other node. Return by node its JSON, or `{"error": reason}`."""
     from yrnode.cli.peer_client import PeerClient
     from yrnode.config.layout import is_loopback
 

@@ -97,7 +97,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _find_destination(cluster: Cluster) -> Path:
-    """The directory in which every node expects its files."""
+    """Return the directory in which every node expects its certificates."""
     if cluster.etcd.external:
         raise UsageError("etcd.external: yrnode does not run this etcd; create its certificates where it is managed")
     tls = cluster.etcd.tls

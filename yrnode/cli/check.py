@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 STATUS_TIMEOUT_S = 3.0
 _SEVERITIES = ("good", "not here", "expected", "warning", "blocker")
-"""In the order in which they are shown: the most important ones last, just above the prompt."""
+"""The severities in the order in which they are shown: the most important last, just above the prompt."""
 _WIDTH = max(map(len, _SEVERITIES))
 
 
@@ -220,7 +220,10 @@ def _check_all_hosts(file: ClusterFile, args: argparse.Namespace, supplies: Supp
 
 
 def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Finding], list[str]]:
-    """The findings, and notes for the operator. Raises UsageError if the cluster cannot run."""
+    """Check this host, and return the findings and notes for the operator.
+
+    Raises UsageError if the cluster cannot run.
+    """
     try:
         node = identify_node(cluster, args.node, prefer_saved=True)
     except UsageError as e:
@@ -241,7 +244,11 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
 
 
 def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> list[Finding]:
-    """`is_node`: yrnode is meant to run here. On other hosts it is usual to check only the file."""
+    """Return the findings about the file alone, and one that this host was not checked.
+
+    That one is a blocker if yrnode is meant to run here (`is_node`). On other hosts it is usual to check only the
+    file.
+    """
     create = Finding.blocker if is_node else Finding.warning
     found = [host_checks.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
     found += check_proxy(cluster)
@@ -251,7 +258,7 @@ def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> 
 
 
 def _check_other_nodes(cluster: Cluster, args: argparse.Namespace) -> list[Finding]:
-    """How other nodes differ from this one, as the running daemon reports it."""
+    """Return findings on how other nodes differ from this one, as the running daemon reports it."""
     if len(cluster.nodes) == 1:
         return [Finding.not_applicable(node_differences.NAME, "the cluster has one node")]
     try:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from yrnode.interface.commands import CleanJson
 
 _MAX_SUMMARY_LENGTH = 1800
-"""Characters of an event that says what was removed. The rest is for the operator's name."""
+"""The most characters of an event that list what was removed. The rest of it is for the operator's name."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  (to connect to a server that listens on all)
 
 MAX_RESPONSE_BYTES = 64 * 1024**2
-"""Of a response, or of one event of a stream."""
+"""The largest response that is read, and the largest event of a stream."""
 STREAM_TIMEOUT_S = 45.0
-"""The daemon sends a comment every 15 s."""
+"""How long a stream of events may be silent. The daemon sends a comment every 15 s."""
 _SEARCH_TIMEOUT_S = 2.0
 
 
@@ -40,16 +40,16 @@ class UnknownRequest(CommandFailed):
 
 
 class DaemonUnreachable(CommandFailed):
-    """The daemon does not answer."""
+    """The daemon does not respond."""
 
 
 class DaemonTimeout(DaemonUnreachable):
-    """The daemon accepted the connection, but did not answer in time."""
+    """The daemon accepted the connection, but did not respond in time."""
 
 
 @dataclass(frozen=True)
 class DaemonLocation:
-    """Where a node's daemon answers, and where it keeps its files."""
+    """Where a node's daemon listens, and where it keeps its files."""
 
     file: str
     """The cluster file."""
@@ -60,7 +60,7 @@ class DaemonLocation:
     log_dir: Path
     host: str = ""
     port: int = 0
-    """0 if the TCP address is not known."""
+    """The API port, or 0 if the TCP address is not known."""
 
     @property
     def socket(self) -> Path:
@@ -72,9 +72,9 @@ class DaemonLocation:
 
 
 def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool = True) -> DaemonLocation:
-    """The location for `--config` and `--node`, also while the cluster file has errors. `warn` prints the first one.
+    """Find the daemon for `--config` and `--node`, even if the cluster file has errors.
 
-    With `must_run`, a file with errors is accepted only if its daemon runs.
+    `warn` prints the first error. With `must_run`, a file with errors is accepted only if its daemon runs.
     """
     from yrnode.config.layout import get_api_settings
     from yrnode.config.load import load_cluster
@@ -108,7 +108,7 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
 
 
 def locate_quickly(args: argparse.Namespace) -> DaemonLocation | None:
-    """The location without parsing the whole file, for `yrnode probe`. None if that is not possible."""
+    """Find the daemon without parsing the whole file, for `yrnode probe`. Return None if that is not possible."""
     from yrnode.config.paths import find_file, find_run_dir
 
     file = find_file(args.config)
@@ -131,7 +131,7 @@ def has_run_here(file: str, node_name: str | None) -> bool:
 
 
 def _locate_without_file(file: str, node_name: str | None) -> DaemonLocation | None:
-    """From the running daemon, or else from the revisions that the last one has saved."""
+    """Find the daemon's location from the running daemon, or else from the revisions that the last one has saved."""
     if location := _find_running_daemon(file, node_name):
         return location
     from yrnode.node.revisions.startup import find_local_config
@@ -151,12 +151,15 @@ def _locate_node(file: str, cluster: "Cluster", node: str) -> DaemonLocation:
 
 
 def _locate_socket(file: str, run_dir: Path) -> DaemonLocation:
-    """Enough to reach the control socket. The names and the other directories are not known."""
+    """Return a location that is only good for reaching the control socket.
+
+    Its names and other directories are unknown.
+    """
     return DaemonLocation(file, cluster="", node="", run_dir=run_dir, state_dir=run_dir, log_dir=run_dir)
 
 
 def _find_running_daemon(file: str, node_name: str | None, expected: Path | None = None) -> DaemonLocation | None:
-    """The one daemon that was started with the file. If the `expected` socket exists, no other is tried."""
+    """Find the one daemon that was started with the file. If the `expected` socket exists, no other is tried."""
     node_name = node_name or os.environ.get("YRNODE_NODE")
     found = []
     for path in [expected] if expected and os.path.exists(expected) else _list_control_sockets():
@@ -169,7 +172,10 @@ def _find_running_daemon(file: str, node_name: str | None, expected: Path | None
 
 
 def _list_control_sockets() -> Iterator[Path]:
-    """The control sockets on this host. Any user can create one, so only those of root and of this user count."""
+    """Yield the control sockets on this host.
+
+    Any user can create one, so only those of root and of this user count.
+    """
     with contextlib.suppress(OSError):
         lines = os.fsdecode(Path("/proc/net/unix").read_bytes()).splitlines()
         for path in {Path(line.split(maxsplit=7)[-1]) for line in lines if line.endswith(f"/{CONTROL_SOCKET}")}:
@@ -179,7 +185,7 @@ def _list_control_sockets() -> Iterator[Path]:
 
 
 def _locate_leniently(file: str, node_name: str | None) -> DaemonLocation | None:
-    """The location from a file with errors. Its TCP address is not used, since it has not been validated."""
+    """Read the daemon's location from a file with errors. Its TCP address is not used, since it is not validated."""
     from yrnode.config.cluster import Cluster
     from yrnode.config.load import parse_leniently
 
@@ -202,7 +208,7 @@ def _locate_leniently(file: str, node_name: str | None) -> DaemonLocation | None
 
 
 class UnixConnection(http.client.HTTPConnection):
-    """HTTP over the daemon's control socket."""
+    """An HTTP connection over the daemon's control socket."""
 
     def __init__(self, path: Path, timeout: float) -> None:
         super().__init__("localhost", timeout=timeout)
@@ -221,14 +227,17 @@ class UnixConnection(http.client.HTTPConnection):
 
 
 class DaemonClient:
-    """Each request has its own connection. `timeout` limits each step of it, in seconds."""
+    """Sends HTTP requests to this node's daemon, each over a connection of its own.
+
+    `timeout` limits each step of a request, in seconds.
+    """
 
     def __init__(self, location: DaemonLocation, timeout: float = 5.0) -> None:
         self._location = location
         self._timeout = timeout
 
     def get(self, path: str) -> tuple[int, Any]:
-        """Return the HTTP status and the JSON. Raises CommandFailed if this node's daemon does not answer."""
+        """Send a GET request, and return the HTTP status and the JSON. Raises CommandFailed without a response."""
         with self._request(path) as response:
             return response.status, _parse_json(response)
 
@@ -315,7 +324,7 @@ class DaemonClient:
         raise blocked or self._explain_outage()
 
     def _check_node(self, response: http.client.HTTPResponse) -> None:
-        """Another program, or another node's daemon, may listen on the port."""
+        """Raise DaemonUnreachable if the response comes from another program, or from another node's daemon."""
         node = response.headers.get("Yrnode-Node")
         if node is None:
             address = f"{self._location.host}:{self._location.port}"
@@ -348,7 +357,10 @@ def _describe_error(error: Exception) -> str:
 
 
 def read_response(response: http.client.HTTPResponse) -> bytes:
-    """The whole body. HTTPException if it is incomplete or too long, since another program may have answered."""
+    """Read the whole body.
+
+    Raises HTTPException if it is incomplete or too long, as that of another program may be.
+    """
     has_valid_length = response.length is not None and response.length <= MAX_RESPONSE_BYTES
     return _check_size(response.read() if has_valid_length else response.read(MAX_RESPONSE_BYTES + 1))
 

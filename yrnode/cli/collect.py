@@ -199,7 +199,7 @@ def _choose_path(to: str, name: str) -> Path:
 
 
 def _describe_node(args: argparse.Namespace, location: DaemonLocation) -> tuple[CollectedNode, list[str], str]:
-    """The node, its known secrets, and the first error of the cluster file, if any."""
+    """Return the node to collect, its known secrets, and the first error of the cluster file, if any."""
     file = location.file
     node = CollectedNode(Path(file), location.state_dir, location.run_dir, location.log_dir)
     secrets = [*find_secret_values(dict(os.environ)), *known_secrets.list_running_secrets(location.run_dir)]
@@ -222,7 +222,7 @@ def _describe_node(args: argparse.Namespace, location: DaemonLocation) -> tuple[
 
 
 def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[str, Source]:
-    """The output of other yrnode commands."""
+    """Return the sources of the archive that hold the output of other yrnode commands."""
 
     def read_api(path: str) -> bytes:
         try:
@@ -258,7 +258,7 @@ def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[
 
 
 def _kill_commands() -> None:
-    """A command that hangs must not outlive this one. Each has a process group of its own."""
+    """Kill the process group of each child, so that a command that hangs does not outlive this one."""
     for process in process_table.list_processes():
         if process.ppid == os.getpid():
             with contextlib.suppress(ProcessLookupError):
@@ -271,7 +271,7 @@ def _format_missing(entries: Sequence[Entry]) -> list[str]:
 
 
 def _format_cluster(entries: Sequence[Entry], gaps: Mapping[str, str]) -> list[str]:
-    """One line for each node. Most missing files are the same on all of them."""
+    """Return one line for each node, which only counts its missing files, since most are the same on all nodes."""
     lines = []
     for node, own in groupby(entries, key=lambda entry: entry.name.partition("/")[0]):
         errors = [entry.error for entry in own]

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from yrnode.config.load import ClusterFile
 
 LOCAL_COMMANDS = ("run", "demo", "init", "deploy", "files", "check", "certs", "render", "import")
-"""All others need a node."""
+"""The commands that run on any machine. All others need a node."""
 HOST_COMMAND = "/usr/bin/yrnode"
 _API_COMMANDS = ("status", "incidents", "availability", "starts", "events", "cache", "probe")
-"""They need only the HTTP API, which `api.listen` may offer to other machines."""
+"""The commands that need only the HTTP API, which `api.listen` may offer to other machines."""
 _CONNECT_TIMEOUT_S = 5.0
 
 
@@ -67,7 +67,7 @@ def _needs_node(args: argparse.Namespace) -> bool:
 
 
 def _choose_file(args: argparse.Namespace) -> str:
-    """`apply FILE` needs no `--config`, like `deploy FILE`."""
+    """Return the path of the cluster file. `apply FILE` needs no `--config`, like `deploy FILE`."""
     path = find_file(args.config)
     if args.verb == "apply" and args.file and path == DEFAULT_FILE and not os.path.exists(path):
         return str(args.file)
@@ -75,7 +75,7 @@ def _choose_file(args: argparse.Namespace) -> str:
 
 
 def _has_only_other_hosts(path: str) -> bool:
-    """The file may be invalid."""
+    """Return whether none of the file's nodes has an address of this machine. The file may be invalid."""
     from yrnode.config.load import parse_leniently
     from yrnode.config.local_node import find_interface, list_interfaces
 
@@ -88,7 +88,7 @@ def _has_only_other_hosts(path: str) -> bool:
 
 
 def _works_without_ssh(args: argparse.Namespace, cluster: Cluster) -> bool:
-    """Whether the command needs only a port of the named node, and that port answers from here."""
+    """Whether the command needs only a port of the named node, and that port is reachable from here."""
     from yrnode.cli.client import DaemonClient, locate_daemon
     from yrnode.config import layout
     from yrnode.programs.base.spec.environment import find_program

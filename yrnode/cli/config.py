@@ -67,7 +67,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _format_text(text: str) -> list[str]:
-    """Tabs stay, because a space in their place could change the indentation of a block scalar."""
+    """Return the file's lines in a form that is safe for a terminal.
+
+    Tabs stay, because a space in their place could change the indentation of a block scalar.
+    """
     lines = clean_text(text).removesuffix("\n").split("\n")
     return ["\t".join(part and sanitize_text(part) for part in line.split("\t")) for line in lines]
 

@@ -17,10 +17,10 @@ from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S
 
 REQUEST_TIMEOUT_S = 5.0
-"""A pause may take longer, since the daemon waits until the other nodes have accepted it."""
+"""The timeout of a request to the daemon. A pause may take longer, since the other nodes have to accept it."""
 _POLL_PERIOD_S = 0.1
 _RESTART_MARGIN_S = 60.0
-"""After a drain, the router may have to stop before the group restarts."""
+"""The extra time to wait for a restart after a drain, in which the router may have to stop."""
 FormatImpact = Callable[[dict[str, Any]], list[str]]
 _EFFECTS = {
     "pause": "suspends automatic starts, stops and restarts until yrnode resume; running components continue",
@@ -107,7 +107,7 @@ def describe_unfinished(count: int) -> str:
 
 
 def format_impact(impact: dict[str, Any]) -> list[str]:
-    """What the request affects on this node and on others, how long it takes, and what it waits for."""
+    """Describe what the request affects on this node and on others, how long it takes, and what it waits for."""
     verb = impact["request"]
     notes = list[str]()
     if verb in _EFFECTS:
@@ -143,7 +143,7 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
 
 
 def format_components(impact: dict[str, Any]) -> str:
-    """The affected components of this node, the groups that restart with them, and the unaffected components."""
+    """List the affected components of this node, the groups that restart with them, and the unaffected components."""
     coupled = impact.get("coupled_groups")
     untouched = [name for name in impact["untouched"] if name not in impact.get("cache_users", ())]
     return (
@@ -154,7 +154,7 @@ def format_components(impact: dict[str, Any]) -> str:
 
 
 def format_extent(impact: dict[str, Any]) -> list[str]:
-    """How many ranks on which nodes are affected."""
+    """Return the line that shows how many ranks on which nodes the request affects."""
     nodes = impact.get("nodes")
     groups = impact.get("groups")
     ranks = impact.get("ranks")
@@ -199,7 +199,7 @@ def confirm_request(
 
 
 def require_confirmation(args: argparse.Namespace, verb: str, question: str) -> None:
-    """Raise CommandFailed if the answer is no, UsageError if there is no terminal to ask on."""
+    """Ask the operator to confirm. Raises CommandFailed for a no, and UsageError if there is no terminal."""
     if args.yes:
         return
     if not sys.stdin.isatty():

@@ -109,7 +109,7 @@ def run_daemon(
 
 
 def _wait_for_mount(key: str, path: Path) -> None:
-    """Return when the directory answers. Until then, report regularly that it does not."""
+    """Wait until the directory's file system responds, and report regularly that it does not."""
     ping = threads.POOL.submit(ping_mount, path, True)
     while wait([ping], MOUNT_REPORT_PERIOD_S).not_done:
         reason = f"{key} {path}: no answer from mount {find_mount_point(path)}; yrnode starts when it answers"
@@ -163,15 +163,18 @@ class _Daemon:
     library: RevisionLibrary
     unit: SystemdUnit | None
     restartable: bool
-    """The daemon is started again when it ends."""
+    """Whether the daemon is started again when it ends."""
     failed: bool = False
-    """It ends because of an internal error."""
+    """Whether the daemon ends because of an internal error."""
     supervisor: Supervisor = field(init=False)
     _sigterm_task: asyncio.Task[None] | None = None
     _stopping_since: float | None = None
 
     async def run(self, early_signals: Sequence[int], shut_down: bool = False) -> None:
-        """`shut_down`: only adopt the running components, and stop them."""
+        """Run the node until it shuts down or detaches.
+
+        With `shut_down`, only adopt the running components and stop them.
+        """
         loop = asyncio.get_running_loop()
         # The handlers run only after the node is complete, since building it does not yield to the event loop.
         loop.add_signal_handler(signal.SIGTERM, self._handle_sigterm)
@@ -221,7 +224,7 @@ class _Daemon:
         return ApiServer(node, listen.host, listen.port, own.run_dir / CONTROL_SOCKET, location)
 
     async def _serve_peers(self, api: ApiServer, node: NodeHandle) -> None:
-        """Only with certificates: the peer API is never served without TLS."""
+        """Serve the API for other nodes if there are certificates. It is never served without TLS."""
         tls = self.cluster.etcd.tls
         if tls and tls.cert and (context := Credentials(tls.ca, tls.cert, tls.key).server_context()):
             renderer = self.library.renderer
@@ -246,7 +249,7 @@ class _Daemon:
             self.supervisor.detach()
 
     def _restart(self) -> bool:
-        """After an internal error: end the daemon if it will be started again. Return whether it ends."""
+        """End the daemon after an internal error, if it will be started again. Return whether it ends."""
         if not self.restartable or self.supervisor.node_state.shutting_down:
             return False
         self.failed = True
@@ -283,7 +286,10 @@ class _Daemon:
 
 
 def estimate_stop_time(snapshot: Snapshot) -> float:
-    """The longest time that an orderly stop may take. Tiers stop one after another, their components together."""
+    """Return the longest time that an orderly stop may take.
+
+    Tiers stop one after another, their components together.
+    """
     longest_s: dict[Tier, float] = defaultdict(float)
     for component in snapshot.components.values():
         longest_s[component.tier] = max(longest_s[component.tier], component.spec.stop_grace_s + KILL_TIMEOUT_S)
@@ -291,7 +297,7 @@ def estimate_stop_time(snapshot: Snapshot) -> float:
 
 
 def format_status_line(snapshot: Snapshot) -> str:
-    """The status that `systemctl status` shows."""
+    """Return the status line that `systemctl status` shows."""
     if snapshot.shutting_down:
         running = [c.name for c in snapshot.components.values() if c.state in WITH_PROCESS]
         return f"stopping {', '.join(running)}" if running else "all components have stopped"

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 READY_TIMEOUT_S = 120.0
 READY_TIMEOUT_PER_NODE_S = 20.0
-"""Added for each node, since all nodes share this machine."""
+"""The time that each node adds to the wait for readiness, since all nodes share this machine."""
 READY_TIMEOUT_WITH_MODEL_S = 600.0
 _POLL_PERIOD_S = 0.1
 _REDRAW_PERIOD_S = 0.5
@@ -96,7 +96,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _ignore_signals() -> None:
-    """Another Ctrl-C must not interrupt the stop."""
+    """Ignore the signals that end the demo, so that another Ctrl-C does not interrupt its stop."""
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
@@ -213,13 +213,13 @@ def _run_until_interrupted(stack: DemoStack, args: argparse.Namespace) -> int:
 
 
 def _find_program() -> Sequence[str]:
-    """This yrnode, for a terminal with another PATH and working directory."""
+    """Return the command that starts this yrnode, also in a terminal with another PATH and working directory."""
     script = Path(sys.argv[0]).absolute()
     return [str(script)] if script.name == "yrnode" else build_yrnode_command()
 
 
 def _show_stream(stack: DemoStack) -> list[str]:
-    """Return the lines that were printed."""
+    """Show a stream that survives its rank, and return the lines that were printed."""
     (status,) = _wait_until_ready(stack, time.monotonic() + READY_TIMEOUT_S).values()
     if not status["ready"]:
         return []

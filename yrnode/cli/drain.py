@@ -114,7 +114,10 @@ def _is_needed_router(name: str, status: StatusJson) -> bool:
 
 
 def _wait_for_other_node(client: DaemonClient, args: argparse.Namespace) -> tuple[bool, str]:
-    """Its events are not known here, but a drain that ends before its time limit has finished all requests."""
+    """Wait until another node is drained. Return whether all requests finished, and a text for that outcome.
+
+    Its events are not known here, but a drain that ends before its time limit has finished all requests.
+    """
     limit = time.monotonic() + args.timeout
     finished = False
     while time.monotonic() < limit + _MAX_STOP_S:

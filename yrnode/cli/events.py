@@ -69,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _list_names(event: dict[str, Any]) -> set[str]:
-    """The components, groups, nodes and the incident that an event is about."""
+    """Return the names of the components, groups, nodes and the incident that an event is about."""
     names = {event["target"], event.get("culprit", ""), event.get("culprit_node", "")}
     if summary := event.get("incident"):
         names |= {affected["name"] for affected in summary["affected"]}
@@ -81,7 +81,7 @@ def _list_names(event: dict[str, Any]) -> set[str]:
 def _follow_events(
     client: DaemonClient, last_seq: int, is_selected: Callable[[dict[str, Any]], bool], output: str
 ) -> None:
-    """Reconnects when the daemon restarts, without losing events."""
+    """Print new events for ever. When the daemon restarts, reconnect without losing any."""
     is_reported = False
     while True:
         try:
@@ -104,7 +104,7 @@ def _print_events(events: Iterable[dict[str, Any]], output: str) -> None:
 
 
 def format_event(event: dict[str, Any]) -> str:
-    """Local time, number, and the same line as in the daemon's log."""
+    """Format an event as its local time, its number, and the same line as in the daemon's log."""
     values = {field.name: event[field.name] for field in fields(Event) if field.name in event}
     try:
         line = Event(**{**values, "type": EventType(event["type"])}).format_line()

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 
 CLEANUP_TIMEOUT_S = 15.0
-"""Longer than the wait for an ssh connection to close."""
+"""How long a command may clean up before it exits anyway. It exceeds the wait for an ssh connection to close."""
 
 
 @contextlib.contextmanager
@@ -40,7 +40,10 @@ def exit_on_signals() -> Iterator[None]:
 
 
 def _list_fatal_signals() -> list[signal.Signals]:
-    """Only the main thread can handle signals. One that is ignored, as under nohup, stays ignored."""
+    """Return those of SIGTERM and SIGHUP that would end this process, and that this thread can handle.
+
+    Only the main thread can handle signals. One that is ignored, as under nohup, stays ignored.
+    """
     if threading.current_thread() is not threading.main_thread():
         return []
     return [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]

@@ -26,7 +26,7 @@ _ONE_NODE_TARGETS = (LOCAL_TARGETS, ETCD_COMPONENT, WORKER_COMPONENT, ROUTER, RE
 
 
 def run_on_node(args: argparse.Namespace, argv: Sequence[str], file: ClusterFile) -> int:
-    """Return the command's exit code. It begins at most once."""
+    """Run the command on a node over ssh, and return its exit code. It begins at most once."""
     if lines := find_world_writable_files(file.path):
         raise UsageError(*lines)
     cluster = file.cluster
@@ -43,7 +43,7 @@ def run_on_node(args: argparse.Namespace, argv: Sequence[str], file: ClusterFile
 
 
 def _find_required_node(args: argparse.Namespace, cluster: Cluster) -> str:
-    """The only node that may run the command. Empty if any may, and UsageError if its name is missing."""
+    """Return the only node that may run the command, or "" if any may. Raises UsageError if its name is missing."""
     if args.node:
         return str(args.node)
     target: str = getattr(args, "target", "")
@@ -73,7 +73,7 @@ def _changes_one_node(args: argparse.Namespace, cluster: Cluster) -> bool:
 
 
 def _build_words(args: argparse.Namespace, argv: Sequence[str], file: ClusterFile) -> list[str]:
-    """The node uses its own cluster file, except as the text to apply."""
+    """Return the command's arguments for the node, which uses its own cluster file except as the text to apply."""
     words, _ = split_config(argv)
     if args.verb == "apply" and args.file:
         # A file that is missing here must not be taken from the node.
@@ -85,14 +85,17 @@ def _build_words(args: argparse.Namespace, argv: Sequence[str], file: ClusterFil
 
 
 def _order_nodes(args: argparse.Namespace, cluster: Cluster) -> list[str]:
-    """Spares come late, because they run nothing. The node that is to be fenced or replaced comes last."""
+    """Return the nodes in the order in which they are tried.
+
+    Spares come late, because they run nothing. The node that is to be fenced or replaced comes last.
+    """
     leaving = args.target if args.verb == "fence" else getattr(args, "old", "")
     active = set(cluster.active_nodes)
     return sorted(cluster.nodes, key=lambda name: (name == leaving, name not in active))
 
 
 def _list_other_owners(args: argparse.Namespace, node: SshNode) -> list[str]:
-    """The nodes that have the component that the command names, unless this node has it."""
+    """Return the nodes that have the component that the command names, or none if this node has it."""
     if node.status is None or args.verb in ("events", "incidents"):
         return []
     name = getattr(args, "name", "") or getattr(args, "target", "")

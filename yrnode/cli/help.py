@@ -60,7 +60,7 @@ TASKS = {
         "probe": "ready",
     },
 }
-"""By heading and command, the arguments of an example."""
+"""The commands under each heading of the help, each with the arguments of an example."""
 EXAMPLES = {name: f"yrnode {name} {words}" for commands in TASKS.values() for name, words in commands.items()}
 _INTRODUCTION = """\
 usage: yrnode COMMAND [options]
@@ -102,7 +102,7 @@ def list_problem_sections() -> dict[str, str]:
 
 
 def list_keys() -> dict[str, dict[str, Any]]:
-    """The schema of each key, by a path such as `groups.NAME.port`."""
+    """Return the JSON schema of each key of the cluster file, by a path such as `groups.NAME.port`."""
     from yrnode.config.cluster import Cluster
 
     whole = Cluster.model_json_schema()

@@ -58,7 +58,10 @@ def _parse_program(text: str) -> tuple[str, Path]:
 
 
 def read_supplies(args: argparse.Namespace, keys: Deploy | None = None) -> Supplies:
-    """`keys`: of the cluster file. An option replaces its key, but `--container-option` adds to it."""
+    """Combine the command's options for the hosts with `keys`, the `deploy` section of the cluster file.
+
+    An option replaces its key, but `--container-option` adds to it.
+    """
     from yrnode.deploy.containers.container_state import ContainerRequest
     from yrnode.deploy.hosts.bundles import Bundles
     from yrnode.deploy.hosts.machine import Supplies
@@ -124,7 +127,10 @@ def open_hosts(
 
 
 def is_trial_over_ssh(args: argparse.Namespace) -> bool:
-    """For a command that uses ssh only with `--all --trial`. UsageError if options for ssh would have no effect."""
+    """Return whether both `--all` and `--trial` are given, so that the command uses ssh.
+
+    Raises UsageError if options for ssh would have no effect.
+    """
     uses_ssh: bool = args.all and args.trial
     if not uses_ssh and (options := format_host_options(args)):
         raise UsageError(f"{args.verb}: {options[0].partition('=')[0]} needs --all and --trial")
@@ -132,7 +138,7 @@ def is_trial_over_ssh(args: argparse.Namespace) -> bool:
 
 
 def format_host_options(args: argparse.Namespace) -> list[str]:
-    """For the next command."""
+    """Return the given options for the hosts as arguments, to repeat them in the next command."""
     words = [f"--{name}={value}" for name in ("packages", "python", "image") if (value := getattr(args, name))]
     words += (f"--program={name}={path}" for name, path in args.program)
     return [*words, *(f"--container-option={option}" for option in args.container_option)]

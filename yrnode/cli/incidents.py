@@ -35,7 +35,7 @@ _STEPS = {
     "ready": "start",
     "routed": "route",
 }
-"""By phase of an incident, in order: the step that ends with it."""
+"""Maps each phase of an incident, in order, to the name of the step that ends with it."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -66,7 +66,10 @@ def _compute_end(incident: IncidentFactsJson) -> float:
 
 
 def _describe_outages(client: DaemonClient, since: float) -> list[str]:
-    """Planned outages are no incidents, and this node lacks those of the time when it was off."""
+    """Return a line with the whole time for which the cluster did not serve, which the incidents may not show.
+
+    Planned outages are not incidents, and this node lacks the incidents of the time when it was off.
+    """
     report = read_availability(client, since)
     if report is None or report["percent"] in (None, 100):
         return []
@@ -93,7 +96,7 @@ def print_incident(args: argparse.Namespace, client: DaemonClient) -> Timeline:
 
 
 def describe_steps(incident: CurrentIncidentJson | PastIncidentJson) -> list[str]:
-    """The measured steps, and the phases of the start that ended last."""
+    """Describe the time that each step of an incident took, and the phases of the start that ended last."""
     ends = {step: incident["phases"][phase] for phase, step in _STEPS.items() if phase in incident["phases"]}
     if ends and incident["duration_s"] - max(ends.values()) >= 1:
         ends["wait for other nodes"] = incident["duration_s"]

@@ -125,7 +125,7 @@ def _create_benchmark(
 
 
 async def _run_benchmark(benchmark: KvBenchmark) -> Any:
-    """Return None if interrupted."""
+    """Write and read the test values, and return the results, or None if interrupted."""
     task = asyncio.ensure_future(benchmark.run())
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
@@ -138,7 +138,7 @@ async def _run_benchmark(benchmark: KvBenchmark) -> Any:
 
 
 def format_text(report: Mapping[str, Any]) -> list[str]:
-    """The nodes, a row for each size, and the errors."""
+    """Format the report as its two nodes, a row for each size, and the errors."""
     nodes = f"written on {report['from']}, read on {report['to']}"
     if report["same_worker"]:
         nodes = f"written and read on {report['from']}, through the same worker: the network was not used"

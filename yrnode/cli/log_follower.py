@@ -12,14 +12,17 @@ from yrnode.process.paths import find_status
 
 _BLOCK_BYTES = 64 * 1024
 _CONTEXT_BYTES = 4096
-"""Bytes before the position that has been read. They are used to find this position in a copy."""
+"""How many of the last read bytes are kept, to find the same position in a rotated copy."""
 _END_BYTES = 1024
 _MAX_RETRIES = 1000
-"""If the newest copy stays missing, the data is accepted without it."""
+"""How often one read starts again because of a rotation.
+
+If the copy stays missing, the data is accepted without it.
+"""
 
 
 class LogFollower:
-    """Reads the file at `path` from its present end, which is `end` in bytes. OSError if it cannot be read."""
+    """Reads what is appended to the file at `path` after its present size, `end`. Raises OSError if it cannot."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -101,7 +104,7 @@ class LogFollower:
         return not is_complete
 
     def _open_new_copies(self) -> list[FileIO]:
-        """The copies that are newer than the last known one, oldest first. Each once, even if renamed meanwhile."""
+        """Open the rotated copies that are newer than the last known one, oldest first, and each only once."""
         copies: dict[int, FileIO] = {}
         for path in reversed(list_rotated_files(self._path)):
             file = _open_file(path)

@@ -38,13 +38,13 @@ _POLL_PERIOD_S = 0.2
 _FILES_PERIOD_S = 2.0
 """How often the daemon is asked for the component's files."""
 MAX_TAIL_BYTES = 16 * 1024**2
-"""A file may have no line breaks, or be sparse and terabytes long."""
+"""The most bytes that are read from a file's end. It may have no line breaks, or be sparse and terabytes long."""
 MAX_REMOTE_LINES = 10**9
-"""More than the files can have."""
+"""The most lines that are requested from another node, which is more than its files can have."""
 _PASSED_PROBE = re.compile(
     rb"(GET \S*/(health\w*|load|metrics)|(GET|POST) \S*\?probe=yrnode) HTTP/1\.1\S* (\x1b\[\d+m)?200\b"
 )
-"""A line of an access log, with or without colours."""
+"""Matches the line of a passed health check in an access log, with or without colours."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -79,7 +79,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _find_other_node(name: str, client: DaemonClient) -> str:
-    """The node of a component that this one does not have. UsageError if there are several."""
+    """Return the other node that has this component, or "". Raises UsageError if there are several."""
     status: StatusJson = client.get_json("/status")
     others = [node for node in status["component_nodes"].get(name, ()) if node != status["node"]]
     if len(others) > 1:
@@ -158,7 +158,10 @@ def _print_local_lines(args: argparse.Namespace, location: DaemonLocation) -> No
 
 
 def read_last_lines(files: list[Path], count: int, newest_end: int, is_shown: Callable[[bytes], bool]) -> list[bytes]:
-    """The last lines of consecutive files, oldest first. The newest file is read up to `newest_end`, in bytes."""
+    """Return the last lines of consecutive files, oldest first.
+
+    The newest file is read up to the byte `newest_end`.
+    """
     lines: list[bytes] = []
     for file in reversed(files):
         if len(lines) < count:

@@ -59,11 +59,14 @@ COMMANDS = {
     "kv-check": ("kv_check", "write values on one node and read them on another: hits and latencies"),
     "verify": ("verify", "check with real requests that the ranks serve and use the external cache"),
 }
-"""Command → (module in yrnode.cli, help). The module has `add_arguments(parser)` and `run(args) -> exit code`."""
+"""Each command's module in yrnode.cli, and its help.
+
+The module has `add_arguments(parser)` and `run(args)`, which returns the exit code.
+"""
 
 COMMON_OPTIONS_TITLE = "common options"
 _IGNORED_OPTIONS = {"node": ("demo", "files", "import", "init"), "config": ("demo", "files", "import")}
-"""By common option: the commands that do not use it. They only warn, since a script may pass it to every command."""
+"""The commands that do not use each common option. They only warn, since a script may pass it to every command."""
 
 
 class CommandParser(argparse.ArgumentParser):
@@ -77,7 +80,7 @@ class CommandParser(argparse.ArgumentParser):
         return super().format_help() + (f"\nexample:\n  {example}\n" if example else "")
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """A name is no optional time: `stop --drain serve` stops the group `serve`."""
+        """Parse the arguments, but never a name as an optional time: `stop --drain serve` stops `serve`."""
         words = list(args)
         for at, (word, following) in enumerate(itertools.pairwise(args)):
             action = self._option_string_actions.get(word)
@@ -147,7 +150,7 @@ def _run_command(argv: list[str]) -> int:
 
 
 def _summarize_error(error: UsageError, args: argparse.Namespace) -> UsageError:
-    """One line, with the command that shows the others for the same file."""
+    """Shorten an error to its first line, with the command that shows the other lines for the same file."""
     if len(error.lines) < 2:
         return error
     file = args.file if args.verb in ("apply", "deploy") and args.file else args.config
@@ -156,7 +159,7 @@ def _summarize_error(error: UsageError, args: argparse.Namespace) -> UsageError:
 
 
 def create_parser(name: str) -> CommandParser:
-    """The parser of a command. The man page and the completions of shells are generated from it too."""
+    """Create the parser of a command. The man page and the completions of shells are generated from it too."""
     module, description = HIDDEN_COMMANDS.get(name) or (f"yrnode.cli.{COMMANDS[name][0]}", COMMANDS[name][1])
     parser = CommandParser(f"yrnode {name}", f"{description[0].upper()}{description[1:]}.")
     command = import_module(module)

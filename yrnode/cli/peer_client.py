@@ -19,9 +19,9 @@ from yrnode.store.credentials import Credentials
 
 CONNECT_TIMEOUT_S = 10.0
 SILENCE_TIMEOUT_S = 30.0
-"""A stream has an empty line every 5 s."""
+"""How long a stream from another node may be silent. It has an empty line every 5 s."""
 MAX_LINE_BYTES = 512 * 1024**2
-"""The longest log of `collect`, escaped for JSON."""
+"""The longest line of a stream. It has to hold the longest log of `collect`, escaped for JSON."""
 _BLOCK_BYTES = 256 * 1024
 
 
@@ -38,7 +38,10 @@ class PeerRejection(PeerError):
 
 
 class PeerClient:
-    """UsageError without usable certificates. `command` and `alternative` are for its message."""
+    """Sends requests to the daemons of other nodes. Raises UsageError without usable certificates.
+
+    `command` and `alternative` are for that error's message.
+    """
 
     def __init__(self, cluster: Cluster, command: str, alternative: str) -> None:
         tls = cluster.etcd.tls
@@ -110,7 +113,7 @@ class PeerClient:
 
 
 def _read_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
-    """Unlike `readline` of the response, this raises an error if the connection ends before the response."""
+    """Yield the response's lines. Unlike its `readline`, this raises an error if the connection ends too early."""
     line = bytearray()
     while data := response.read1(_BLOCK_BYTES):
         *ends, rest = data.split(b"\n")

@@ -22,7 +22,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 or 1 within a few seconds. The daemon answers from its last check results."""
+    """Run the probe, and return 0 or 1 within a few seconds. The daemon responds from its last check results."""
     try:
         client = DaemonClient(locate_quickly(args) or locate_daemon(args), _TIMEOUT_S)
         reasons = _check_live(client) if args.what == "live" else _list_reasons(client, _PATHS[args.what])
@@ -35,7 +35,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _check_live(client: DaemonClient) -> list[str]:
-    """An overloaded daemon, which rejects or delays requests, is alive."""
+    """Return the reasons why the node is not alive.
+
+    An overloaded daemon, which rejects or delays requests, is alive.
+    """
     _, answer = client.get("/livez")
     if isinstance(answer, dict) and answer.get("alive") is False:
         return ["yrnode's reconcile loop is stalled; restart yrnode"]

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from yrnode.interface.etcd_recovery import EtcdRecoveryJson
 
 TIMEOUT_S = 300.0
-"""The daemon stops the old member, and waits for the new one."""
+"""How long the daemon may take to stop the old member of etcd, and to wait for the new one."""
 _PATH = "/control/recover-etcd"
 
 

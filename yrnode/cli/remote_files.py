@@ -15,24 +15,27 @@ from yrnode.collect.collector import MANIFEST, MAX_TOTAL_BYTES, Entry
 
 MAX_PARALLEL_NODES = 8
 MAX_NODE_BYTES = MAX_TOTAL_BYTES + 16 * 1024**2
-"""With the manifest."""
+"""The most bytes that are accepted from one node, including its manifest."""
 
 Collector = Callable[[AddFile], list[Entry]]
-"""Adds the files of one node, and returns their entries."""
+"""A function that adds the files of one node to the archive, and returns their entries."""
 
 
 def print_file(name: str, data: bytes) -> None:
-    """What `collect --stream` does instead of adding a file to an archive."""
+    """Print a file as a line of JSON, which `collect --stream` does instead of adding it to an archive."""
     print(json.dumps({"name": name, "text": data.decode()}), flush=True)
 
 
 def fetch_files(client: PeerClient, node: str, max_log_bytes: int, add_file: AddFile) -> list[Entry]:
-    """The `Collector` of another node. After a PeerError, the files that have arrived stay in the archive."""
+    """Add another node's files to the archive. After a PeerError, the files that have arrived stay in it."""
     return add_received_files(node, client.stream(node, "/collect", log_bytes=max_log_bytes), add_file)
 
 
 def add_received_files(node: str, files: Iterable[Mapping[str, str]], add_file: AddFile) -> list[Entry]:
-    """`files`: each with its `name` and `text`. Raises PeerError."""
+    """Add a node's files, each a `name` and a `text`, to the archive. Return the entries of their manifest.
+
+    Raises PeerError if they are invalid or incomplete.
+    """
     total_bytes = 0
     entries = None
     try:

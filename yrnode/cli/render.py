@@ -69,7 +69,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _create_hosts(cluster: Cluster, nodes: Sequence[str]) -> list[Host]:
-    """The commands of `env_from` run only for a node of this host. Otherwise their variables show placeholders."""
+    """Create the `Host` from which each node's components are rendered.
+
+    The commands of `env_from` run only for a node of this host. Otherwise their variables show placeholders.
+    """
     scripts = components.list_present_scripts(cluster)
     missing = [script for script in cluster.env_scripts if script not in scripts]
     for script in missing:
@@ -85,7 +88,10 @@ def _create_hosts(cluster: Cluster, nodes: Sequence[str]) -> list[Host]:
 
 
 def _print_nodes(args: argparse.Namespace, rendered: Sequence[RenderedNodeJson]) -> None:
-    """One by one: the `no_proxy` of each component names all nodes, so the whole text may not fit into memory."""
+    """Print the rendered nodes one by one.
+
+    The `no_proxy` of each component names all nodes, so the whole text may not fit into memory.
+    """
     if args.output != "json":
         for line in (line for node in rendered for line in format_text(node)):
             print(line)
@@ -132,13 +138,16 @@ def _hide_command_secrets(spec: ComponentSpec) -> ComponentSpec:
 
 @derive_once
 def _index_needed_services(cluster: Cluster) -> dict[str | None, list[str]]:
-    """By group."""
+    """Return by group the names of the services that it needs."""
     services = cluster.services.items()
     return group_pairs((group, name_service(key)) for key, service in services for group in set(service.needed_by))
 
 
 def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> AdditionsJson:
-    """The marks of the instance, and what depends on the programs and disks of this host."""
+    """Return the flags and variables that are added at each start of a component.
+
+    They are the marks of the instance, and what depends on the programs and disks of this host.
+    """
     mark = f"{cluster.cluster}/{node}/{spec.name}/{NEW_AT_EACH_START}"
     marks = InstanceMarks(mark, str(get_node_directories(cluster, node).state_dir), NEW_AT_EACH_START)
     return {
@@ -148,7 +157,7 @@ def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> Addit
 
 
 def format_text(rendered: RenderedNodeJson) -> list[str]:
-    """A shell script."""
+    """Format a node's components as the lines of a shell script."""
     lines: list[str] = []
     for component in rendered["components"]:
         after = f", after {', '.join(component['after'])}" if component["after"] else ""

@@ -24,14 +24,21 @@ from yrnode.relay.protocol.request_id import shorten_id
 
 MAX_LINE_BYTES = 1 << 20
 MIN_NODE_CLIENTS = 1000
-"""A node reports so many, because the busiest client of the cluster need not be the busiest at any relay."""
+"""A node's summary may list at least this many clients.
+
+The busiest client of the cluster need not be the busiest at any relay.
+"""
 _TRIMMED_AFTER = 1000
 _LINE = TypeAdapter(LoggedRequest)
 
 
 @dataclass(frozen=True)
 class RequestQuery:
-    """`since` and `until` limit the arrival, in seconds since the epoch. `limit`: the length of each list."""
+    """Which requests to find in an access log.
+
+    `since` and `until` limit their arrival, in seconds since the epoch. `limit` is the length of each list in the
+    result.
+    """
 
     limit: int
     id: str = ""
@@ -47,7 +54,7 @@ class RequestQuery:
 
 
 def search_log(directory: Path, node: str, query: RequestQuery) -> RequestSummary:
-    """Raise OSError if a file cannot be read."""
+    """Search this node's access log for the query. Raises OSError if a file cannot be read."""
     builder = _SummaryBuilder(query.limit)
     for request in filter(query.matches, _read_requests(directory, query)):
         request.node = node
@@ -88,7 +95,7 @@ def _open_files(directory: Path, stack: contextlib.ExitStack, since: float) -> l
 
 
 class _SummaryBuilder:
-    """Keeps only the requests that can still appear in a list."""
+    """Builds the summary of an access log, and keeps only the requests that can still appear in one of its lists."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -139,5 +146,5 @@ class _SummaryBuilder:
 
 
 def _rank_failure(request: LoggedRequest) -> tuple[bool, float]:
-    """Many mistakes of clients must not hide a fault of the service."""
+    """Return a sort key that prefers server errors, so that clients' mistakes do not hide a fault of the service."""
     return request.status >= HTTPStatus.INTERNAL_SERVER_ERROR, request.time

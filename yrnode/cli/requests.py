@@ -31,7 +31,7 @@ from yrnode.util import threads
 DEFAULT_LIMIT = 10
 DEFAULT_WINDOW_S = 3600.0
 TIMEOUT_S = 60.0
-"""For the search on a node, whose `log_dir` may not respond."""
+"""How long the search on one node may take. Its `log_dir` may not respond."""
 _QUERY = TypeAdapter(RequestQuery)
 _SUMMARY = TypeAdapter(RequestSummary)
 
@@ -72,7 +72,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _parse_name(text: str) -> str:
-    """Return the text as a record would have it."""
+    """Parse an argument into the form that it has in the access log's records."""
     if name := clean_name(text):
         return name
     raise argparse.ArgumentTypeError("it is empty")

@@ -79,14 +79,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 once all targets are ready. CommandFailed at the first rejection, return or failure."""
+    """Roll out, and return 0 once all targets are ready.
+
+    Raises CommandFailed at the first rejection, rollback or failure.
+    """
     result = Rollout(args, DaemonClient(locate_daemon(args, warn=False), _REQUEST_TIMEOUT_S)).run()
     print_json(args, result)
     return 0
 
 
 def roll_out_pending(args: argparse.Namespace, client: DaemonClient) -> RolloutJson:
-    """For another command, with the defaults of this one."""
+    """Roll out the pending targets for another command, with the defaults of `yrnode rollout`."""
     add_arguments(parser := argparse.ArgumentParser())
     shared = {name: getattr(args, name) for name in ("yes", "output", "traffic_check", "traffic_timeout")}
     return Rollout(parser.parse_args([], argparse.Namespace(**shared)), client).run()
@@ -102,7 +105,10 @@ def _name_target(target: TargetJson) -> str:
 
 
 def _parse_tier(target: TargetJson) -> Tier:
-    """yrnode 0.1.0 reports none. Its targets are serving groups, or have the name of their tier."""
+    """Return the target's tier.
+
+    yrnode 0.1.0 reports none: its targets are serving groups, or named after their tier.
+    """
     tiers = {tier.value: tier for tier in Tier if "tier" in target or tier not in (Tier.SERVICE, Tier.RELAY)}
     return tiers.get(target.get("tier", target["name"]), Tier.ENGINE)
 
@@ -112,7 +118,10 @@ def _list_replicas(config: ConfigJson) -> list[str]:
 
 
 def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
-    """With the fields that the order of a rollout depends on. A later daemon may report another progress."""
+    """Convert the daemon's targets, with only the fields that the order of a rollout depends on.
+
+    A later daemon may report an unknown progress, which counts as waiting.
+    """
     known = {progress.value: progress for progress in RolloutProgress}
     return [
         TargetStatus(
@@ -200,7 +209,7 @@ class Rollout:
     def _check_traffic(
         self, updated: Collection[str], before: ConfigJson, restart_s: float = 0.0
     ) -> list[TrafficResult]:
-        """Raises CommandFailed if one of the groups fails."""
+        """Run the traffic check on the updated groups. If one fails, roll it back and raise CommandFailed."""
         results = self._traffic.check_groups(updated, before, restart_s)
         if failed := next((result for result in results if result.failure), None):
             self._roll_back(failed.group.name, failed.failure)
@@ -240,7 +249,7 @@ class Rollout:
         print_progress(self._args, *lines)
 
     def _print_once(self, line: str, key: str = "") -> None:
-        """`key`: what identifies the line, if its text may change."""
+        """Print a line unless it was printed before. `key` identifies the line if its text may change."""
         if (key or line) not in self._printed:
             self._printed.add(key or line)
             self._print(line)
@@ -300,7 +309,7 @@ class Rollout:
         return order
 
     def _plan_steps(self, targets: list[TargetJson]) -> list[tuple[TargetJson, RolloutPlanJson]]:
-        """All targets are checked before the first one restarts."""
+        """Plan the step of each target with a dry run, so that all are checked before the first one restarts."""
         steps: list[tuple[TargetJson, RolloutPlanJson]] = []
         for target in targets:
             if not any(target["name"] in plan["joined"] for _, plan in steps):
@@ -310,7 +319,7 @@ class Rollout:
         return steps
 
     def _request_step(self, target: TargetJson, **options: bool) -> RolloutPlanJson:
-        """Waits until the nodes and vLLM have checked the revision."""
+        """Request the rollout of one target, and wait until the nodes and vLLM have checked the revision."""
         args = self._args
         body = {"target": target["name"], "node": target["node"], "revision": self._config["id"], **options}
         for _ in self._poll_status("the checks"):
@@ -356,7 +365,10 @@ class Rollout:
                 return
 
     def _drain_removed_groups(self) -> None:
-        """They have just left the router, and the operator's next command stops them."""
+        """Wait for the requests of the groups that the file has removed.
+
+        They have just left the router, and the operator's next command stops them.
+        """
         deadline = time.monotonic() + self._args.drain
         groups = (target for target in read_config(self._client)["targets"] if _parse_tier(target) is Tier.ENGINE)
         for name in (group["name"] for group in groups if group["removed"] and group["progress"] != "stopped"):

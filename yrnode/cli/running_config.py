@@ -35,14 +35,17 @@ from yrnode.programs.specs import build_specs, create_host, list_present_scripts
 from yrnode.util import threads
 
 _TIMEOUT_S = 5.0
-"""For `state_dir`, in commands that also work without it."""
+"""How long to wait for `state_dir`, in commands that also work without it."""
 _SEEDS_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True)
 class RunningConfig:
-    """`clusters`: by the ID of their revision. `targets`: the ID for each target. `revisions`: the saved ones in use.
-    `is_complete`: no component here has a revision that cannot be read."""
+    """The revisions of the cluster file that this node's components run with.
+
+    `clusters` has them parsed, by ID, and `targets` has the ID of each rollout target. `revisions` are the saved ones
+    in use. `is_complete` means that no component here has a revision that cannot be read.
+    """
 
     location: DaemonLocation
     current: Cluster
@@ -53,20 +56,23 @@ class RunningConfig:
 
     @property
     def cluster(self) -> Cluster:
-        """Each target is as in its own revision."""
+        """The cluster as it runs, with each rollout target as in its own revision."""
         return combine_revisions(self.current, {name: self.clusters[used] for name, used in self.targets.items()})
 
     def get_target_cluster(self, target: str) -> Cluster:
         return self.clusters[self.targets[target]]
 
     def reject_writable_files(self) -> None:
-        """Before programs are executed. The cluster file counts too, because it names `state_dir`."""
+        """Raise UsageError if any user can write to a script of `env_from`. Call this before programs are executed.
+
+        The cluster file counts too, because it names `state_dir`.
+        """
         scripts = {script for used in self.targets.values() for script in self.clusters[used].env_scripts}
         if lines := find_world_writable_files(Path(self.location.file), *sorted(scripts)):
             raise UsageError(*lines)
 
     def build_specs(self, *, skip_missing_scripts: bool = False) -> list[ComponentSpec]:
-        """The components of this node. UsageError if a script of `env_from` fails."""
+        """Build the specs of this node's components. Raises UsageError if a script of `env_from` fails."""
         self.reject_writable_files()
         node = self.location.node
         specs = list[ComponentSpec]()
@@ -79,9 +85,9 @@ class RunningConfig:
 
 
 def find_running_config(args: argparse.Namespace) -> RunningConfig:
-    """For `--config` and `--node`. Runs no script.
+    """Find the configuration that the node of `--config` and `--node` runs, without running any script.
 
-    UsageError if the file is invalid and no revision is saved, or if `state_dir` has a later format.
+    Raises UsageError if the file is invalid and no revision is saved, or if `state_dir` has a later format.
     """
     location = locate_daemon(args, must_run=False, warn=False)
     reject_later_format(location.state_dir)
@@ -113,7 +119,7 @@ def find_running_config(args: argparse.Namespace) -> RunningConfig:
 
 
 def find_cluster_of_other_node(args: argparse.Namespace) -> Cluster | None:
-    """The running cluster, if this host is one of its nodes and `--node` names a node on another host."""
+    """Return the running cluster if this host is one of its nodes and `--node` names one on another host."""
     own = argparse.Namespace(config=args.config, node=None)
     with contextlib.suppress(UsageError):
         if args.node and args.node != locate_daemon(own, must_run=False, warn=False).node:
@@ -124,7 +130,7 @@ def find_cluster_of_other_node(args: argparse.Namespace) -> Cluster | None:
 
 
 def _query_target_revisions(location: DaemonLocation, files: RevisionFiles) -> dict[str, str]:
-    """Only the daemon has those of the groups on other nodes."""
+    """Read each rollout target's revision ID from the daemon, which alone has those of the groups on other nodes."""
     try:
         targets = DaemonClient(location).get_json("/status")["config"]["targets"]
     except (CommandFailed, UsageError):
@@ -134,7 +140,7 @@ def _query_target_revisions(location: DaemonLocation, files: RevisionFiles) -> d
 
 
 def list_configured_secrets(location: DaemonLocation) -> list[str]:
-    """Those of the cluster file and of all saved revisions: logs are older than the last rollout."""
+    """Return the secrets of the cluster file and of all saved revisions, because logs outlast a rollout."""
     files = RevisionFiles(location.state_dir)
     documents = [parse_leniently(location.file)]
     with contextlib.suppress(OSError):

@@ -43,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def format_rank(name: str, rank: RankStartsJson) -> list[str]:
-    """The summary of the newest start, then a table."""
+    """Format a rank's starts as a summary of the newest one, and a table of all."""
     starts = rank["starts"]
     typical = rank["typical"]
     now = datetime.now(timezone.utc).isoformat()

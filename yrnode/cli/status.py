@@ -44,7 +44,7 @@ def format_text(status: StatusJson) -> list[str]:
 
 
 def _print_details(args: argparse.Namespace, status: StatusJson, client: DaemonClient) -> bool:
-    """Return whether it is ready, or the incident is over."""
+    """Print the details of one name. Return whether it is ready, or the incident is over."""
     if details := find_details(args.name, status) or _find_remote_details(args, status):
         print_result(args, details.values, details.lines)
         return details.is_ready
@@ -59,7 +59,7 @@ def _print_details(args: argparse.Namespace, status: StatusJson, client: DaemonC
 
 
 def _find_remote_details(args: argparse.Namespace, status: StatusJson) -> Details | None:
-    """Of a component that exactly one other node has, if the peer API reaches that node."""
+    """Fetch the details of a component that exactly one other node has, if the peer API reaches that node."""
     nodes = status["component_nodes"].get(args.name, ())
     if len(nodes) != 1:
         return None

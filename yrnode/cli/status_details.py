@@ -22,13 +22,13 @@ class Details:
     """What `yrnode status NAME` prints."""
 
     values: Mapping[str, object]
-    """Its part of the JSON status."""
+    """The part of the JSON status that is about this name."""
     lines: list[str]
     is_ready: bool
 
 
 def find_details(name: str, status: StatusJson) -> Details | None:
-    """None unless the name is that of a group, a node, or a component of this node."""
+    """Return the details of a group, a node, or a component of this node. Return None for any other name."""
     if name in status["components"]:
         return _describe_component(name, status)
     if name in status["cluster_groups"]:

@@ -41,12 +41,18 @@ def format_summary(status: StatusJson) -> list[str]:
 
 
 def _describe_risk(point: SinglePointJson) -> str:
-    """The advice to add NPUs is left to `yrnode check`, because most operators cannot follow it."""
+    """Describe a single point of failure, with its fix unless that needs more NPUs.
+
+    That advice is left to `yrnode check`, because most operators cannot follow it.
+    """
     return point["text"] if point["kind"] in NEEDING_MORE_NPUS else f"{point['text']}; {point['cure']}"
 
 
 def list_repetitions(status: StatusJson, target: str = "") -> list[CardJson]:
-    """Those of open incidents are shown there. A daemon of version 0.1.0 has none."""
+    """Return a card for each repeating fault, except those that an open incident shows.
+
+    A daemon of 0.1.0 has none.
+    """
     open_names = {incident["name"] for incident in status["incidents"]}
     listed = [r for r in status.get("repetitions", ()) if target in ("", r["target"])]
     shown = [r for r in listed if r["incidents"][-1] not in open_names][:MAX_OF_ONE_KIND]

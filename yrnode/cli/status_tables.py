@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from yrnode.interface.traffic import TrafficFiguresJson, TrafficJson
 
 RECENT_FAILURE = timedelta(hours=1)
-"""An older failure is shown only by `yrnode status COMPONENT`."""
+"""How long a failure stays in the table. An older one is shown only by `yrnode status COMPONENT`."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class StatusTable:
 
 
 def list_tables(status: StatusJson) -> list[StatusTable]:
-    """The tables that have rows."""
+    """Return the tables of the status page that have rows."""
     tables = (
         *(list_traffic_tables(status["traffic"]) if "traffic" in status else ()),
         build_group_table(status),
@@ -44,7 +44,7 @@ def list_tables(status: StatusJson) -> list[StatusTable]:
 
 
 def format_tables(*tables: StatusTable) -> list[str]:
-    """Those that have rows, each after an empty line."""
+    """Format the tables that have rows, each after an empty line."""
     return [line for table in tables if table.rows for line in ("", *format_table(table.columns, table.rows))]
 
 
@@ -98,7 +98,10 @@ def build_group_table(status: StatusJson) -> StatusTable:
 
 
 def build_router_table(status: StatusJson) -> StatusTable:
-    """The headline covers a single router. A daemon of version 0.1.0 has no such keys."""
+    """Build the table of routers. It is empty for a single one without a virtual IP, which the headline covers.
+
+    A daemon of version 0.1.0 has no such keys.
+    """
     routers = status.get("routers", {})
     address = status.get("router_address")
     rows = [(node, r["state"], address if r["holds_address"] else "", r["detail"]) for node, r in routers.items()]
@@ -113,7 +116,7 @@ def build_weight_table(status: StatusJson) -> StatusTable:
 
 
 def format_weights(weights: WeightsJson | None) -> str:
-    """Example: "40 % of 4.0 GB resident; reading ahead"."""
+    """Describe how much of the weights is in memory, such as "40 % of 4.0 GB resident; reading ahead"."""
     if weights is None or weights["error"]:
         return f"cannot be read ahead: {weights['error']}" if weights else ""
     size = weights["size_bytes"]
@@ -127,7 +130,10 @@ def format_weights(weights: WeightsJson | None) -> str:
 
 
 def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
-    """A column for the phase in each group. Many equal nodes share one row, after those that differ from them."""
+    """Build the table of nodes, with a column for their phase in each group.
+
+    Many equal nodes share one row, after those that differ from them.
+    """
     nodes = {name: status["nodes"][name] for name in names}
     groups = [group for group in status["cluster_groups"] if any(group in n["phases"] for n in nodes.values())]
     cells = {}
@@ -157,7 +163,10 @@ def _is_lost(name: str, status: StatusJson) -> bool:
 
 
 def _describe_group_state(name: str, status: StatusJson) -> str:
-    """The cache works without the workers of lost nodes, whose phases are unknown."""
+    """Return the state to show for a group.
+
+    The cache works without the workers of lost nodes, so it is shown as "without" them, and not as unknown.
+    """
     state = status["cluster_groups"][name]["state"]
     unready = [node for node, found in status["nodes"].items() if found["phases"].get(name, "ready") != "ready"]
     is_explained = name == CACHE_GROUP and unready and all(_is_lost(node, status) for node in unready)
@@ -179,7 +188,7 @@ def build_component_table(status: StatusJson, names: Iterable[str]) -> StatusTab
 
 
 def describe_component(name: str, status: StatusJson) -> list[str]:
-    """What it does at present, and why."""
+    """Describe what a component does at present, and why."""
     component = status["components"][name]
     router = status["router"]
     parts = [format_progress(component["progress"]), component["reason"]]
@@ -193,7 +202,7 @@ def describe_component(name: str, status: StatusJson) -> list[str]:
 
 
 def format_progress(progress: ProgressJson | None) -> str:
-    """Example: "loading weights: 40 %; a start usually takes 3 min"."""
+    """Describe the progress of a start, such as "loading weights: 40 %; a start usually takes 3 min"."""
     if progress is None:
         return ""
     activity = progress["activity"] + ("" if progress["percent"] is None else f": {progress['percent']} %")
@@ -204,7 +213,10 @@ def format_progress(progress: ProgressJson | None) -> str:
 
 
 def build_backend_table(status: StatusJson, name: str) -> StatusTable:
-    """Those of a group, of a rank, or all for the router. Only the router's node has them."""
+    """Build the table of the router's backends: those of a group or a rank, or all for the name `router`.
+
+    Only the router's node has them.
+    """
     columns: Final = ("rank", "node", "role", "state", "desired", "reason")
     backends = status["router"]["backends"] if status["router"] else ()
     rows = [[b[key] for key in columns] for b in backends if name in ("router", b["group"], b["rank"])]
@@ -212,7 +224,7 @@ def build_backend_table(status: StatusJson, name: str) -> StatusTable:
 
 
 def build_check_table(checks: dict[str, CheckJson]) -> StatusTable:
-    """The check that has failed for longest is first."""
+    """Build the table of health checks. The one that has failed for longest is first."""
     current = [(name, check) for name, check in checks.items() if not check.get("deprecated")]
     ordered = sorted(current, key=lambda item: (not item[1]["failing"], -item[1]["consecutive_failures"]))
     rows = [(n, c["status"], "" if c["age_s"] is None else f"{c['age_s']:.1f} s", c["detail"]) for n, c in ordered]

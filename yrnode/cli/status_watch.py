@@ -63,13 +63,13 @@ class StatusPoller:
 
     @property
     def outage(self) -> str:
-        """Since when the daemon does not answer, and why. Empty while it does."""
+        """How long the daemon has not responded, and why. Empty while it responds."""
         duration = format_time_span(time.monotonic() - self._answered_at)
         return f"no response for {duration}: {self.error}" if self.error else ""
 
 
 def watch_status(location: DaemonLocation, output: str) -> int:
-    """Return 0 after Ctrl-C."""
+    """Show the status and its changes until Ctrl-C, and then return 0."""
     broken_pipe.exit_on_broken_pipe()
     poller = StatusPoller(location)
     with contextlib.suppress(KeyboardInterrupt):
@@ -98,7 +98,10 @@ def _print_changes(poller: StatusPoller, output: str) -> None:
 
 
 def list_states(status: StatusJson | None, error: str = "") -> dict[str, str]:
-    """What is reported when it changes. It has no numbers that change all the time, such as durations."""
+    """Return the states whose changes are printed.
+
+    They have no numbers that change all the time, such as durations.
+    """
     if error or status is None:
         return {"yrnode": f"no response: {error}"}
     states = {
@@ -150,7 +153,7 @@ def _update_terminal(poller: StatusPoller) -> None:
 
 
 def _render_screen(console: Console, poller: StatusPoller) -> SegmentLines:
-    """The status page in the terminal's present size. Lines that do not fit are counted."""
+    """Render the status page in the terminal's present size. Lines that do not fit are counted."""
     lines = console.render_lines(render_live_view(poller.status, poller.outage), pad=False)
     height = max(1, console.height - 1)
     if len(lines) > height:
@@ -160,7 +163,10 @@ def _render_screen(console: Console, poller: StatusPoller) -> SegmentLines:
 
 
 def render_live_view(status: StatusJson | None, outage: str) -> RenderableType:
-    """`status`: the last one, or None before the first. `outage`: why the daemon does not answer, or empty."""
+    """Render the status page, with a warning above it if the daemon does not respond.
+
+    `status` is the last one, or None before the first. `outage` is why there is no response, or empty.
+    """
     last = "; last known status:" if status else ""
     parts: list[RenderableType] = [Text(f"{sanitize_text(outage)}{last}", style="bold red")] if outage else []
     if status is None:
@@ -176,7 +182,7 @@ def render_live_view(status: StatusJson | None, outage: str) -> RenderableType:
 
 
 def _render_table(table: StatusTable) -> Table:
-    """The last column takes the rest of the width."""
+    """Render a table whose last column takes the rest of the terminal's width."""
     rendered = Table(box=None, pad_edge=False, show_edge=False, expand=True, header_style="bold")
     for column in table.columns[:-1]:
         rendered.add_column(format_title(column), no_wrap=True)

@@ -17,7 +17,7 @@ def print_result(args: argparse.Namespace, result: object, lines: Sequence[str])
 
 
 def print_json(args: argparse.Namespace, result: object) -> None:
-    """For a command that has printed its text as progress."""
+    """Print the result only with `-o json`, for a command that has already printed its text as progress."""
     if args.output == "json":
         print(json.dumps(result))
 
@@ -36,7 +36,7 @@ def format_title(title: str) -> str:
 
 
 def format_table(titles: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:
-    """Lines of a table. On a terminal they are cut at its right edge."""
+    """Return the lines of a table. On a terminal they are cut at its right edge."""
     cells = [[format_title(title) for title in titles], *([sanitize_text(value) for value in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     # The last column is not padded.
@@ -49,7 +49,7 @@ def format_table(titles: Sequence[str], rows: Sequence[Sequence[object]]) -> lis
 
 
 def format_seconds(seconds: float) -> str:
-    """A measured time, with tenths of a second below a minute."""
+    """Format a measured time, with tenths of a second below a minute."""
     return f"{seconds:.1f} s" if seconds < 60 else format_time_span(seconds)
 
 

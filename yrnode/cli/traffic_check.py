@@ -42,7 +42,7 @@ def list_replica_sets(config: ConfigJson) -> list[list[str]]:
 
 
 def _list_groups_on_trial(config: ConfigJson) -> list[str]:
-    """Return those that serve with the current revision, and can still roll back."""
+    """Return the groups that serve with the current revision, and can still roll back."""
     return [
         target["name"]
         for target in config["targets"]
@@ -60,7 +60,10 @@ def list_updated_replicas(groups: Collection[str], config: ConfigJson) -> list[s
 def choose_watched_groups(
     updated: Collection[str], before: ConfigJson, now: ConfigJson, restart_s: float = 0.0
 ) -> list[WatchedGroup]:
-    """`before`: as of the command's start."""
+    """Choose the groups whose requests are watched after a step has `updated` some.
+
+    `before` is the daemon's configuration status at the command's start, and `now` the present one.
+    """
     planned = {target["name"]: target for target in before["targets"]}
     serving = {target["name"] for target in now["targets"] if target["progress"] == "ready"}
     on_trial = _list_groups_on_trial(now)
@@ -77,7 +80,10 @@ def choose_watched_groups(
 
 
 def _lacks_change(planned: Mapping[str, TargetJson], other: str, group: str) -> bool:
-    """The changes of a replica that an earlier command has updated are not known."""
+    """Return whether this command has given `group` a change that it has not given the replica `other`.
+
+    The result is False for a replica that an earlier command has updated, because its changes are not known.
+    """
     known = _list_changes(planned[other]) if other in planned else []
     return bool(known) and any(change not in known for change in _list_changes(planned[group]))
 

@@ -45,7 +45,7 @@ from yrnode.programs.vllm.client.verification import (
 from yrnode.programs.vllm.spec.verified_rank import describe_block_sharing, describe_rank
 
 STEP_TIMEOUT_S = 2 * TIMEOUT_S + 10.0
-"""The check of a rank has two requests."""
+"""How long another node may take for one step of a rank's test, which has up to two requests."""
 T = TypeVar("T")
 
 
@@ -71,7 +71,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = False) -> VerificationReport:
-    """The report on the ranks of the nodes, with secrets redacted: it has responses of other programs."""
+    """Test the ranks of the nodes and the router, and return the report.
+
+    Its secrets are redacted, because it has responses of other programs.
+    """
     configs = [find_running_config(argparse.Namespace(config=config, node=node)) for node in nodes]
     cluster = configs[0].cluster
     specs = [spec for running in configs for spec in running.build_specs()]
@@ -104,10 +107,10 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
 
 @dataclass(frozen=True)
 class RemoteRank:
-    """The `RankTester` of a rank on another node. That node's daemon sends the requests, because only it has the API
-    key and can reach the Unix socket.
+    """The `RankTester` of a rank on another node.
 
-    `gaps`: by node, why it was not reached; all ranks share it, and skip these nodes.
+    That node's daemon sends the requests, because only it has the API key and can reach the Unix socket. `gaps` has
+    the error of each node that was not reached. All ranks share it, and skip these nodes.
     """
 
     name: str
@@ -144,7 +147,7 @@ class RemoteRank:
 
 
 def list_remote_ranks(cluster: Cluster, own_node: str, gaps: dict[str, str]) -> list[RemoteRank]:
-    """UsageError if there are some, and the cluster has no certificates."""
+    """Return a tester for each rank of the other nodes. Raises UsageError if there are some, but no certificates."""
     servers = [server for node in cluster.nodes if node != own_node for server in list_node_servers(cluster, node)]
     if not servers:
         return []
@@ -153,7 +156,10 @@ def list_remote_ranks(cluster: Cluster, own_node: str, gaps: dict[str, str]) -> 
 
 
 def _create_router_servers(running: RunningConfig, url: str) -> list[ModelServer]:
-    """One for each model. The API key may come from the environment in the revision of the group that answers."""
+    """Return a `ModelServer` for each model behind the router's URL.
+
+    The API key may come from the environment in the revision of the group that serves the model.
+    """
     cluster = running.cluster
     group = next(name for name in (*list_router_groups(cluster), ROUTER) if name in running.targets)
     own = running.get_target_cluster(group)
@@ -185,7 +191,7 @@ def format_text(report: VerificationReport, *, is_trial: bool = False) -> list[s
 
 
 def _list_notes(report: VerificationReport) -> list[str]:
-    """What the table does not show. Ranks with the same note share a line."""
+    """Return notes on what the table does not show. Ranks with the same note share a line."""
     names: dict[str, list[str]] = {}
     for rank in report.ranks:
         cache = "" if rank.external_cache in ("", "ok") else f"external cache: {rank.external_cache}"
@@ -207,7 +213,10 @@ def _describe_coverage(report: VerificationReport, is_trial: bool) -> str:
 
 
 def _describe_failure(report: VerificationReport) -> str:
-    """An operator first needs to see whether clients are affected."""
+    """Summarize what has failed, and whether the router works.
+
+    An operator first needs to see whether clients are affected.
+    """
     failed = [rank.name for rank in report.ranks if not rank.passed] or [f"node {node}" for node in report.gaps]
     if report.router not in ("ok", NOT_CONFIGURED):
         return ", ".join(["the router", *failed])

@@ -19,11 +19,14 @@ if TYPE_CHECKING:
 
 ReadStatus = Callable[[], "StatusJson"]
 LOG_DELAY_S = READ_PERIOD_S + 1.0
-"""A rank stores blocks in the background, and then its daemon has to read the log."""
+"""How long after a request its errors may appear: a rank stores blocks in the background, then its log is read."""
 
 
 def add_logged_errors(ranks: Sequence[RankReport], nodes: Sequence[ReadStatus], began_at: float) -> list[RankReport]:
-    """`began_at`: when the test requests began, in monotonic seconds."""
+    """Add to the ranks' reports the errors that their logs show for features such as the external cache.
+
+    `began_at` is when the test requests began, in monotonic seconds.
+    """
     if not any(_read_unproven(nodes).values()):
         return list(ranks)
     time.sleep(LOG_DELAY_S)
@@ -42,7 +45,7 @@ def _add_errors(rank: RankReport, errors: dict[str, str]) -> RankReport:
 
 
 def _read_errors(nodes: Sequence[ReadStatus], began_at: float) -> dict[str, dict[str, str]]:
-    """By rank and feature. An error during the test requests counts like one during those of a start."""
+    """Return the logged errors by rank and feature. One during the test requests counts like one during a start."""
     elapsed_s = time.monotonic() - began_at
 
     def is_failing(feature: UnprovenJson) -> bool:
@@ -56,7 +59,10 @@ def _read_errors(nodes: Sequence[ReadStatus], began_at: float) -> dict[str, dict
 
 
 def _read_unproven(nodes: Sequence[ReadStatus]) -> dict[str, list[UnprovenJson]]:
-    """Ranks also run without a daemon, and one before 0.4.0 reports no features."""
+    """Read from the daemons, by rank, the features that have not yet been seen to work.
+
+    Ranks also run without a daemon, and one before 0.4.0 reports no features.
+    """
     found: dict[str, list[UnprovenJson]] = {}
     for read_status in nodes:
         with contextlib.suppress(CommandFailed, UsageError):

@@ -20,17 +20,17 @@ from yrnode.programs.base.preflight.command import run_command
 TIMEOUT_S = 120.0
 MAX_PARALLEL_READS = 4
 MAX_TOTAL_BYTES = 512 * 1024**2
-"""Of all files together, before they are compressed."""
+"""The most bytes of all files together, before they are compressed."""
 MANIFEST = "manifest.json"
 _MAX_ERROR_LENGTH = 500
 
 
 class SourceUnavailable(Exception):
-    """Why a source has no content, in one line."""
+    """A source has no content. The message has the reason, in one line."""
 
 
 Source = Callable[[], bytes]
-"""Returns the content of one file of the archive, or raises SourceUnavailable or OSError."""
+"""A function that returns the content of one file of the archive, or raises SourceUnavailable or OSError."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ def _read_source(source: Source, redact: Redactor) -> tuple[bytes, str]:
 
 
 def read_tail(paths: Sequence[Path], max_bytes: int) -> bytes:
-    """The end of consecutive files, oldest first."""
+    """Read the last `max_bytes` of consecutive files, of which the oldest is first."""
     parts: list[bytes] = []
     for path in reversed(paths):
         if max_bytes > 0:
@@ -117,7 +117,7 @@ def read_tail(paths: Sequence[Path], max_bytes: int) -> bytes:
 
 
 def read_both_ends(path: Path, max_bytes: int) -> bytes:
-    """The beginning of a log shows the start, and its end the present."""
+    """Read a log, without its middle if it is too long. Its beginning shows the start, and its end the present."""
     if path.is_symlink():
         raise SourceUnavailable(
             "it is a symbolic link, which may lead to another user's file; specify the file itself"
@@ -146,7 +146,7 @@ def _read_end(path: Path, max_bytes: int) -> bytes:
 
 
 def read_command(argv: Sequence[str], timeout_s: float = 10.0, env: Mapping[str, str] | None = None) -> bytes:
-    """The output of a program, also if its exit code is not 0."""
+    """Run a program and return its output, also if its exit code is not 0."""
     # A program in Python would leave compiled files.
     result = run_command(argv, {**(env or os.environ), "PYTHONDONTWRITEBYTECODE": "1"}, timeout_s)
     if not result.output:

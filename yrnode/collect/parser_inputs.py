@@ -27,7 +27,7 @@ PAGE_TIMEOUT_S = 5.0
 
 
 def list_driver_sources(specs: Sequence[ComponentSpec]) -> Iterator[tuple[str, Source]]:
-    """Each source with the name of its file in the archive."""
+    """Yield the sources for the NPU driver's output, each with the name of its file in the archive."""
     ranks = [spec for spec in specs if spec.kind == "rank"]
     env = ranks[0].env if ranks else os.environ
     tool = npus.find_driver_tool(env, npus.TOOL)
@@ -67,7 +67,7 @@ def _read_ascend_files(env: Mapping[str, str]) -> bytes:
 
 
 def _list_engine_processes() -> bytes:
-    """Also those that yrnode has not started."""
+    """List vLLM's engine processes on this host, also those that yrnode has not started."""
     engines = (process for process in process_table.list_processes() if process.comm.startswith(TITLE))
     return "".join(f"{p}, parent {p.ppid}: {process_table.format_command(p.pid)}\n" for p in engines).encode()
 

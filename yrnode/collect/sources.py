@@ -31,7 +31,7 @@ from yrnode.telemetry import event_file
 
 ETCD_TIMEOUT_S = 5.0
 MAX_OWN_LOGS = 12
-"""The newest files of a component's own log directory."""
+"""How many of the newest files in a component's own log directory are collected."""
 MAX_CANN_LOGS = 64
 MAX_CANN_LOG_BYTES = 1024**2
 MAX_EVENTS_BYTES = 32 * 1024**2
@@ -60,12 +60,12 @@ class CollectedNode:
     specs: Sequence[ComponentSpec] = ()
     revisions: Sequence[Revision] = ()
     further_logs: Sequence[Path] = ()
-    """The absolute paths of those that the operator has named."""
+    """The absolute paths of the further logs that the operator has named."""
     is_trial: bool = False
 
 
 def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
-    """The sources by the name of their file in the archive."""
+    """Return the sources of a node, by the name of their file in the archive."""
     return {
         **_list_host_sources(node),
         "cluster.yaml": partial(_read_cluster_file, node.file.resolve()),
@@ -95,7 +95,7 @@ def _list_host_sources(node: CollectedNode) -> dict[str, Source]:
 
 
 def _list_daemon_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
-    """Those that exist only where yrnode has run."""
+    """Return the sources that exist only where yrnode has run."""
     events = node.state_dir / event_file.EVENTS_FILE
     directories = {"state": node.state_dir, "state/groups": node.state_dir / "groups", "run": node.run_dir}
     state_files = {
@@ -117,7 +117,7 @@ def _list_daemon_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, S
 
 
 def _read_cluster_file(path: Path) -> bytes:
-    """As UTF-8, because no secret would be found in UTF-16."""
+    """Return the cluster file as UTF-8, because no secret would be found for redaction in UTF-16."""
     return clean_text(decode_leniently(read_tail([path], MAX_STATE_BYTES))).encode()
 
 
@@ -144,7 +144,10 @@ def _list_logs(node: CollectedNode, max_bytes: int) -> Iterator[tuple[str, Sourc
 
 
 def _list_cann_logs(specs: Sequence[ComponentSpec], max_bytes: int) -> Iterator[tuple[str, Source]]:
-    """The newest logs that CANN has written for the ranks' processes and devices. Ranks may share a directory."""
+    """Yield the newest logs that CANN has written for the ranks' processes and devices.
+
+    Ranks may share a directory.
+    """
     directories = {_get_cann_log_dir(spec): spec for spec in reversed(specs) if spec.kind == "rank"}
     max_bytes = min(max_bytes, MAX_CANN_LOG_BYTES)
     for directory, spec in directories.items():
@@ -164,7 +167,7 @@ def _get_cann_log_dir(rank: ComponentSpec) -> Path:
 
 
 def _read_kernel_log() -> bytes:
-    """A container usually has no journal."""
+    """Read the kernel's log from the journal, or else with dmesg, because a container usually has no journal."""
     try:
         return read_command(("journalctl", "-k", "--quiet", "-n", "20000", "--no-pager", "-o", "short-iso-precise"))
     except SourceUnavailable:
@@ -172,7 +175,7 @@ def _read_kernel_log() -> bytes:
 
 
 def _read_log_as(account: Account | None, path: Path, max_bytes: int) -> bytes:
-    """A log in a directory of a component's user, which may link to files that only root can read."""
+    """Read a log with the rights of a component's user, because it may link to a file that only root can read."""
     with use_rights_of(account):
         return read_tail([path], max_bytes)
 
@@ -193,14 +196,14 @@ def _get_modified_at(path: Path) -> float:
 
 
 def _list_processes(state_dir: Path) -> Iterator[str]:
-    """All processes of this node's components."""
+    """Yield a line for each process of this node's components."""
     for instance, processes in instance_token.scan_marked_processes("", state_dir).items():
         for process in processes:
             yield f"{process} {instance} {process_table.format_command(process.pid)}"
 
 
 def _list_limits(state_dir: Path) -> Iterator[str]:
-    """The resource limits of each component, which differ from those of a shell."""
+    """Yield the resource limits of each component, which differ from those of a shell."""
     for instance, processes in instance_token.scan_marked_processes("", state_dir).items():
         with contextlib.suppress(OSError):
             yield f"# {instance}, pid {processes[0].pid}\n{Path(f'/proc/{processes[0].pid}/limits').read_text()}"

@@ -18,13 +18,13 @@ from yrnode.model.text import sanitize_text
 MODEL_NAME = "demo"
 READ_TIMEOUT_S = 30.0
 CHAT_TIMEOUT_S = 300.0
-"""A slow CPU needs this long for a prompt of a larger model."""
+"""How long a chat response may take. A slow CPU needs this long for a prompt of a larger model."""
 _MAX_ERROR_BYTES = 400
 
 
 @dataclass(frozen=True)
 class ChatResponse:
-    """`cached_tokens`: those of the prompt that the rank has not computed."""
+    """The text and timing of one chat response. `cached_tokens` counts the prompt tokens that came from a cache."""
 
     text: str
     prompt_tokens: int

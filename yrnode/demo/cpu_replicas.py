@@ -28,9 +28,9 @@ from yrnode.model.units import MB, format_size
 GROUPS = ("blue", "green")
 SDK_DISTRIBUTION = "openyuanrong-datasystem"
 _MAX_THREADS = 8
-"""For each replica. More do not make so small a model faster."""
+"""The most CPU threads of each replica. More do not make so small a model faster."""
 _TEMPORARY_BYTES = 512 * MB
-"""etcd and the cache worker allocate their files in advance."""
+"""The space that the demo's directory needs, because etcd and the cache worker allocate their files in advance."""
 _ARGS = {
     "served-model-name": MODEL_NAME,
     # With 16 bits, the text would depend on how a prompt is split, and some virtual CPUs fail on bfloat16.

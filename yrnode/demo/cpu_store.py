@@ -90,7 +90,7 @@ class _TrackedRequest:
 
 
 class CpuStoreConnector(KVConnectorBase_V1):  # type: ignore[misc]
-    """vLLM creates one for its scheduler, and one for its worker."""
+    """Saves and loads the blocks of prompts. vLLM creates one for its scheduler, and one for its worker."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         if vllm_config.device_config.device_type != "cpu":

@@ -27,7 +27,7 @@ class QueryFailed(Exception):
 
 
 class NoCpuBuild(UsageError):
-    """`problem`: what was found instead."""
+    """No build of vLLM for CPUs was found. `problem` describes what was found instead."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(f"demo: {problem}; {_ADVICE}")

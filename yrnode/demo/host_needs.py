@@ -12,14 +12,14 @@ from yrnode.process.paths import find_existing_parent, read_text
 from yrnode.programs.base.spec.memory import read_available_memory
 
 KV_CACHE_BYTES = 512 * MB
-"""In each replica."""
+"""The size of each replica's KV cache."""
 EXTERNAL_CACHE_BYTES = 1024 * MB
 _VLLM_BYTES = 1900 * MB
-"""The processes of one replica, without its weights and its KV cache."""
+"""The memory that the processes of one replica need, without its weights and its KV cache."""
 _SERVICES_BYTES = 500 * MB
-"""The daemon, etcd, the relay, and the cache worker without its shared memory."""
+"""The memory that the daemon, etcd, the relay and the cache worker need, without the worker's shared memory."""
 _REQUIRED_FLAGS = {"x86_64": "avx2", "aarch64": "asimd"}
-"""By architecture, the least that vLLM's kernels need, as /proc/cpuinfo names it."""
+"""The CPU feature that vLLM's kernels need at least on each architecture, as /proc/cpuinfo names it."""
 _ALTERNATIVE = "or run the demo with the simulated vLLM (make demo)"
 
 

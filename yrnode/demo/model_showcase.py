@@ -21,17 +21,20 @@ if TYPE_CHECKING:
     from yrnode.interface.commands import CacheHitJson, KilledStreamJson, ShowcaseJson
 
 MIN_HIT_SHARE = 0.9
-"""The cache has only whole blocks, so the end of a prompt is always computed."""
+"""The share of the prompt that must come from the cache.
+
+That has only whole blocks, so the end is always computed.
+"""
 RESPONSE_TOKENS = 24
 STORY_PROMPT = "Tell a story about a robot that repairs clocks."
 STORY_TOKENS = 120
 KILL_AFTER = 20
 _INVENTORY_LINES = 124
-"""They make about 1,500 tokens."""
+"""The number of lines in the long prompt, which make about 1,500 tokens."""
 _TOWNS = ("Lyon", "Porto", "Oslo", "Turin", "Leeds", "Basel", "Ghent", "Bern")
 _GOODS = ("lamps", "chairs", "kettles", "clocks", "ropes", "mirrors", "blankets", "candles")
 _COUNT_TIMEOUT_S = 15.0
-"""The daemon gets the relay's counts with a delay."""
+"""How long to wait for the relay's counts, which the daemon gets with a delay."""
 
 
 @dataclass(frozen=True)

@@ -33,11 +33,11 @@ from yrnode.util.shipped import find_shipped
 
 DEMO_FILE = "local-demo.yaml"
 MAX_NODES = 16
-"""Each node has its own datasystem worker, which needs 220 MB and its shared memory."""
+"""The most nodes of a demo. Each has its own datasystem worker, which needs 220 MB and its shared memory."""
 STOP_S = 60.0
 ORPHAN_GRACE_S = 10.0
 _SERVICE_PORTS = 5
-"""Two of etcd, and one each of the worker, the API and the relay."""
+"""The number of ports besides the ranks': two of etcd, and one each of the worker, the API and the relay."""
 _ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  only to test ports
 _MODEL_PREFIXES = (
     "VLLM_", "HF_", "TRANSFORMERS_", "TORCH", "OMP_", "GLOO_", "TP_", "HCCL_", "ASCEND_", "DO_NOT_TRACK",

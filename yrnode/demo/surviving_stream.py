@@ -1,4 +1,4 @@
-"""Kill a rank while it streams an answer through the relay, and show that the answer goes on."""
+"""Kill a rank while it streams a response through the relay, and show that the response goes on."""
 
 from __future__ import annotations
 

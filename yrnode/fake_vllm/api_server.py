@@ -164,7 +164,7 @@ class VllmApiServer:
         return web.json_response({"is_sleeping": await self._frontend.call_sleep(None)})
 
     async def _get_engine_status(self, _: web.Request) -> web.Response:
-        """The last one that each engine has sent."""
+        """Respond with the last fault tolerance status that each engine has sent."""
         engines = [{"id": engine.metrics.rank, **engine.status_entry} for engine in self._frontend.engines]
         return web.json_response({"schema_version": 1, "total_engines": len(engines), "engines": engines})
 
@@ -250,7 +250,7 @@ class VllmApiServer:
         self._ended.set()
 
     def _handle_engine_death(self) -> None:
-        """Answer with status 503 for a moment, then exit with code 0. After a fault without recovery, hang."""
+        """Respond with status 503 for a moment, then exit with code 0. After a fault without recovery, hang."""
         write_log_record("ERROR", f"EngineDeadError: {EngineDeadError.LOGGED}")
         if not os.environ.get("VLLM_KEEP_ALIVE_ON_ENGINE_DEATH") and not self._frontend.has_faulted:
             asyncio.get_running_loop().call_later(self._options.fake_death_linger, self._ended.set)

@@ -21,7 +21,7 @@ def hash_blocks(tokens: list[int], size: int) -> list[str]:
 
 
 class BlockPool:
-    """Counts the blocks. They have no content."""
+    """Counts the used and the reusable blocks of a KV cache. They have no content."""
 
     def __init__(self, total: int) -> None:
         self.total = total
@@ -59,7 +59,10 @@ class BlockPool:
         self.hold(hashes)
 
     def release(self, hashes: Sequence[str], private: int) -> None:
-        """Return blocks. Full ones stay reusable, the beginning of a prompt the longest."""
+        """Give a request's blocks back to the pool.
+
+        Full ones stay reusable, the beginning of a prompt the longest.
+        """
         self._private -= private
         for block in reversed(hashes):
             self._holders[block] -= 1

@@ -187,7 +187,10 @@ class Completions:
     async def _stream(
         self, request: web.Request, pending: PendingRequest, reply: ReplyFormat, journal: Any, earlier: list[str]
     ) -> web.StreamResponse:
-        """In the journal, the tokens of a step are the bytes of its text."""
+        """Stream a response as server-sent events.
+
+        In the `journal`, the tokens of a step are the bytes of its text.
+        """
         # If the engine dies before the first token, the client still gets status 500.
         text, reason = await read_output(pending)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
@@ -268,7 +271,7 @@ def _tokenize_chat(body: dict[str, Any]) -> list[int]:
 
 
 def _get_last_text(body: dict[str, Any], is_chat: bool) -> str:
-    """Return the text that the answer continues, which is empty for a prompt of token IDs."""
+    """Return the text that the response continues, which is empty for a prompt of token IDs."""
     if is_chat:
         return _get_text(body["messages"][-1].get("content")) if body["messages"] else ""
     prompt = body["prompt"][0] if isinstance(body["prompt"], list) else body["prompt"]

@@ -15,7 +15,7 @@ from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import write_log_record
 
 IDLE_CHECK_STEPS = 32
-"""The ranks check only after so many steps whether all are idle. Until then, a death is detected at once."""
+"""The number of steps after which the ranks check whether all are idle. Until then, a death is detected at once."""
 HELLO_TIMEOUT_S = 5.0
 
 
@@ -166,7 +166,7 @@ def join_group(options: VllmOptions, address: tuple[str, int], rank: int) -> Dat
 
 
 def connect_to_head(options: VllmOptions, address: tuple[str, int], rank: int, role: str) -> Link:
-    """Connect to rank 0 as soon as it answers. Raises RuntimeError after the handshake timeout."""
+    """Connect to rank 0 as soon as it listens. Raises RuntimeError after the handshake timeout."""
     deadline = time.monotonic() + options.fake_handshake_timeout
     while (left_s := deadline - time.monotonic()) > 0:
         try:

@@ -37,7 +37,10 @@ CRASHED = 2
 
 
 class EngineCore:
-    """Runs until a Worker or the group fails, which raises an exception, or until SIGTERM."""
+    """Schedules and runs the steps of one data-parallel rank.
+
+    It runs until a Worker or the group fails, which raises an exception, or until SIGTERM.
+    """
 
     def __init__(self, options: VllmOptions, rank: int, frontend: Link | None, leftovers: EngineLeftovers) -> None:
         self._options = options

@@ -1,4 +1,8 @@
-"""Run the exchanges of the package that yrnode has copied into the rank. Its middleware needs vLLM's own classes."""
+"""Run yrnode's middleware for prefill and decode in the fake vLLM.
+
+Only its exchanges are used, from the package that yrnode has copied into the rank. The middleware itself needs vLLM's
+own classes.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class FakeExchanges:
-    """It is also their `RankEngine`."""
+    """Runs the middleware's prefill and decode exchanges, and is the `RankEngine` that they call."""
 
     def __init__(self, options: VllmOptions, frontend: Frontend, transfers: Transfers) -> None:
         self._options = options

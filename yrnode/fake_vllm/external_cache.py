@@ -18,9 +18,9 @@ from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import write_log_record
 
 KEYS_PER_CALL = 512
-"""The client accepts less than 2000."""
+"""The most keys in one call of the datasystem's client, which accepts fewer than 2000."""
 LOAD_STUCK = -1
-"""Returned by `load` instead of a count if the load neither ends nor fails."""
+"""The result of `load`, instead of a count, if the load neither ends nor fails."""
 _MAX_KEY_LENGTH = 1024
 _FORBIDDEN_IN_KEY = re.compile(r"[^\w!@#%^*()+=:;-]", re.ASCII)
 _CHECK_NETWORK = "Check network and yuanrong service."
@@ -37,7 +37,10 @@ def find_yuanrong_connector(config: dict[str, Any] | None) -> dict[str, Any] | N
 
 
 def build_key(model: str, tp_rank: int, block: str) -> str:
-    """The key of vllm-ascend 0.26. It has neither the whole path nor any size, so different blocks can collide."""
+    """Build a block's key as vllm-ascend 0.26 does.
+
+    It lacks the model's whole path and any size, so keys can collide.
+    """
     name = model.rstrip("/").rpartition("/")[2]
     ranks = f"pcp:0@dcp:0@head_or_tp_rank:{tp_rank}@pp_rank:0"
     key = f"{name}@{ranks}@group:0@cache_role:kv@cache_family:default@{block}"
@@ -80,7 +83,7 @@ class ExternalCache:
         self.connection_lost = False
         self._keep_buffers = options.fake_keep_read
         self._buffers: list[Any] = []
-        """Memory of the datasystem, which stays mapped while they exist."""
+        """The buffers of the last read, which keep the datasystem's shared memory mapped while they exist."""
         self._save_queue: queue.SimpleQueue[list[str]] = queue.SimpleQueue()
         threading.Thread(target=self._save_blocks, daemon=True).start()
 

@@ -45,7 +45,7 @@ POLL_PERIOD_S = 0.05
 @dataclass(frozen=True)
 class Fault:
     effect: str = ""
-    """Empty if there is no fault."""
+    """What the fault does, such as `hang` or `die`. Empty if there is no fault."""
     argument: str = ""
     is_lasting: bool = False
 
@@ -71,7 +71,10 @@ class Faults:
             self.end(place)
 
     def reach(self, place: str) -> str:
-        """Suffer the fault of a place. Return its effect, because some are left to the caller."""
+        """Inject the fault that is set for this place in the code.
+
+        Return its effect, because some are left to the caller.
+        """
         fault = self.read(place)
         is_wait = fault.effect in ("spin", "hang")
         is_once = place.endswith("-start") or (is_wait and bool(fault.argument))

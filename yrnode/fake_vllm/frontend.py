@@ -46,14 +46,17 @@ class EngineConnection:
     metrics: EngineMetrics
     writer: asyncio.StreamWriter
     is_local: bool
-    """The death of a local engine is detected, that of a headless one is not."""
+    """Whether the engine runs below this API server.
+
+    Its death is then detected, and that of a headless one is not.
+    """
     request_count: int = 0
     probe: asyncio.Future[None] | None = None
     sleep_calls: deque[asyncio.Future[bool]] = field(default_factory=deque)
     describe_calls: deque[asyncio.Future[Message]] = field(default_factory=deque)
     pending_requests: dict[str, PendingRequest] = field(default_factory=dict)
     status_entry: Message = field(default_factory=lambda: {"status": "healthy"})
-    """Its entry in the status of fault tolerance."""
+    """The engine's entry in the status of fault tolerance."""
 
     def send(self, message: Message) -> None:
         """Send without waiting, so that a frozen engine does not block the API server."""
@@ -69,7 +72,10 @@ class Frontend:
         self.is_dead = False
         self.is_stopping = False
         self.on_output: Callable[[str, str, int], None] | None = None
-        """Gets the ID and the text, also of an aborted request, and the length of its prompt if that is now held."""
+        """A callback for each output, also of an aborted request.
+
+        It gets the request's ID, the text, and the length of the prompt if its blocks are now held.
+        """
         self._options = options
         self._on_engine_death = on_engine_death
         self._tasks: list[asyncio.Task[None]] = []
@@ -143,7 +149,7 @@ class Frontend:
             engine.metrics.count_step(prompt_tokens, generated_tokens)
 
     async def probe_engines(self, timeout_s: float) -> list[int]:
-        """Return the ranks that do not answer in time. An engine has one probe at a time."""
+        """Probe all engines, and return the ranks that do not respond in time. An engine has one probe at a time."""
         probes = {}
         for engine in self.engines:
             if engine.probe is None:

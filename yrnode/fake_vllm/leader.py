@@ -27,7 +27,7 @@ class Leader:
     def __init__(self, options: VllmOptions) -> None:
         self.options = options
         self.engine_pids: list[int] = []
-        """Or those of the Workers, if this is a further part of a rank on several nodes."""
+        """The pids of the engines, or of the Workers if this is a further part of a rank on several nodes."""
         self.links: dict[int, Link] = {}
         """Connections to the engines, by data-parallel rank."""
         self._http_socket: socket.socket | None = None

@@ -26,7 +26,7 @@ HISTOGRAMS = {
 FINISH_REASONS = ("stop", "length", "abort", "error", "repetition")
 WAITING_REASONS = ("capacity", "deferred")
 SLEEP_STATES = {"awake": None, "weights_offloaded": 1, "discard_all": 2}
-"""With the level of sleep in which each is 1."""
+"""The labels of the sleep state metric, each with the level of sleep in which its value is 1."""
 GAUGES = {
     "num_requests_running": ("running", "Number of requests in model execution batches."),
     "num_requests_waiting": ("waiting", "Number of requests waiting to be processed."),
@@ -54,7 +54,7 @@ class EngineMetrics:
     tokens: Counter[str] = field(default_factory=Counter)
     finished: Counter[str] = field(default_factory=Counter)
     buckets: Counter[tuple[str, float]] = field(default_factory=Counter)
-    """By histogram and upper bound."""
+    """The counts of the histograms' buckets, by histogram and upper bound."""
     sums: dict[str, float] = field(default_factory=dict)
     sleep_level: int | None = None
 

@@ -131,7 +131,10 @@ class VllmOptions(argparse.Namespace):
 
     @property
     def samples_tokens(self) -> bool:
-        """Otherwise a request ends with the reason `stop` as soon as its prompt is computed."""
+        """Whether the model generates tokens.
+
+        Otherwise a request ends with `stop` as soon as its prompt is computed.
+        """
         is_encoder = self.mm_encoder_only or (self.ec_transfer_config or {}).get("ec_role") == "ec_producer"
         return self.task in ("generate", "chat", "transcription") and not is_encoder
 
@@ -152,7 +155,7 @@ class VllmOptions(argparse.Namespace):
 
     @property
     def workers_per_node(self) -> int:
-        """Of one rank. On a single node, the stages of a pipeline share their Workers."""
+        """How many Workers of one rank run on each node. On a single node, the stages of a pipeline share theirs."""
         if self.nodes_per_rank == 1:
             return self.tensor_parallel_size
         return self.tensor_parallel_size * self.pipeline_parallel_size // self.nodes_per_rank
@@ -209,7 +212,7 @@ def _parse_size(text: str) -> int:
 
 
 def _parse_length(text: str) -> int:
-    """With `auto`, the model's whole context fits."""
+    """Parse the value of `--max-model-len`. With `auto`, the model's whole context fits."""
     return VllmOptions.max_model_len if text.lower() in ("auto", "-1") else _parse_size(text)
 
 
@@ -250,13 +253,13 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _normalize_flag(word: str) -> str:
-    """vLLM also accepts `--max_model_len` for `--max-model-len`."""
+    """Replace the underscores in a flag's name, because vLLM also accepts `--max_model_len` for `--max-model-len`."""
     name, equals, value = word.partition("=")
     return name.replace("_", "-") + equals + value if word.startswith("--") else word
 
 
 def _insert_config_file(argv: list[str]) -> list[str]:
-    """The flags of the file come first, so that those of the command line override them."""
+    """Replace `--config FILE` with the file's flags. They come first, so that the command line overrides them."""
     if "--config" not in argv:
         return argv
     # Imported here, because it would delay every start.

@@ -23,7 +23,7 @@ _RESULTS = {
     "/classify": ("probs", ("classify", "score")),
     "/pooling": ("data", ("embed", "score", "classify", "token_classify")),
 }
-"""By route: the key of its result, and the tasks that have the route."""
+"""Maps each route to the key of its result, and to the tasks that have the route."""
 VECTOR_LENGTH = 8
 
 
@@ -80,7 +80,7 @@ class OtherTasks:
 
 
 async def _parse_form(request: web.Request) -> dict[Any, Any]:
-    """The parts of a form whose body has already been read."""
+    """Return the parts of a multipart form whose body has already been read."""
     head = f"Content-Type: {request.headers.get('Content-Type')}\r\n\r\n".encode()
     parts = email.message_from_bytes(head + await request.read()).walk()
     return {part.get_param("name", header="content-disposition"): part.get_payload(decode=True) for part in parts}

@@ -37,7 +37,7 @@ def accept_workers(options: VllmOptions, rank: int) -> list[Link]:
 
 
 def connect_to_engine(options: VllmOptions, rank: int) -> Link:
-    """For a Worker. Raises OSError."""
+    """Connect a Worker to its EngineCore on another node. Raises OSError."""
     link = _connect_to_master(options)
     link.send({"worker": rank})
     answer = link.receive()

@@ -26,7 +26,10 @@ def _format_named(name: str, **fields: Any) -> bytes:
 
 
 class ReplyFormat(ABC):
-    """With `has_reasoning`, all text is reasoning, as in a short answer of a reasoning model."""
+    """Builds the body or the stream events of one response, in the form of one API.
+
+    With `has_reasoning`, all text is reasoning, as in a short response of a reasoning model.
+    """
 
     api = "/completions"
     id_prefix = "chatcmpl-"
@@ -40,7 +43,7 @@ class ReplyFormat(ABC):
 
     @abstractmethod
     def build_response(self, text: str, reason: str, count: int) -> Json:
-        """Return the answer without a stream. `count`: its tokens."""
+        """Return the body of a response without streaming. `count` is the number of its tokens."""
 
     def format_beginning(self) -> Iterator[bytes]:
         yield from ()
@@ -105,7 +108,7 @@ class ChatReply(TextReply):
 
 
 class MessagesReply(ReplyFormat):
-    """Anthropic's form, with one block."""
+    """A response in the form of Anthropic's Messages API, with one content block."""
 
     api = "/messages"
 
@@ -178,7 +181,7 @@ class ResponsesReply(ReplyFormat):
         yield self._format_event(whole["status"], response=whole)
 
     def format_failure(self, message: str) -> Iterator[bytes]:
-        """vLLM breaks this stream off without an event."""
+        """Yield nothing, because vLLM breaks this stream off without an event."""
         yield from ()
 
     def _format_event(self, name: str, **fields: Any) -> bytes:

@@ -18,9 +18,9 @@ OUTPUT_WORDS = ("the", "a", "cache", "rank", "block", "token", "node", "lease", 
 HOLD_TIMEOUT_S = float(os.environ.get("VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", "480"))
 FLOPS_PER_TOKEN = 1e9
 SKIPPED_FROM_TOKEN = 80
-"""No test request of yrnode gets so far."""
+"""The output token from which a fault makes a request stall. No test request of yrnode gets so far."""
 BlockLookup = Callable[[list[str]], int]
-"""Returns how many of the first blocks were found."""
+"""A function that returns how many of the first blocks the external cache has."""
 
 
 @dataclass
@@ -30,24 +30,24 @@ class EngineRequest:
     max_tokens: int
     ignore_eos: bool
     stuck: bool
-    """Makes no progress, on request."""
+    """Whether the request makes no progress, as an injected fault."""
     keeps_blocks: bool
-    """After its end, until a decode rank has fetched them."""
+    """Whether the request keeps its blocks after its end, until a decode rank has fetched them."""
     awaits_transfer: bool
-    """From a prefill rank."""
+    """Whether the request waits for its blocks from a prefill rank."""
     hashes: list[str]
-    """One for each full block of the prompt."""
+    """The hash of each full block of the prompt."""
     seed: bytes
     answer: Sequence[str] = ()
     """The first output tokens, if the prompt has an evident continuation."""
     is_transferred: bool = False
     waits_for_cache: bool = False
-    """Waits forever for blocks of the external cache."""
+    """Whether the request waits forever for blocks of the external cache."""
     computed: int = 0
     """Tokens of prompt and output that are in the KV cache."""
     generated: int = 0
     full_blocks: int = 0
-    """Blocks that it holds and others can use."""
+    """The number of full blocks that the request holds, which others can reuse."""
     private_blocks: int = 0
     saved_blocks: int = 0
     """Blocks that the external cache has already, or that came from a cache."""
@@ -72,7 +72,10 @@ Step = list[tuple[EngineRequest, int]]
 
 @dataclass
 class Scheduler:
-    """First come, first served. Running requests come before new prompts, which are computed in chunks."""
+    """Chooses the requests of each step, first come, first served.
+
+    Running requests come before new prompts, which are computed in chunks.
+    """
 
     options: VllmOptions
     find_external: BlockLookup | None
@@ -131,7 +134,7 @@ class Scheduler:
             self._release_blocks(self.held.pop(request_id)[0])
 
     def free_expired_blocks(self) -> bool:
-        """Return whether there were any."""
+        """Free the held blocks whose deadline has passed. Return whether there were any."""
         expired = [request_id for request_id, (_, deadline) in self.held.items() if deadline < time.monotonic()]
         for request_id in expired:
             write_log_record("ERROR", f"Force freed expired request: {request_id}.")

@@ -1,4 +1,4 @@
-"""What the fake can answer: it counts, continues repetitions, and knows some capitals."""
+"""The prompts that the fake vLLM can continue: it counts, continues repetitions, and names some capitals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CAPITALS = {
     "Russia": "Moscow", "Spain": "Madrid", "Sweden": "Stockholm", "Thailand": "Bangkok", "Turkey": "Ankara",
 }  # fmt: skip
 ANSWER_LENGTH = 120
-"""In characters."""
+"""The length of a continuation, in characters."""
 _PARTNERS = CAPITALS | {city: country for country, city in CAPITALS.items()}
 _PLACE = re.compile(rf"\b({'|'.join(_PARTNERS)})\b")
 _NUMBERS = re.compile(r"(\d{1,9})(\D{1,3})(\d{1,9})\2(\d{1,9})(\D{0,3})$")
@@ -26,7 +26,7 @@ def split_tokens(text: str) -> list[str]:
 
 
 def continue_text(prompt: str) -> list[str]:
-    """Return the first tokens of the answer, or none if the prompt has no evident continuation."""
+    """Return the first tokens of the response, or none if the prompt has no evident continuation."""
     return split_tokens(_count(prompt) or _name_place(prompt) or _repeat(prompt))
 
 
@@ -42,7 +42,7 @@ def _count(prompt: str) -> str:
 
 
 def _name_place(prompt: str) -> str:
-    """Answer with the capital of the country in the last line, or with the country of the capital."""
+    """Return the capital of the country in the prompt's last line, or the country of the capital."""
     places = _PLACE.findall(prompt[-80:].rpartition("\n")[2])
     return f" {_PARTNERS[places[-1]]}." if places else ""
 

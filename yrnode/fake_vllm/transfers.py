@@ -47,7 +47,7 @@ class Transfers:
             engine.send({"op": "free", "id": request_id})
 
     def describe_blocks(self, request_id: str, prompt_tokens: int) -> dict[str, Any]:
-        """`kv_transfer_params` of an answer: where a decode rank finds the blocks."""
+        """Return the `kv_transfer_params` of a prefill response, with which a decode rank finds the blocks."""
         self._held.add(request_id)
         return {
             "do_remote_prefill": True,

@@ -20,7 +20,7 @@ SHARDS = 4
 
 
 def simulate_prefill(duration_s: float) -> None:
-    """A function of its own, because stack dumps show its name."""
+    """Use the CPU as a prefill does. This is a function of its own, because stack dumps show its name."""
     use_cpu(duration_s)
 
 

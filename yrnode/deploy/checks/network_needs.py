@@ -13,7 +13,7 @@ from yrnode.deploy.agent.packets import VRRP
 from yrnode.model.grouping import group_pairs
 
 SOURCES_PER_PORT = 8
-"""From how many nodes a port is tested. A test of all pairs would grow with the square of the nodes."""
+"""The number of nodes from which a port is tested. A test of all pairs would grow with the square of the nodes."""
 SAMPLE_PORT = 47113
 """An arbitrary port that is tested in place of those that vLLM and Mooncake choose at each start."""
 
@@ -100,7 +100,10 @@ def _list_nodes_of(cluster: Cluster, groups: Iterable[str]) -> tuple[str, ...]:
 
 
 def _list_vrrp_needs(routers: Sequence[str]) -> Iterator[PortNeed]:
-    """Each pair has one direction, because a stateful firewall would accept the other one as a reply."""
+    """Yield a VRRP test between each router's node and the next one.
+
+    Each pair has one direction, because a stateful firewall would accept the other one as a reply.
+    """
     for index, target in enumerate(routers):
         if index > 0 or len(routers) > 2:
             # A firewall may accept only real advertisements, so the result is not certain.

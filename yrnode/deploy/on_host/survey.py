@@ -70,7 +70,7 @@ class Survey:
     """Whether its vLLM takes `--max-model-len auto`."""
     model: ModelDescription = field(default_factory=ModelDescription)
     pool_files: dict[str, PoolFile] = field(default_factory=dict)
-    """By path, the requested files of a KV pool that can be read."""
+    """The requested files of a KV pool that can be read, by path."""
 
 
 def survey_host(request: SurveyRequest) -> Survey:

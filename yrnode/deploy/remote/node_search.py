@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
 
 NEXT_NODE_DELAY_S = 5.0
-"""After this time without a response from one node, the next one is tried too."""
+"""How long to wait for one node before the next one is tried too."""
 STATUS_TIMEOUT_S = 30.0
 SEARCH_TIMEOUT_S = 60.0
 """How long to wait after the last node was tried. A login may hang, which no option of ssh limits."""
